@@ -59,7 +59,7 @@ class Aftermath:
     def _disagreements(self) -> list[str]:
         found = []
         for id_, job in self._jobs.items():
-            kept = [host.peer.jobs.archived.get(id_) for host in self._up if host.peer]
+            kept = [host.peer.jobs.archived_job(id_) for host in self._up if host.peer]
             if len({each.outcome for each in kept if each is not None}) != 1:
                 found.append(f"job {job.number}")
         return found
@@ -102,10 +102,10 @@ class Aftermath:
         copies: dict[str, list[Host]] = {"the output": []}
         for host in self._up:
             assert host.peer is not None
-            if (ended := host.peer.jobs.archived.get(job)) is None:
+            if (ended := host.peer.jobs.archived_job(job)) is None:
                 continue
             store, outcome = host.peer.services.store, ended.outcome
-            if host.peer.jobs.archived.entries[job].has_record:
+            if host.peer.archive.entries[job].has_record:
                 copies["the output"].append(host)
             for blob in dict.fromkeys(BlobId(file.blob.id) for file in outcome.files):
                 holders = copies.setdefault(f"blob {blob.hex()[:8]}", [])
@@ -135,7 +135,7 @@ class Aftermath:
                 scene.violation(f"job {job.number} is forgotten, but still on {keepers}: {answer}")
         for host in self._up if step == "expire" else ():
             assert host.peer is not None
-            host.peer.jobs.archived.keep_s = -(10.0**6)
+            host.peer.archive.keep_s = -(10.0**6)
         await scene.until(lambda: not self._keepers(), CALM_S)
         # A restart empties a peer's memory of the jobs' ends.
         for host in self._up if scene.rng.random() < 0.5 else ():
@@ -149,7 +149,7 @@ class Aftermath:
             await host.ready.wait()
             assert host.peer is not None
             if step == "expire":
-                host.peer.jobs.archived.keep_s = -(10.0**6)
+                host.peer.archive.keep_s = -(10.0**6)
         if not await scene.until(lambda: not self._keepers(), CALM_S):
             scene.violation(f"removed jobs are still on {self._keepers()}")
         await trio.sleep(10)

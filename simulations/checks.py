@@ -172,7 +172,7 @@ class Checks:
         id_ = JobId(bytes.fromhex(job.id))
         hosts = [host for host in self._scene.hosts if not host.is_away]
         peers = [host.peer for host in hosts if host.peer is not None and host.ready.is_set()]
-        kept = [peer.jobs.archived.get(id_) for peer in peers]
+        kept = [peer.jobs.archived_job(id_) for peer in peers]
         return (
             self._scene.healed
             and len(peers) == len(hosts)
@@ -192,7 +192,7 @@ class Checks:
 
     def _is_archived(self, job: SimJob) -> bool:
         peers = (host.peer for host in self._scene.hosts if host.peer and host.ready.is_set())
-        return any(JobId(bytes.fromhex(job.id)) in peer.jobs.archived for peer in peers)
+        return any(peer.jobs.is_archived(JobId(bytes.fromhex(job.id))) for peer in peers)
 
     async def agreement(self, within_s: float) -> None:
         """Check at the end that all followers learn each job's outcome, with right results."""
@@ -260,7 +260,7 @@ class Checks:
         """Add the state of an unfinished job to the last violation, to help with debugging."""
         for host in self._scene.hosts:
             lead = (
-                host.peer.jobs.led.get(bytes.fromhex(job.id))  # type: ignore[call-overload]
+                host.peer.jobs.run_of(JobId(bytes.fromhex(job.id)))
                 if host.peer is not None and job.id
                 else None
             )

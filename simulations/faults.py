@@ -132,7 +132,7 @@ class Fault:
 def leads(host: Host) -> bool:
     """Return whether the host's peer leads a job that has no outcome yet."""
     return host.peer is not None and any(
-        lead.output.outcome is None for lead in host.peer.jobs.led.values()
+        lead.life.outcome is None for lead in host.peer.jobs.runs()
     )
 
 

@@ -73,7 +73,7 @@ def _has_one_branch(scene: Scene, job: SimJob) -> bool:
 def _has_ended(job: SimJob, host: Host) -> bool:
     if host.peer is None or not host.ready.is_set():
         return False
-    return JobId(bytes.fromhex(job.id)) in host.peer.jobs.archived
+    return host.peer.jobs.is_archived(JobId(bytes.fromhex(job.id)))
 
 
 async def _goes_on_alone(scene: Scene, job: SimJob, host: Host) -> None:
@@ -99,8 +99,8 @@ def _runs_elsewhere(scene: Scene, job: SimJob, host: Host) -> bool:
         if other is host or other.peer is None or other.killed or not other.ready.is_set():
             continue
         replica, known = other.peer.replicas.get(id_), other.peer.jobs.get(id_)
-        if known is not None and known.output.outcome is not None:
-            if known.output.outcome.exit_code == 0:
+        if known is not None and known.life.outcome is not None:
+            if known.life.outcome.exit_code == 0:
                 return True
         # A branch that was opened after a pause, and has shown nothing, adopts an earlier failure.
         elif replica is not None and replica.leads() and replica.position[0] == replica.branch.name:

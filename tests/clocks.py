@@ -55,7 +55,7 @@ PARTS = {
     "claims": {
         "grid.protocol.limits:LEASE_HEARTBEATS": int(2 * SILENCE_S),
         "grid.peer.takeover.late_claims:LEASE_S": SILENCE_S,
-        "grid.peer.takeover.replicated_run:CLAIMS_S": SILENCE_S,
+        "grid.peer.takeover.late_claims:CLAIMS_S": SILENCE_S,
     },
 }
 """A test that needs elections can still stop these, by adding them to `Grid.stopped_clocks`."""

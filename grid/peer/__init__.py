@@ -11,8 +11,10 @@ also answers the user's commands. A *blob* is a stored file that is named by its
 - `control.py` is the Unix socket on which the commands of this machine's user arrive. `params.py`
   checks their parameters, and `commands/` handles them.
 - `router.py` passes each message from another peer to its handler, and `asking.py` sends requests.
-- `job_registry.py` is the table of all jobs that this peer knows. `jobs/` accepts and stores jobs,
-  runs their scripts, and answers questions about them. `archive/` keeps the jobs that have ended.
+- `job_registry.py` is the table of all jobs that this peer knows. `hosted_job.py` is its record of
+  one with a replica here, and `job_folders.py` writes their folders.
+- `jobs/` accepts and stores jobs, runs their scripts, and answers questions about them. `archive/`
+  keeps the jobs that have ended.
 - `kept/` repairs the copies of ended jobs across the grid, and makes their removal known.
 - `takeover/` finds another machine that can continue a job.
 - `queue/` decides when and on which machine a job starts.

@@ -84,19 +84,17 @@ class Leaving:
     async def _hand_over_work(self, note: SendNote) -> None:
         """Transfer the leadership of jobs, return the tasks, and send the usage records."""
         with trio.move_on_after(HAND_OVER_S):
-            for run in list(self.hosted.jobs.led.values()):
+            for run in self.hosted.jobs.runs():
                 if (
                     run.replica is not None
                     and len(run.replica.voters) > 1
-                    and run.output.state not in FINAL
+                    and run.life.state not in FINAL
                 ):
                     await note(f"handing over {run.spec.name}")
             self.hosted.replicas.hand_over()
-            await self.hosted.given_up()
+            await self.hosted.leading.given_up()
             await self.hosted.replicas.await_successors()
         self.profile.slots.draining = True
-        # The helper is the part of this peer that runs tasks for the jobs' leaders.
-        # Its `retired` workspaces take no new tasks, but may still be finishing some.
         helper = self.hosted.helper
         if jobs_with_tasks := dict.fromkeys([*helper.jobs, *helper.retired.values()]):
             await note(

@@ -148,6 +148,7 @@ class Peer:
             self._work.idle_because,
         )
         self.jobs = local.jobs
+        self.archive = local.archive
         with self.stop:
             async with trio.open_nursery() as nursery:
                 net = await self._connect(nursery, local, bootstrap)

@@ -28,10 +28,10 @@ class Upkeep:
             await next_tick(limits.ANNOUNCE_S)
             with suppress(OSError):
                 self.hosted.store.leave_free(limits.FREE_BYTES_MIN)
-            for run in list(self.hosted.jobs.led.values()):
+            for run in self.hosted.jobs.runs():
                 run.announce()
                 # Without this `del`, the loop variable would keep the last job in memory even after
                 # that job has ended.
                 del run
-            self.hosted.release_unknown()
+            self.hosted.copy_requests.release_unknown()
             self.retention.sweep()

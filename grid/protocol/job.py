@@ -408,3 +408,10 @@ class Outcome(msgspec.Struct, array_like=True, frozen=True):
     """The submitted files and folders that the job has removed, for the jobs that come after it.
     See `listing.pack_removed`.
     """
+
+    @property
+    def is_minority_failure(self) -> bool:
+        """True if the job has failed without most replicas, so that the failure may be
+        withdrawn.
+        """
+        return self.alone_in is not None

@@ -1,11 +1,12 @@
 """The life cycle of a job, as one peer sees it. docs/design/life-cycle.md draws it.
 
 The state has two axes. The *phase* says how far the job has come, and the *role* says what this
-peer does for it. `step` is the only function that changes either, by the two tables below.
+peer does for it. `step` is the only function that changes either, by `PHASES` and `ROLES`.
 
 Events come from this peer's own run, from the job's log and from announcements, so they may arrive
-late or twice. An event that a table doesn't list for a state therefore leaves that axis as it is.
-In particular, no event leads out of `Phase.ENDED`.
+late or twice. `WITHOUT_EFFECT` lists the states in which that is to be expected. Any other event
+that has no transition is *illegal*, and shows a fault in the code that sent it. It too leaves the
+state as it is. In particular, no event leads out of `Phase.ENDED`.
 """
 
 from __future__ import annotations
@@ -100,6 +101,27 @@ ROLES: Final[dict[Event, dict[Role, Role]]] = {
     Event.CLOSED: dict.fromkeys((Role.CLOSING, Role.OPENING), Role.DORMANT),
     Event.ARCHIVED: dict.fromkeys(Role, Role.ARCHIVED),
 }
+WITHOUT_EFFECT: Final[dict[Event, tuple[Phase | Role, ...]]] = {
+    # A follower repeats its log's latest event whenever it looks, and the log may lag behind what
+    # announcements and this peer's own queue have shown.
+    Event.DEPENDENCY_PENDING: tuple(Phase),
+    Event.DEPENDENCIES_ENDED: tuple(Phase),
+    Event.NO_ROOM: (Phase.ENDED,),
+    Event.NO_MACHINE_FITS: (Phase.ENDED,),
+    Event.ADMITTED: (Phase.STARTING, Phase.ENDED),
+    # A run goes on for a moment after this peer has learned the outcome of another history.
+    Event.START_FAILED: (Phase.AWAITING_MACHINE, Phase.ENDED),
+    Event.SCRIPT_STARTED: (Phase.ENDED,),
+    Event.SCRIPT_EXITED: (Phase.ENDED,),
+    # A peer may have a replica of each of two histories.
+    Event.OPENED: (*_OPEN, Role.ARCHIVED),
+    # A run begins and ends in a trio task of its own, by when the replica may have been closed.
+    Event.ELECTED: (Role.CLOSING, Role.DORMANT, Role.ARCHIVED),
+    Event.DEPOSED: tuple(Role),
+    Event.PUT_TO_SLEEP: (Role.CLOSING, Role.ARCHIVED),
+    Event.CLOSED: (Role.DORMANT, Role.ARCHIVED),
+}
+"""For each event, the phases or roles in which it is late or repeated."""
 
 
 class Life(NamedTuple):
@@ -111,6 +133,12 @@ class Life(NamedTuple):
     """The time at which the role began. A replica hears nothing more once it begins to close, so a
     dormant one keeps that time. It is minus infinity if that was before this peer started.
     """
+
+
+def is_legal(life: Life, event: Event) -> bool:
+    """Return True if an event has a transition from this state, or is merely late or repeated."""
+    states = *PHASES.get(event, ()), *ROLES.get(event, ()), *WITHOUT_EFFECT.get(event, ())
+    return life.phase in states or life.role in states
 
 
 def step(life: Life, event: Event, now_s: float) -> Life:

@@ -71,6 +71,11 @@ def queues(spec: JobSpec) -> bool:
     return spec.placement is not None or kind_of(spec) is JobKind.COMMANDS
 
 
+def is_placed_script(spec: JobSpec) -> bool:
+    """Return True if the job is a script for which the queue chooses a machine."""
+    return spec.placement is not None and kind_of(spec) is JobKind.SCRIPT
+
+
 def needs_of(spec: JobSpec) -> Resources:
     """Return the resources that the job reserves, which are those of one of its tasks."""
     options = spec.options

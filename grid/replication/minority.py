@@ -14,7 +14,7 @@ passes. The timeout doesn't make it a majority, so the unmet groups must be reme
 The leader writes them into a *note*, a key and a value in the log, which later leaders and
 histories inherit.
 
-**The rules.** `ReplicatedRun._weigh_failure` applies them when a job is about to fail.
+**The rules.** `MinorityFailures.weigh` applies them when a job is about to fail.
 
 - A job that fails while a group is unmet has a *minority failure*. Users who can reach that history
   see the failure, but it yields to a history that is still running (see

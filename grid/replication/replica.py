@@ -303,7 +303,7 @@ class Replica:
     def has_calls(self) -> bool:
         """Return True if the script has opened a stage, even if that is not committed yet."""
         opened = (isinstance(event, events.StageOpened) for event in self._unapplied_events())
-        return bool(self.job_state.next_stage) or any(opened)
+        return self.job_state.has_calls or any(opened)
 
     @property
     def node(self) -> NodeId:

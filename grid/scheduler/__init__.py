@@ -5,12 +5,14 @@ calls of one function. A *blob* is a stored file or object that is named by the 
 
 This package executes tasks through `grid.worker` and writes the job's replicated log through
 `grid.replication`. It knows nothing about the peer (`grid.peer`) that uses it. Start reading with
-`job_run.py`, and continue with `tasks/dispatcher.py` and `helpers/helpers.py`.
+`execution.py`, and continue with `tasks/dispatcher.py` and `helpers/helpers.py`.
 
-- `job_run.py` takes a job from its specification to its outcome.
-- `extension.py` defines how a feature takes part in that, and `extension_list.py` lists them.
+- `job_run.py` is a job on its leader, and `job_life.py` owns its phase and outcome on any peer.
+- `execution.py` builds and runs one attempt at the job, and `conclusion.py` writes its outcome.
+- `extension.py` defines how a feature takes part in a run, and `extension_list.py` lists them.
 - `driver.py` starts the script's process and reads its requests.
 - `script.py` holds that process, which may outlive its run if it has made no call.
+- `script_files.py` stores the files that the script has left, and has other machines copy them.
 - `producer.py` turns the calls of the script, or of a task, into tasks, and sends the results back.
 - `delivery.py` orders those results and limits how many are in flight.
 - `scheduler.py` connects the job's tasks to the workers on this machine.

@@ -21,6 +21,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from dht.core.identity import PeerId
     from grid.ipc import wire
     from grid.ipc.answers.jobs import Description
@@ -39,13 +41,32 @@ DeleteBlobs: TypeAlias = Callable[[list[bytes]], Awaitable[None]]
 
 
 class Run(Protocol):
-    """The part of a `JobRun` that features may use. `JobRun` documents these members."""
+    """The part of a `JobRun` that its parts and features may use. `JobRun` documents these
+    members.
+    """
 
     job: JobId
     spec: JobSpec
     epoch: int
     replica: Replica | None
     copies: CopyManager
+    folder: Path
+
+    @property
+    def key(self) -> bytes:
+        """The key that decrypts the job's environment variables."""
+
+    def announce(self) -> None:
+        """Announce the job's current state to the grid."""
+
+    def describe(self) -> Description:
+        """Return the job's description."""
+
+    def record_need(self, feature: str) -> None:
+        """Note in the log that the job uses a feature."""
+
+    def printed(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
+        """Pass a task's text on to the commands that follow the job."""
 
     def end(self, state: str, exit_code: int | None, why: str, code: str = "failed") -> None:
         """End the job early."""

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Reversible
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from grid.ipc import wire
 from grid.ipc.ranges import Range, RangeSet, size_of
@@ -104,6 +104,15 @@ class StageState:
         return self.total is not None and self.settled.count >= self.declared
 
 
+class RemovedStages(NamedTuple):
+    """The sum of the stages that were removed, for the job's summary."""
+
+    first: int = -1
+    """The index of the first one, or -1 if there is none."""
+    done: int = 0
+    failed: int = 0
+
+
 class Ledger:
     """The stages of one job."""
 
@@ -116,10 +125,7 @@ class Ledger:
         A checkpoint of the script *retires* the stages that a restart won't need, and so takes
         them out of this set.
         """
-        self.dropped = (-1, 0, 0)
-        """A summary of the removed stages. It holds the index of the first removed stage (or -1),
-        the number of done tasks, and the number of failed tasks.
-        """
+        self.dropped = RemovedStages()
         self.has_retired = False
         """True if a checkpoint has retired stages, in this run or in an earlier one."""
         self.has_cancelled = False
@@ -179,7 +185,9 @@ class Ledger:
     def sum_up(self, index: int, done: int, failed: int) -> None:
         """Add the counts of a stage that is not in the ledger to `dropped`."""
         first, done_before, failed_before = self.dropped
-        self.dropped = index if first < 0 else first, done_before + done, failed_before + failed
+        self.dropped = RemovedStages(
+            index if first < 0 else first, done_before + done, failed_before + failed
+        )
 
     def open_stage(
         self,

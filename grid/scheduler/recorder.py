@@ -284,7 +284,7 @@ class Recorder:
     def actor(self, event: ActorEvent, blobs: BlobSizes) -> None:
         """Record an event about an actor, once the replicas have `blobs`, which it refers to."""
 
-    def again(self, event: JobEvent) -> None:
+    def record(self, event: JobEvent) -> None:
         """Record an event that the caller has built.
 
         For example, a replay records an earlier result again if the result's task has a different

@@ -43,8 +43,10 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, Stored
 from grid.protocol.signed import StageOptions
 from grid.scheduler.actors.service import Actors
+from grid.scheduler.ledger import RemovedStages
 from grid.scheduler.producer import PROTOCOL_HINT, Post, Producer, post_body
 from grid.scheduler.tasks.dispatcher import Dispatcher, HelperHooks, Item, PeerTally
+from grid.scheduler.tasks.own_work import OwnWork
 from grid.scheduler.tasks.result_gate import ResultGate
 from grid.storage import payload as payloads
 from grid.storage.payload import Payload, Spool
@@ -55,7 +57,8 @@ if TYPE_CHECKING:
     from grid.replication.state.job_state import JobState
     from grid.scheduler.recorder import Recorder
     from grid.scheduler.replay.replayer import Replayer
-    from grid.scheduler.tasks.own_work import OwnWork
+    from grid.storage.job_blobs import JobData
+    from grid.worker.workspace import Workspace
 
 KEPT_US_MIN = 100_000
 """Results that took this many microseconds are kept in `Scheduler.own_work`, as are those of
@@ -99,11 +102,10 @@ class Scheduler(Dispatcher):
         """A function that returns flags for what this machine's tasks could reach outside the job.
 
         The flags are logged with the results, so that a later job with `--reuse` can judge them.
-        `JobRun` assigns it once the workspace, which needs this scheduler, is open.
         """
         self.own_work: OwnWork | None = None
         """The results of this machine's workers that the log has not committed yet. If another peer
-        becomes the leader, they are sent to it. `JobRun` assigns this if the job has a log.
+        becomes the leader, they are sent to it. It is None if the job has no log.
         """
         self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
@@ -114,6 +116,19 @@ class Scheduler(Dispatcher):
         self.hooks = hooks
         self.gate = gate
 
+    def use(self, place: Workspace) -> None:
+        """Run this machine's share of the tasks in a workspace, which was opened for this
+        object.
+        """
+        self.runner = place.runner
+        self.spool = place.spool
+        self.exposure = lambda: place.data.exposure
+
+    def keep_own_work(self, data: JobData) -> OwnWork:
+        """Begin to keep `own_work`, and return it. The caller must run it."""
+        self.own_work = OwnWork(self, data)
+        return self.own_work
+
     def record_to(self, recorder: Recorder, job_state: JobState, leaders: list[Leadership]) -> None:
         """Start writing events to the job's log through `recorder`.
 
@@ -122,14 +137,10 @@ class Scheduler(Dispatcher):
         whose assignments of tasks to helpers remain valid.
         """
         self.recorder = recorder
-        # `granted` tracks those assignments. `reruns` counts each task's attempts, and learns from
-        # the log's notes which ones had begun. `tallies` has each peer's number of finished tasks.
         self.granted.leaders = leaders
         self.reruns.inherit(job_state.notes)
-        # `ledger.dropped` sums up the removed stages for the job's summary. It is (index of the
-        # first removed stage or -1 if there is none, tasks done, tasks failed).
         dropped = job_state.dropped
-        self.ledger.dropped = dropped.first, dropped.done, dropped.failed
+        self.ledger.dropped = RemovedStages(dropped.first, dropped.done, dropped.failed)
         self.ledger.has_retired = job_state.has_retired
         self.tallies |= {PeerId(peer): PeerTally(done) for peer, done in dropped.tallies}
 
@@ -147,7 +158,9 @@ class Scheduler(Dispatcher):
         # The replay opens all stages again except retired ones. So if none was retired, there is no
         # first removed stage, which -1 stands for.
         first_removed = first_removed if self.ledger.has_retired else -1
-        self.ledger.dropped = first_removed, done - compacted.done, failed - compacted.failed
+        self.ledger.dropped = RemovedStages(
+            first_removed, done - compacted.done, failed - compacted.failed
+        )
         for peer, count in compacted.tallies:
             self.tallies[PeerId(peer)].done -= count
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
@@ -36,7 +37,7 @@ class Script:
         self.tenancy = tenancy
         self.driver = driver
         self.is_independent = True
-        self.written: DriverOutput | None = None
+        self.output: DriverOutput | None = None
         """The object through which the latest run has recorded the output."""
         self._pipes = pipes
         self._stored: trio.Event | None = None
@@ -47,6 +48,11 @@ class Script:
         """The stored files. It stays this error if the workspace closes while they are stored."""
         tenancy.nursery.start_soon(self._hold_pipes)
 
+    @property
+    def root(self) -> Path:
+        """The script's own copy of the job's folder, or else the one that it was given."""
+        return Path(self.driver.root or self.tenancy.place.setup.code)
+
     async def _hold_pipes(self) -> None:
         """Keep the pipes open between two runs. The script blocks if it fills one meanwhile."""
         try:
@@ -55,10 +61,10 @@ class Script:
             while self._pipes:
                 os.close(self._pipes.pop())
 
-    def write_to(self, written: DriverOutput) -> None:
+    def write_to(self, output: DriverOutput) -> None:
         """Pass the script's output to a run, from the first byte that its log lacks."""
-        written.open([os.dup(pipe) for pipe in self._pipes], self.written)
-        self.written = written
+        output.open([os.dup(pipe) for pipe in self._pipes], self.output)
+        self.output = output
 
     async def store_once(self, store: Callable[[], Awaitable[KeptOutput]]) -> KeptOutput:
         """Return the files that the script has left.

@@ -75,7 +75,6 @@ def why_held(run: JobRun, names: NamesOf, what: str = "its output is shown") -> 
     so the remaining machines hold their output back for a while. `what` is the clause of the
     message that says what is delayed.
     """
-    # `provisional` is set during that time. Its `groups` list the log's former voters.
     provisional = run.replica.job_state.provisional if run.replica is not None else None
     if run.replica is None or provisional is None:
         return ""
@@ -117,7 +116,6 @@ def explain(
             or f"the job was stopped on {own_name}, but its log does not record that yet"
         )
         return [Reason("ending", text)]
-    # `place` is the job's workspace on this machine. Its `runner` has the queue and the workers.
     if run.scheduler is None or run.place is None:
         if run.installing:
             return [_installing(own_name)]
@@ -197,7 +195,6 @@ def _handed_out_reason(
     names: NamesOf,
 ) -> Reason:
     """Return the reason for the tasks that the leader has handed out."""
-    # `claims` has the tasks that each helper has reported holding.
     peers = list(filter(scheduler.claims.total, scheduler.claims.holders()))
     if helpers is not None:
         # A machine is granted tasks before it has found out whether it can run the job.

@@ -172,14 +172,13 @@ class JobData:
         self.stored: Callable[[Task, bytes, int, bool], None] = lambda *stored: None
         """A callback for when a task stores a blob. It runs before the task learns the name, and
         gets the task, the blob, its size, and whether it is one of the task's output files.
-        `JobRun` assigns it on the leader, and `RemoteScheduler` on a helper.
+        On a helper, `RemoteScheduler` assigns it.
         """
         self.files_waiting = 0
         """The number of finished output files that wait for room on this disk."""
         self.recover: Callable[[Task | None, bytes], Awaitable[None]] = _no_recovery
         """A callback that tries to restore a blob that no peer could provide. It receives the
-        requesting task, or None for the driver. The download is then tried once more. On the
-        leader, `JobRun` assigns it, because its `LostBlobs` is built on this object.
+        requesting task, or None for the driver. The download is then tried once more.
         """
         self.links: HardLinks | None = None
         """The hard links through which a sandboxed job reads blobs. This is None if the job has no
@@ -194,7 +193,7 @@ class JobData:
         self.discarded: Callable[[dict[bytes, list[Task]]], list[bytes]] = lambda freed: [*freed]
         """A callback for blobs that the script has freed with `grid.discard`. It receives a map
         from each blob to the tasks that stored the blob. It returns the blobs that can safely be
-        deleted. `JobRun` assigns it once the job's helpers are connected.
+        deleted.
         """
         self._count_slots = count_slots or _count_one_slot
         self.files: Callable[[bytes], Awaitable[str]] | None = None
@@ -218,6 +217,19 @@ class JobData:
         # sum in each stage. `has_room` expects that much of the stage's further tasks.
         self._max_file_bytes_by_stage = BoundedTable[int, int](STAGES_MEASURED_MAX)
         self._file_bytes_by_task = BoundedTable[Task, int](REQUESTS_MAX)
+
+    def log_to(
+        self,
+        stored: Callable[[Task, bytes, int, bool], None],
+        recover: Callable[[Task | None, bytes], Awaitable[None]],
+    ) -> None:
+        """Set the callbacks of a leader whose job has a log."""
+        self.stored = stored
+        self.recover = recover
+
+    def discard_with(self, discarded: Callable[[dict[bytes, list[Task]]], list[bytes]]) -> None:
+        """Set the callback of a leader whose helpers are connected."""
+        self.discarded = discarded
 
     @property
     def bytes_per_s(self) -> float | None:

@@ -1,11 +1,11 @@
-"""Holds a job's printed output and its state for clients such as `grid logs -f`.
+"""Holds a job's printed output for clients such as `grid logs -f`.
 
 The output has two parts. The script's stdout and stderr are stored in files, which stay after the
 job has ended. The prints of tasks are kept in memory, and the oldest are dropped when they exceed a
 size limit.
 
-A client uses long polling. It sends the positions up to which it has read, and `JobOutput.poll`
-answers as soon as there is something new. The peer keeps no state about clients. A client that
+A client uses long polling. It sends the positions up to which it has read, and gets an
+answer as soon as there is something new. The peer keeps no state about clients. A client that
 loses its connection can therefore repeat the poll at any peer that has the same output.
 """
 
@@ -15,7 +15,7 @@ import contextlib
 import json
 import os
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import islice
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -28,8 +28,7 @@ from grid.ipc.ranges import Range, RangeSet
 from grid.platform.files import sync
 from grid.protocol import limits
 from grid.protocol.answers import Poll
-from grid.protocol.job import FINAL, PENDING, RUNNING, Outcome
-from grid.protocol.lifecycle import BEGUN, Event, Life, step
+from grid.protocol.job import FINAL
 
 CHUNK_BYTES_MAX = 256 << 10
 """The amount of output that one answer to a poll may carry."""
@@ -194,7 +193,7 @@ class Prints:
 
 
 class JobOutput:
-    """One job's output, state and outcome, as this peer shows them to clients."""
+    """One job's output, as this peer shows them to clients."""
 
     def __init__(self, folder: Path, clear: bool = False) -> None:
         if clear:
@@ -206,9 +205,6 @@ class JobOutput:
         self.prints = Prints()
         self.updated = trio.lowlevel.ParkingLot()
         """The polls that wait for new output or progress."""
-        self._life = Life()
-        self.outcome: Outcome | None = None
-        """The record of how the job has ended, or None until then."""
         self.held_from: tuple[int, int] | None = None
         """A position in stdout and one in stderr. Output beyond them is withheld from users. The
         value is None if all output is shown. Output is withheld while it comes from a branch that
@@ -220,29 +216,6 @@ class JobOutput:
         """
         self.version = 0
         """A counter that `changed` increments, by which a poll notices progress."""
-
-    @property
-    def life(self) -> Life:
-        """The job's phase and this peer's role. Only `advance` changes them."""
-        return self._life
-
-    @property
-    def state(self) -> str:
-        """The job's state for users and other peers: pending, running, or how it has ended.
-
-        This is coarser than the phase in `life`. All the phases in `BEGUN` count as running.
-        """
-        if self.outcome is not None:
-            return self.outcome.state
-        return RUNNING if self._life.phase in BEGUN else PENDING
-
-    def advance(self, event: Event) -> None:
-        """Apply an event to the job's life cycle."""
-        old_phase = self._life.phase
-        now_s = trio.current_time() if trio.lowlevel.in_trio_run() else self._life.since_s
-        self._life = step(self._life, event, now_s)
-        if self._life.phase is not old_phase:
-            self.changed()
 
     def changed(self) -> None:
         """Wake the waiting polls, because the job's state or progress has changed."""
@@ -268,13 +241,6 @@ class JobOutput:
         """Return the stored stdout if `fd` is 1, and the stored stderr otherwise."""
         return self.stdout if fd == 1 else self.stderr
 
-    def finish(self, outcome: Outcome) -> None:
-        """Record how the job has ended, and show any output that was withheld."""
-        assert self.outcome is None, f"the job has already ended in state {self.state}"
-        self.outcome = outcome
-        self.held_from = None
-        self.advance(Event.OUTCOME_STORED)
-
     def hold(self, held_from: tuple[int, int] | None) -> None:
         """Withhold all output that comes after the given positions in stdout and stderr.
 
@@ -298,15 +264,15 @@ class JobOutput:
         )
 
     def _has_more(self, params: dict[str, Any]) -> bool:
-        """Return True if there is output to read at one of the positions of a `poll`."""
+        """Return True if there is output to read at one of the positions of a poll."""
         positions = ((1, params.get("stdout", -1)), (2, params.get("stderr", -1)))
         return 0 <= params.get("print", -1) < self.prints.next or any(
             position < self.end(fd, params) and self.log(fd).readable(position)
             for fd, position in positions
         )
 
-    async def poll(self, params: dict[str, Any]) -> tuple[Poll, bytes]:
-        """Wait for new output, new progress or the job's end. Return the answer and its body.
+    async def await_news(self, params: dict[str, Any], has_ended: Callable[[], bool]) -> None:
+        """Wait for new output, new progress or the job's end.
 
         In `params`, "stdout", "stderr" and "print" are the positions from which to read, and -1
         skips that stream. "seen" is the last `version` that the client received. "wait_s" is the
@@ -315,7 +281,7 @@ class JobOutput:
         wait_s = min(max(float(params.get("wait_s", 0.0)), 0.0), limits.POLL_S_MAX)
         with trio.move_on_after(wait_s):
             began_s = trio.current_time()
-            while not self._has_more(params) and self.state not in FINAL:
+            while not self._has_more(params) and not has_ended():
                 if (
                     self.version != params.get("seen", -1)
                     and trio.current_time() - began_s >= PROGRESS_S
@@ -323,9 +289,8 @@ class JobOutput:
                     break
                 with trio.move_on_after(PROGRESS_S):
                     await self.updated.park()
-        return self._answer(params)
 
-    def _answer(self, params: dict[str, Any]) -> tuple[Poll, bytes]:
+    def answer(self, params: dict[str, Any], state: str) -> tuple[Poll, bytes]:
         """Return the answer to a poll, and a body of stdout, stderr and prints, in that order."""
         room = CHUNK_BYTES_MAX
         out_offset, err_offset, first_print = (
@@ -346,15 +311,13 @@ class JobOutput:
         has_all_prints = first_print < 0 or next_print >= self.prints.next
         answer = Poll(
             version=self.version,
-            state=self.state,
+            state=state,
             stdout=(out_offset, len(out)),
             stderr=(err_offset, len(err)),
             prints=[
                 (stage, index, fd, peer.hex(), len(data)) for peer, stage, index, fd, data in prints
             ],
             print_next=next_print,
-            final=self.state in FINAL and has_all_out and has_all_err and has_all_prints,
+            final=state in FINAL and has_all_out and has_all_err and has_all_prints,
         )
-        if self.outcome is not None:
-            answer.exit_code, answer.error = self.outcome.exit_code, self.outcome.error
         return answer, out + err + b"".join(data for *_, data in prints)

@@ -70,11 +70,12 @@ class Tenancy:
         return not self._closing.is_set()
 
     @asynccontextmanager
-    async def enter(self) -> AsyncIterator[None]:
+    async def enter(self, find: FindHolders | None = None) -> AsyncIterator[None]:
         """Use the workspace, and close it afterwards unless `pass_on` was called.
 
         The block begins at once, and must wait for `opened` before it uses `place`.
         """
+        self.find = find or self.find
         self._tenant_left = trio.Event()
         self._is_passed_on = False
         try:

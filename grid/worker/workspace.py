@@ -22,6 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import msgspec
 import trio
 
 from dht.core.callbacks import Clock, NameOf
@@ -29,6 +30,7 @@ from dht.core.identity import PeerId, short_id
 from dht.supervision import Nursery
 from grid.ipc import secrets, wire
 from grid.platform.stubs import Table
+from grid.protocol.errors import PeerError
 from grid.protocol.job import JobId, JobSpec, OutputFile
 from grid.protocol.policy import Refusal
 from grid.protocol.reports.lane_recorder import LaneRecorder
@@ -43,6 +45,7 @@ from grid.worker.runner import TaskRunner
 from grid.worker.sandbox import network as network_settings
 from grid.worker.sandbox.sandbox import Sandbox
 from grid.worker.sandbox.shares import Share, unanswered
+from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.slots import Slots
 
 if TYPE_CHECKING:
@@ -248,6 +251,33 @@ class Workspace:
     with a file's name and metadata, so that an unchanged file is not stored again (see
     `grid.scheduler.output.snapshots`).
     """
+
+    def lead(self, on_exceeded: Callable[[PeerError], None]) -> None:
+        """Serve the job's leader, which handles it if the processes exceed this machine's
+        limits.
+        """
+        self.processes.on_exceeded = on_exceeded
+        # Tasks are then held back while the disk has no room for their output files.
+        self.runner.room.data = self.data
+
+    def serve(self, scheduler: SchedulerLink) -> None:
+        """Report the tasks' results to the scheduler of a later term."""
+        self.runner.scheduler = scheduler
+
+    def blame_machine_with(self, blame: Callable[[str], Exception | None]) -> None:
+        """Have `blame` tell from a task's error whether this machine has caused it."""
+        self.runner.supervisor.blame_machine = blame
+
+    def start_no_more_tasks(self) -> None:
+        """Start no further tasks on this machine."""
+        self.runner.closed = True
+
+    def prepare_replay(self) -> None:
+        """Name the file that tells a replayed script where the batches of its arguments ended.
+
+        The script can then form the same batches as in its earlier run.
+        """
+        self.setup = msgspec.structs.replace(self.setup, replay=self.spool.path("cuts"))
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ import trio
 
 from grid.peer.archive.archive import Archive
 from grid.peer.kept.repair import Repair
-from grid.peer.takeover.replicated_run import ReplicatedRun
+from grid.peer.takeover.minority_failures import MinorityFailures
 from grid.protocol import branches
 from grid.replication.raft.base import Role
 from grid.replication.raft.effects import BecameLeader, Change
@@ -114,7 +114,7 @@ def releases_early() -> AbstractContextManager[None]:
 
     def early(self: Any, proposed: Any, patient: bool = False) -> int:
         number = propose(self, proposed, patient)
-        held = self._hooks.jobs.hosted.get(self.job)
+        held = self._hooks.jobs.hosted_job(self.job)
         for event in proposed:
             if isinstance(event, Output) and held is not None:
                 held.output.write_at(event.fd, event.at, event.data)
@@ -161,10 +161,10 @@ def matches_whole_segments() -> AbstractContextManager[None]:
 def spreads_minority_failures() -> AbstractContextManager[None]:
     """A failure that was reached without the majority counts like any other."""
 
-    async def weigh(self: ReplicatedRun, recorder: Any) -> None:
+    async def weigh(self: MinorityFailures, recorder: Any) -> None:
         await trio.lowlevel.checkpoint()
 
-    return _replaced(ReplicatedRun, "_weigh_failure", weigh)
+    return _replaced(MinorityFailures, "weigh", weigh)
 
 
 def never_repairs() -> AbstractContextManager[None]:

@@ -79,7 +79,7 @@ class Seen:
         self.remembered += (
             len(peer.mesh._remotes.addresses) + len(peer.mesh._remotes) + len(peer.board)
         )
-        leads = any(lead.output.outcome is None for lead in peer.jobs.led.values())
+        leads = any(lead.life.outcome is None for lead in peer.jobs.runs())
         if leads:
             self.role = max(self.role, 2)
         elif peer.replicas.all():

@@ -307,7 +307,7 @@ inline end_by(b, own) {
 
 #else
 
-/* Confirming a branch, ending the job (replicated_run.py), and learning of a missed end. */
+/* Confirming a branch, ending the job (minority_failures.py), and learning of a missed end. */
 #define ALSO_WITHIN(b) \
     STEP(FOLLOWS(b) && !HAS(confirmed, b), confirmed = confirmed | BIT(b)) \
     STEP(FOLLOWS(b) && HAS(confirmed, b), ended = ended | BIT(b); drop(); keepers(b) = ME) \
@@ -317,7 +317,7 @@ inline end_by(b, own) {
     STEP(whole && ORPHANED(b) && opened > BRANCHES && MUST_OPEN(b) && !out_of_branches, \
         out_of_branches = 1)
 
-/* Announcing the job, taking over an outcome, and giving one up (hosted_jobs.py). */
+/* Announcing the job, taking over an outcome, and giving one up (rival_outcomes.py). */
 #define ALSO_BETWEEN(own, b) \
     STEP(FOLLOWS(own) && IS_ANCESTOR(own, b) && IS_BEHIND(own, b), ahead[b] = ahead[b] | BIT(own)) \
     STEP(HOLDS(own) && keepers(b) != 0 && !LONE(b), end_by(b, own)) \

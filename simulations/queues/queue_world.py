@@ -128,7 +128,7 @@ class QueueWorld(world.World):
     def _find_unconfirmed(self, job: SimJob) -> str:
         """Return the id of a job that the grid keeps although its submission broke off, or ""."""
         peers = [host.peer for host in self.hosts if host.peer]
-        hosted = [held for peer in peers for held in peer.jobs.hosted.values()]
+        hosted = [held for peer in peers for held in peer.jobs.hosted_jobs()]
         waiting = [held for held in hosted if held.notes and not self._can_run(job)]
         return next(
             (each.job.hex() for each in waiting if each.spec.name == f"job{job.number}"), ""
@@ -137,7 +137,7 @@ class QueueWorld(world.World):
     def _describe(self, job: SimJob) -> str:
         text = f"job {job.number}:"
         for host in self.hosts:
-            if host.peer and (held := host.peer.jobs.hosted.get(JobId(bytes.fromhex(job.id)))):
+            if host.peer and (held := host.peer.jobs.hosted_job(JobId(bytes.fromhex(job.id)))):
                 text += f" {held.life.phase} on {host.name} ({held.life.role.name})"
         return text
 

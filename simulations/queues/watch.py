@@ -173,7 +173,7 @@ class Watch:
         spec, hosts = self._specs[_number(child.name)], self._scene.hosts
         if not self.troubled_s:
             return not any(fits(spec, each) for each in hosts)
-        held = host.peer.jobs.hosted.get(JobId(bytes.fromhex(child.job))) if host.peer else None
+        held = host.peer.jobs.hosted_job(JobId(bytes.fromhex(child.job))) if host.peer else None
         if held is None or held.replica is None or held.spec.placement is None:
             return True
         return "unreserved" in held.replica.job_state.told
@@ -214,13 +214,13 @@ class Watch:
         if self._peers.get(host) is not peer:
             self._peers[host] = peer
             peer.jobs.on_archived.append(partial(self._archived, peer))
-            for job in peer.jobs.archived.newest(len(self._specs)):
+            for job in peer.archive.newest(len(self._specs)):
                 self._archived(peer, job)
         self._peak("most open replicas", len(peer.replicas._held))
         self._peak("most dormant", len(peer.replicas._dormant))
 
     def _archived(self, peer: Peer, job: JobId) -> None:
-        if ended := peer.jobs.archived.get(job):
+        if ended := peer.jobs.archived_job(job):
             self.ended.add(_number(ended.spec.name))
             self.waiting.pop(_number(ended.spec.name), None)
 
@@ -265,8 +265,8 @@ class Watch:
 
     def _find_crowd(self, peer: Peer) -> str:
         settled_s = trio.current_time() - CROWDED_S
-        lives = [run.output.life for run in peer.jobs.led.values() if not run.spec.options.strict]
-        awake = sum(life.phase in WAITING and life.since_s < settled_s for life in lives)
+        lives = [run.life for run in peer.jobs.runs() if not run.spec.options.strict]
+        awake = sum(life.phase in WAITING and life.role_since_s < settled_s for life in lives)
         return f"leads {awake} waiting jobs" if awake > job_queue.AWAKE_JOBS else ""
 
 

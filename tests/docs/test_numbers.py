@@ -18,7 +18,7 @@ from grid.peer.archive import retention
 from grid.peer.commands import notifications
 from grid.protocol import limits
 from grid.protocol.reports import lane_recorder
-from grid.scheduler import job_run
+from grid.scheduler import execution, script_files
 from grid.scheduler.actors import service
 from grid.storage.blobs import blob
 from grid.worker.child import results
@@ -35,10 +35,10 @@ STATEMENTS = [
     ("use/commands", "SIGKILL {} seconds later", process.KILL_AFTER_S),
     ("use/failures", "took under {} ms", ref_cache.SHORT_TASK_S * 1000),
     ("use/failures", "After {} runs", limits.RETRIES_LOST_MAX + 1),
-    ("use/failures", "After {} kills", job_run.KILLED_MAX),
+    ("use/failures", "After {} kills", execution.KILLED_MAX),
     ("use/files", "up to {} MiB and", tarball.BYTES_MAX / MIB),
     ("use/files", "MiB and {} files", auto_files.FILES_MAX),
-    ("use/files", "exceed {} MiB", job_run.REPLICATED_BYTES_MAX / MIB),
+    ("use/files", "exceed {} MiB", script_files.REPLICATED_BYTES_MAX / MIB),
     ("use/files", "may leave {} files", limits.OUTPUT_FILES_MAX),
     ("use/filesystem", "as large as {} TiB", blob.BLOB_BYTES_MAX / TIB),
     ("use/in-place", "printed over {} MiB", records.OUTPUT_BYTES_MAX / MIB),

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from typing import Any
 
 from dht.core.identity import PeerId
-from grid.peer.job_registry import JobRegistry, KnownJob
+from grid.peer.job_registry import KnownJob
 from grid.peer.jobs.job_answers import JobAnswers
+from tests.doubles.registry import Registry
 
 
 async def _absent(*arguments: object) -> Any:
@@ -15,11 +16,11 @@ async def _absent(*arguments: object) -> Any:
 
 
 def answers_of(
-    jobs: JobRegistry,
+    jobs: Registry,
     check_cancel: Callable[[KnownJob, PeerId, bool], None] = lambda run, by, force: None,
 ) -> JobAnswers:
     return JobAnswers(
-        jobs,
+        jobs.rows,
         check_cancel,
         refusing=lambda spec: [],
         for_owner=_absent,

@@ -19,13 +19,13 @@ from msgspec.structs import replace
 
 from grid.peer.archive import archive, folders, index, retention
 from grid.peer.archive.retention import FRESH_S, Retention, delete_pinned
-from grid.peer.job_registry import RECENT_JOBS, JobRegistry
+from grid.peer.job_registry import RECENT_JOBS
 from grid.protocol import codec
-from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import FINISHED, BlobRef, Outcome, OutputFile, Step, job_id
 from grid.storage.blobs.blob import StoreFull
 from grid.storage.blobs.store import RESTART, BlobStore
 from tests.doubles.material import LEADER, signed_spec, spec
+from tests.doubles.registry import Registry
 
 DAY_S = 86_400
 MIB = 1 << 20
@@ -59,13 +59,8 @@ class Machine:
 
     def start(self, quota_bytes=1 << 30, free_bytes=1 << 39) -> None:
         self.store = BlobStore(self.home / "blobs", quota_bytes)
-        self.jobs = JobRegistry(
-            self.home / "jobs",
-            LEADER.id,
-            JobBoard(),
-            partial(delete_pinned, self.store),
-            self.store.pin,
-        )
+        unpin = partial(delete_pinned, self.store)
+        self.jobs = Registry(self.home / "jobs", LEADER.id, self.store.pin, unpin)
         self.jobs.load()
         self.store.unpin(RESTART)
         self.archive = self.jobs.archived
@@ -108,11 +103,12 @@ async def machine(tmp_path, monkeypatch):
 async def test_job_does_not_expire_while_another_waits_for_it(machine):
     job = await machine.ends(content=b"result")
     waiting = SimpleNamespace(
-        state="pending", spec=SimpleNamespace(after=[Step(job, "", must_succeed=True, folder="")])
+        life=SimpleNamespace(state="pending"),
+        spec=SimpleNamespace(after=[Step(job, "", must_succeed=True, folder="")]),
     )
-    machine.jobs.hosted[b"waiting"] = waiting
+    machine.jobs._hosted[b"waiting"] = waiting
     assert machine.after(31 * DAY_S) == [job]
-    waiting.state = "running"
+    waiting.life.state = "running"
     assert machine.after(1) == []
 
 
@@ -126,7 +122,7 @@ async def test_job_stays_for_thirty_days_and_is_then_called_removed(machine):
     assert not machine.store.has(blob)
     assert list((machine.home / "jobs").iterdir()) == []
     machine.start()
-    row = machine.jobs.known()[job]
+    row = machine.jobs.rows.known()[job]
     assert (row.state, row.ended_as, row.name, row.removed_s) == (
         "removed",
         FINISHED,
@@ -248,7 +244,7 @@ async def test_start_reads_no_folder_that_the_index_knows_and_old_jobs_are_found
         folders, "read_end", lambda *arguments: read.append(arguments) or real(*arguments)
     )
     machine.start()
-    assert list(machine.jobs.known()) == jobs[::-1][:RECENT_JOBS]
+    assert list(machine.jobs.rows.known()) == jobs[::-1][:RECENT_JOBS]
     assert list(machine.archive.rows(jobs)) == jobs
     assert (
         machine.archive.matching("job0.py", 8)
@@ -274,19 +270,19 @@ async def test_start_reads_no_folder_that_the_index_knows_and_old_jobs_are_found
 async def test_damaged_index_loses_nothing(machine, damage, restart):
     for _ in range(3):
         await machine.ends()
-    rows, path = machine.jobs.known(), machine.home / "jobs.index"
+    rows, path = machine.jobs.rows.known(), machine.home / "jobs.index"
     path.write_bytes(damage(path.read_bytes()))
     machine.now_s += DAY_S
     if restart:
         machine.start()
-    assert machine.jobs.known() == rows
+    assert machine.jobs.rows.known() == rows
 
 
 async def test_index_that_cannot_be_written_loses_nothing(machine):
     (machine.home / "jobs.index").mkdir()
     job = await machine.ends()
     machine.start()
-    assert machine.jobs.known()[job].state == FINISHED
+    assert machine.jobs.rows.known()[job].state == FINISHED
 
 
 async def test_folders_that_came_went_or_changed_while_the_peer_was_off(machine):
@@ -299,7 +295,7 @@ async def test_folders_that_came_went_or_changed_while_the_peer_was_off(machine)
     (machine.folder(changed) / "outcome").write_bytes(codec.encode(Outcome("failed", 1)))
     came = stored_job(machine.home / "jobs", 9)
     machine.start()
-    states = {job: row.state for job, row in machine.jobs.known().items()}
+    states = {job: row.state for job, row in machine.jobs.rows.known().items()}
     assert states == {changed: "failed", restored: FINISHED, came: FINISHED}
     assert len(list((machine.home / "jobs").iterdir())) == 3
 
@@ -332,7 +328,7 @@ async def test_tombstones_and_their_files_are_bounded(machine, monkeypatch):
         jobs.append(await machine.ends())
         machine.archive.remove(jobs[-1:], "")
     machine.start()
-    assert list(machine.jobs.known()) == jobs[:-4:-1]
+    assert list(machine.jobs.rows.known()) == jobs[:-4:-1]
     assert all(
         len((machine.home / name).read_bytes().splitlines()) <= 6
         for name in ("jobs.index", "jobs.removed")

@@ -11,20 +11,19 @@ from pathlib import Path
 
 import pytest
 
-from grid.peer.job_registry import JobRegistry
 from grid.protocol import codec
-from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import FINISHED, Outcome, job_id
 from grid.replication import aside
 from tests.doubles.material import LEADER, signed_spec
+from tests.doubles.registry import Registry
 
 SIGNED = signed_spec()
 JOB = job_id(SIGNED.payload)
 
 
-def load(home: Path) -> JobRegistry:
+def load(home: Path) -> Registry:
     """Load the jobs in `home`, as a starting peer does."""
-    jobs = JobRegistry(home / "jobs", LEADER.id, JobBoard(), lambda owner: None)
+    jobs = Registry(home / "jobs", LEADER.id)
     jobs.load()
     return jobs
 
@@ -73,7 +72,7 @@ async def test_a_damaged_summary_costs_the_summary_only(shown: bytes, tmp_path: 
     whole(tmp_path / "jobs" / JOB.hex())
     (tmp_path / "jobs" / JOB.hex() / "shown.json").write_bytes(shown)
     jobs = load(tmp_path)
-    assert jobs.known()[JOB].state == FINISHED
+    assert jobs.rows.known()[JOB].state == FINISHED
     assert not (tmp_path / "aside").exists()
 
 

@@ -15,7 +15,7 @@ from grid.protocol.branches import Branch
 from grid.protocol.errors import RefusedError
 from grid.protocol.messages import Notice
 from grid.protocol.signed import sign
-from grid.storage.job_output import JobOutput
+from grid.scheduler.job_life import JobLife
 from tests.doubles.fakes import JOB
 from tests.security.test_roster import ADMIN, ALICE, MALLORY, NOW_S, revocation, told
 
@@ -52,12 +52,12 @@ def test_line_of_the_archives_index_with_a_wrong_checksum_is_not_parsed():
 
 
 async def test_follower_of_another_branch_continues_only_after_the_same_output(tmp_path):
-    output = JobOutput(tmp_path)
-    output.stdout.write_at(0, b"one")
+    life = JobLife(tmp_path)
+    life.output.stdout.write_at(0, b"one")
 
     async def poll(shown):
         params = {"history": "old", "shown": [(1, 0, 3, digest_of(shown))]}
-        return await _verify_shown_output(output, "new", params)
+        return await _verify_shown_output(life, "new", params)
 
     assert "history" not in await poll(b"one")
     with pytest.raises(ControlError, match="cut off"):
@@ -66,7 +66,7 @@ async def test_follower_of_another_branch_continues_only_after_the_same_output(t
 
 def test_versions_of_announcements_start_again_in_each_epoch():
     entry = Mock(leader=ALICE.identity.id, announcement=Mock(epoch=2, version=7))
-    led = Mock(identity=ALICE.identity, jobs=Mock(board={JOB: entry}))
+    led = Mock(identity=ALICE.identity, jobs=Mock(announced={JOB: entry}.get))
     assert [LedJobs._next_version(led, JOB, epoch) for epoch in (2, 3)] == [8, 1]
 
 

@@ -30,12 +30,12 @@ async def test_report_that_has_begun_is_sent_whole(autojump_clock, monkeypatch):
         info=SimpleNamespace(blobs=()),
         spec=SimpleNamespace(options=SimpleNamespace(strict=False)),
     )
-    output = SimpleNamespace(outcome=None, updated=trio.lowlevel.ParkingLot())
+    life = SimpleNamespace(outcome=None, output=SimpleNamespace(updated=trio.lowlevel.ParkingLot()))
     copies = SimpleNamespace(missing_bytes=missing_bytes, inputs={})
     jobs = SimpleNamespace(
         me=b"me",
-        hosted={b"job": SimpleNamespace(output=output)},
-        led={b"job": SimpleNamespace(replica=replica, copies=copies)},
+        hosted_job={b"job": SimpleNamespace(life=life)}.get,
+        run_of={b"job": SimpleNamespace(replica=replica, copies=copies)}.get,
     )
     assert await detach_wait.until_durable(jobs, b"job", report) == ""
     assert sent == [5]

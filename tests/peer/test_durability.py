@@ -24,7 +24,7 @@ def held(tmp_path):
     output = JobOutput(tmp_path)
     output.stdout.write_at(0, b"out")
     output.stderr.write_at(0, b"err")
-    return Mock(output=output, history=b"")
+    return Mock(output=output, life=Mock(outcome=None), history=b"")
 
 
 def test_format_of_the_home_survives_a_power_cut(tmp_path, synced):
@@ -51,13 +51,13 @@ def test_file_that_a_migration_removed_does_not_come_back(tmp_path, synced):
 
 
 def test_output_is_synced_before_a_snapshot_replaces_its_events(held, synced):
-    hosted = Mock(jobs=Mock(hosted={b"job": held}))
+    hosted = Mock(jobs=Mock(hosted_job={b"job": held}.get))
     HostedJobs.compacting(hosted, Mock(job=b"job"))
     assert synced == [("stdout", b"out"), ("stderr", b"err")]
 
 
 def test_output_is_synced_before_the_outcome_is_saved(held, synced):
     hosted, outcome = Mock(), Mock(stdout_bytes=3, stderr_bytes=3, files=())
-    hosted.jobs.save_outcome = lambda job, saved: synced.append(saved)
+    hosted.jobs.folders.save_outcome = lambda job, saved: synced.append(saved)
     HostedJobs._ended(hosted, held, Mock(), outcome, b"")
     assert synced == [("stdout", b"out"), ("stderr", b"err"), outcome]

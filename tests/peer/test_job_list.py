@@ -30,10 +30,11 @@ def jobs() -> JobList:
     part = SimpleNamespace(
         known=lambda also: known,
         contacts=list,
-        archived=SimpleNamespace(matching=lambda *_: []),
+        archive=SimpleNamespace(matching=lambda *_: []),
         owner=b"\xad",
         owners=Owners(),
     )
+    part.jobs = part
     parts = dict.fromkeys(JobList.__annotations__, part) | {"count_members": lambda: 1}
     return JobList(**cast(Any, parts))
 
@@ -47,7 +48,7 @@ async def test_name_goes_before_the_start_of_an_id(jobs: JobList, text: str, fou
 
 
 async def test_name_means_a_colleagues_job_only_if_one_has_none(jobs: JobList) -> None:
-    older, newer = (jobs.jobs.known(())[id_] for id_ in ("e9e2e509", "2b77aa00"))
+    older, newer = (jobs.local.known(())[id_] for id_ in ("e9e2e509", "2b77aa00"))
     newer.owner, newer.owner_name = "b0", "bob@ws1"
     assert await jobs.resolve("2b") == Resolved("e9e2e509")
     older.owner = "b0"

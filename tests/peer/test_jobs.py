@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -13,16 +14,16 @@ import trio
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Description, Tally
 from grid.ipc.control_client import ControlError
-from grid.peer.job_registry import JobRegistry
 from grid.peer.jobs.hosted_jobs import HostedJobs
+from grid.peer.jobs.output_gaps import OutputGaps
 from grid.protocol import codec
 from grid.protocol.branches import Branch
-from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import FAILED, FINISHED, Outcome, job_id
 from grid.protocol.transcript import digest
 from grid.replication.state.job_state import JobState
 from tests.doubles.answers import answers_of
 from tests.doubles.material import signed_spec, spec
+from tests.doubles.registry import Registry
 
 ME, OTHER = PeerId(b"m" * 20), PeerId(b"o" * 20)
 SPEC, SIGNED = spec(), signed_spec()
@@ -36,8 +37,8 @@ class Home:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
 
-    def start(self) -> JobRegistry:
-        jobs = JobRegistry(self.folder, ME, JobBoard(), lambda owner: None)
+    def start(self) -> Registry:
+        jobs = Registry(self.folder, ME)
         jobs.load()
         return jobs
 
@@ -45,12 +46,12 @@ class Home:
     def job(self) -> Path:
         return self.folder / JOB.hex()
 
-    def follow(self, jobs: JobRegistry) -> Any:
+    def follow(self, jobs: Registry) -> Any:
         self.job.mkdir(exist_ok=True)
         return jobs.host(JOB, SIGNED, SPEC)
 
 
-async def answer_of(jobs: JobRegistry, method: str, params: dict[str, Any]) -> Any:
+async def answer_of(jobs: Registry, method: str, params: dict[str, Any]) -> Any:
     return await answers_of(jobs).answer(JOB, method, params, ME)
 
 
@@ -73,10 +74,10 @@ async def test_job_that_lived_here_alone_is_failed(home: Home) -> None:
     home.job.mkdir()
     jobs.begin(JOB, cast(Any, SimpleNamespace(folder=home.job)), SIGNED)
     again = home.start()
-    outcome = again.archived[JOB].output.outcome
+    outcome = again.archived[JOB].life.outcome
     assert outcome is not None
     assert (outcome.state, outcome.code) == (FAILED, "leader-stopped")
-    assert home.start().archived[JOB].output.outcome == outcome
+    assert home.start().archived[JOB].life.outcome == outcome
 
 
 async def test_job_that_others_hold_is_not_failed(home: Home) -> None:
@@ -98,7 +99,7 @@ async def test_outcome_is_kept_with_what_its_leader_said(home: Home) -> None:
     followed.output.write_at(1, followed.output.log(1).length, b"output")
     jobs.archive(JOB, SPEC, Outcome(FINISHED, 0), msgspec.structs.replace(SHOWN, branch="ab"))
     jobs.release(JOB)
-    assert jobs.hosted == {}
+    assert not jobs.hosted_jobs()
     for life in (jobs, home.start()):
         shown = life.describe(JOB)
         assert (shown.state, shown.leader, shown.epoch, shown.branch) == (
@@ -110,7 +111,7 @@ async def test_outcome_is_kept_with_what_its_leader_said(home: Home) -> None:
         assert shown.replicas == [OTHER.hex(), ME.hex()]
         answer, body = await answer_of(life, "poll", {"stdout": 0, "stderr": 0, "print": -1})
         assert (body, answer.final) == (b"output", True)
-        row = life.known()[JOB]
+        row = life.rows.known()[JOB]
         assert (row.leader, row.epoch, row.replicas, row.conflict) == (
             OTHER.hex(),
             4,
@@ -156,7 +157,7 @@ async def test_a_follower_that_was_shown_more_than_is_here_gets_the_rest_at_the_
     async def end() -> None:
         await trio.sleep(0.1)
         followed.output.write_at(1, 4, b"two three")
-        followed.output.finish(Outcome(FINISHED, 0, stdout_bytes=13))
+        followed.life.finish(Outcome(FINISHED, 0, stdout_bytes=13))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(end)
@@ -178,11 +179,7 @@ async def test_missing_output_that_comes_after_a_change_of_branch_is_dropped(hom
     queries = SimpleNamespace(holders=lambda job: [OTHER], request=request)
     async with trio.open_nursery() as nursery:
         none = cast("Any", None)
-        hosted = HostedJobs(
-            jobs, none, cast("Any", queries), none, none, none, nursery, lambda _: none
-        )
-        hosted.replicas = cast("Any", {})
-        hosted.begin_filling(JOB, followed.output, b"")
+        OutputGaps(jobs, queries, {}, none, nursery).begin_filling(JOB, followed.output, b"")
     assert followed.output.log(1).length == 0
 
 
@@ -190,10 +187,10 @@ async def test_output_of_a_job_that_is_over_stays_when_another_branch_comes(home
     jobs = home.start()
     followed = home.follow(jobs)
     followed.output.write_at(1, 0, b"all")
-    followed.output.finish(Outcome(FINISHED, 0, stdout_bytes=3))
+    followed.life.finish(Outcome(FINISHED, 0, stdout_bytes=3))
     none = cast("Any", None)
     replica = SimpleNamespace(job=JOB, branch=Branch(b"new", (b"",)), job_state=JobState())
-    HostedJobs(jobs, none, none, none, none, none, none, lambda _: none).restored(
+    HostedJobs(jobs, Mock(), none, none, none, none, none, lambda _: none).restored(
         cast("Any", replica)
     )
     assert followed.output.log(1).read(0, 10) == b"all"
@@ -213,10 +210,8 @@ async def test_jobs_that_nobody_can_take_over(home: Home) -> None:
 
     def led(voters: tuple[PeerId, ...] | None) -> Any:
         replica = SimpleNamespace(voters=voters, branch=Branch()) if voters is not None else None
-        return SimpleNamespace(
-            replica=replica, output=SimpleNamespace(outcome=None), abandoned=False
-        )
+        return SimpleNamespace(replica=replica, life=SimpleNamespace(outcome=None), abandoned=False)
 
     names = [job_id(b"%d" % number) for number in range(3)]
-    jobs.led.update(zip(names, (led((ME, OTHER)), led((ME,)), led(None)), strict=True))
-    assert jobs.stranded() == ([jobs.led[names[1]]], [jobs.led[names[2]]])
+    jobs._led.update(zip(names, (led((ME, OTHER)), led((ME,)), led(None)), strict=True))
+    assert jobs.stranded() == ([jobs._led[names[1]]], [jobs._led[names[2]]])

@@ -33,7 +33,7 @@ class Machine:
     def __init__(self, home: Path, command: str, *answers: Ending | ControlError) -> None:
         self.home, self.path, self.answers = home, home / FOLDER / JOB, [*answers]
         self.news: list[str] = []
-        self.local = SimpleNamespace(jobs=SimpleNamespace(board={}))
+        self.local = SimpleNamespace(jobs=SimpleNamespace(announced=lambda job: None))
         store(self.path, Notification("job.py", WAITING, "", command, str(home), {"OWN": "\udcff"}))
 
     async def ask(self, *_: object) -> tuple[Any, bytes]:

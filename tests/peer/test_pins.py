@@ -131,7 +131,7 @@ async def test_pins_are_let_go_when_the_job_is_over(tmp_path: Path) -> None:
     ended: list[Any] = []
 
     class Lead:
-        output = SimpleNamespace(outcome=object())
+        life = SimpleNamespace(outcome=object())
         job = b"job"
         copies = SimpleNamespace(run=trio.sleep_forever)
 

@@ -27,9 +27,11 @@ class World:
         self.answer = {LAP, OLD}
         self.left: set[PeerId] = set()
         self.leader, self.state, self.live = LAP, RUNNING, True
-        board = SimpleNamespace(entries=self.entries)
         jobs = SimpleNamespace(
-            me=ME, board=board, counted=lambda job: (81, 500), describe=lambda job: Description()
+            me=ME,
+            announcements=self.entries,
+            counted=lambda job: (81, 500),
+            describe=lambda job: Description(),
         )
         node = SimpleNamespace(
             contacts=lambda: [SimpleNamespace(id=peer) for peer in self.answer],

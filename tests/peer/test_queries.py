@@ -20,12 +20,10 @@ from dht.core.identity import PeerId
 from dht.core.membership import ROLES
 from grid.ipc.answers.jobs import Cancelled, Conflict, Description, Reason, Stage
 from grid.ipc.control_client import ControlError
-from grid.peer.job_registry import JobRegistry
 from grid.peer.jobs.queries import GIVE_UP_S, RETRY_S, JobQueries
 from grid.protocol import features, limits
 from grid.protocol.answers import Poll, write
 from grid.protocol.branches import Branch, LeaderProof
-from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import CANCELLED, FINISHED, RUNNING, JobId, Outcome, job_id, sign_spec
 from grid.protocol.lifecycle import Event
 from grid.protocol.lineage import extend
@@ -33,12 +31,13 @@ from grid.protocol.messages import Announcement, Answer, Ask, JobsWanted, decode
 from grid.protocol.signed import StageOptions
 from grid.replication.state.events import Output, StageOpened
 from grid.replication.state.job_state import JobState
+from grid.scheduler.job_life import JobLife
 from grid.scheduler.job_run import JobRun
 from grid.scheduler.summary import describe
-from grid.storage.job_output import JobOutput
 from grid.transport.errors import PeerUnreachable, RemoteError
 from tests.doubles.answers import answers_of
 from tests.doubles.material import LEADER, MEMBERSHIP, NOW_S, ROOT, THIEF, signed_spec, spec
+from tests.doubles.registry import Registry
 
 SPEC, SIGNED = spec(), signed_spec()
 JOB = job_id(SIGNED.payload)
@@ -52,10 +51,10 @@ class Lead:
 
     def __init__(self, peer: Peer, epoch: int) -> None:
         self.job, self.spec, self.epoch = JOB, SPEC, epoch
-        self.output = (
-            peer.jobs.hosted[JOB].output if JOB in peer.jobs.hosted else JobOutput(peer.folder)
-        )
-        self.output.advance(Event.SCRIPT_STARTED)
+        hosted = peer.jobs.hosted_job(JOB)
+        self.life = hosted.life if hosted else JobLife(peer.folder)
+        self.output = self.life.output
+        self.life.advance(Event.SCRIPT_STARTED)
         self.output.version = 0  # The tests poll as followers that have seen the start.
         self.scheduler = object()
         self.abandoned = False
@@ -71,7 +70,7 @@ class Lead:
         known = Description(
             epoch=self.epoch, leader=self._peer.id.hex(), stages=stages, replicas=replicas
         )
-        return describe(JOB, SPEC, self.output.state, self.output.outcome, known)
+        return describe(JOB, SPEC, self.life.state, self.life.outcome, known)
 
     def end(self, state: str, exit_code: int | None, why: str) -> None:
         self.cancelled.set()
@@ -83,8 +82,8 @@ class Peer:
     def __init__(self, world: World, me: PeerId, folder: Path) -> None:
         self.id, self.folder = me, folder / JOB.hex()
         self.folder.mkdir(parents=True)
-        self.board = JobBoard()
-        self.jobs = JobRegistry(folder, me, self.board, lambda owner: None)
+        self.jobs = Registry(folder, me)
+        self.board = self.jobs.board
         self.answers = answers_of(self.jobs, self.check_cancel)
         self.queries = JobQueries(self.answers, cast(Any, Mesh(world, me)), ROOT.public)
         self.denied = False
@@ -103,7 +102,7 @@ class Peer:
 
     def lead(self, epoch: int) -> Lead:
         lead = Lead(self, epoch)
-        self.jobs.led[JOB] = cast(Any, lead)
+        self.jobs.add_run(cast(Any, lead))
         return lead
 
     def follow(self) -> Any:
@@ -122,8 +121,10 @@ class Peer:
         return followed
 
     def resign(self) -> None:
-        cast(Any, self.jobs.led[JOB]).abandoned = True
-        self.jobs.led.pop(JOB).output.updated.unpark_all()
+        lead = self.jobs.run_of(JOB)
+        lead.abandoned = True
+        self.jobs.remove_run(JOB)
+        lead.output.updated.unpark_all()
 
     async def ask(self, method: str = "show", **params: Any) -> Any:
         return await self.queries.ask(JOB, method, params)
@@ -350,7 +351,7 @@ async def test_cancel_waits_for_the_next_leader(
             world.tell(peers[1], 2)
             await lead.cancelled.wait()
             await trio.sleep(1.0)
-            lead.output.finish(Outcome(CANCELLED, None))
+            lead.life.finish(Outcome(CANCELLED, None))
 
         nursery.start_soon(change)
         answer, _ = await peers[3].ask("cancel")
@@ -368,7 +369,7 @@ async def test_cancel_at_a_leader_that_loses_its_epoch_goes_to_the_next(
             await trio.sleep(1.0)
             peers[0].resign()
             lead = peers[1].lead(2)
-            lead.output.finish(Outcome(CANCELLED, None))
+            lead.life.finish(Outcome(CANCELLED, None))
             world.tell(peers[1], 2)
 
         nursery.start_soon(change)
@@ -530,7 +531,7 @@ async def test_outcome_is_to_be_had_at_each_replica(
 ) -> None:
     lead = peers[0].lead(3)
     lead.output.write_at(1, lead.output.log(1).length, b"result")
-    lead.output.finish(DONE)
+    lead.life.finish(DONE)
     shown = lead.describe()
     for peer in peers[:3]:
         if peer is not peers[0]:
@@ -553,7 +554,7 @@ async def test_replica_that_has_missed_the_end_does_not_supply_the_list_of_files
     autojump_clock: Clock, world: World, peers: list[Peer]
 ) -> None:
     lead = peers[0].lead(1)
-    lead.output.finish(DONE)
+    lead.life.finish(DONE)
     peers[1].follow()
     peers[2].follow()
     archive(peers[2], lead.describe())
@@ -667,7 +668,7 @@ async def test_two_outcomes_are_shown(
     shown, _ = await peers[1].ask()
     assert (shown.branch, shown.recovered) == ("aa", True)
     assert shown.conflicts == [Conflict("bb", CANCELLED, IDS[1].hex())]
-    assert peers[1].jobs.known()[JOB].conflict is True
+    assert peers[1].jobs.rows.known()[JOB].conflict is True
 
 
 def test_keepers_are_named_once_and_never_this_peer(tmp_path: Path) -> None:

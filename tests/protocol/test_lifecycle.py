@@ -2,7 +2,8 @@
 
 from itertools import product
 
-from grid.protocol.lifecycle import BEGUN, PHASES, ROLES, Event, Life, Phase, Role, step
+from grid.protocol.lifecycle import BEGUN, PHASES, ROLES, Event, Life, Phase, Role, is_legal, step
+from grid.scheduler.job_life import JobLife
 
 
 def after(*events):
@@ -52,3 +53,19 @@ def test_late_news_of_its_wait_leaves_a_job_begun():
 def test_dormant_job_keeps_the_time_at_which_it_began_to_close():
     life = after(Event.ELECTED, Event.NO_ROOM, Event.PUT_TO_SLEEP, Event.DEPOSED, Event.CLOSED)
     assert life == (Phase.QUEUED, Role.DORMANT, 2)
+
+
+def test_late_and_repeated_events_are_legal():
+    assert is_legal(after(Event.OUTCOME_STORED), Event.SCRIPT_EXITED)
+    assert is_legal(after(Event.NO_ROOM, Event.ADMITTED), Event.ADMITTED)
+    assert is_legal(after(Event.ELECTED, Event.PUT_TO_SLEEP), Event.DEPOSED)
+
+
+def test_illegal_event_is_logged_and_changes_nothing(tmp_path, caplog):
+    life = JobLife(tmp_path)
+    life.advance(Event.NO_ROOM)
+    assert not caplog.records
+    life.advance(Event.SCRIPT_EXITED)
+    assert life.phase is Phase.QUEUED
+    assert [record.levelname for record in caplog.records] == ["ERROR"]
+    assert "SCRIPT_EXITED, which is illegal in the phase queued" in caplog.text

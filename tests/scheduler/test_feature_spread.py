@@ -71,9 +71,10 @@ def test_feature_does_not_spread_to_more_files(feature: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("feature", [name for name in FEATURES if name != "gpus"])
-def test_run_of_a_job_names_no_extension(feature: str) -> None:
-    assert "grid/scheduler/job_run.py" in words_by_file()
-    assert "grid/scheduler/job_run.py" not in other_files_naming(feature)
+@pytest.mark.parametrize("name", ["job_run", "execution", "conclusion"])
+def test_run_of_a_job_names_no_extension(feature: str, name: str) -> None:
+    assert f"grid/scheduler/{name}.py" in words_by_file()
+    assert f"grid/scheduler/{name}.py" not in other_files_naming(feature)
 
 
 def test_only_identifiers_count() -> None:

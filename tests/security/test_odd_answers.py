@@ -101,7 +101,9 @@ def job_list(*told: Any) -> JobList:
     mesh = SimpleNamespace(request=request, counters={"malformed": 0})
     archive = SimpleNamespace(newest=lambda count: [], count_listed=int, matching=lambda *_: [])
     return JobList(
-        SimpleNamespace(me=b"me", known=lambda also: {}, archived=archive, owners=Owners()),
+        SimpleNamespace(
+            jobs=SimpleNamespace(me=b"me", owners=Owners()), known=lambda also: {}, archive=archive
+        ),
         node,
         mesh,
         PRESENCE,

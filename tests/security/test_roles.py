@@ -98,7 +98,14 @@ def meeting(role: str, policy: Policy | None = None, owner: bytes = b"") -> Acce
     board = JobBoard()
     board.hear(JOB, spec(), announcement(), math.inf)
     parts: Any = SimpleNamespace(
-        me=LEADER.id, board=board, get=lambda job: None, hello=lambda peer: None, owners=Owners()
+        me=LEADER.id,
+        board=board,
+        needs=board.needs,
+        announced=board.get,
+        announced_spec=board.spec,
+        get=lambda job: None,
+        hello=lambda peer: None,
+        owners=Owners(),
     )
     trust: Any = SimpleNamespace(policy=Policy(), was_changed=False)
     access = Access(MEMBERSHIP, trust, parts, parts, parts)

@@ -36,7 +36,7 @@ def test_detaching_ends_with_a_warning_if_the_leader_changes_before_the_files_ar
 
     async def resign_soon(laptop):
         await trio.sleep(3)
-        (run,) = laptop.peer.jobs.led.values()
+        (run,) = laptop.peer.jobs.runs()
         run.replica.resign()
 
     async def plot(story, laptop, one, two):
@@ -67,7 +67,7 @@ def replica_on(host):
 def test_closing_the_laptop_of_two_machines_neither_restarts_the_script_nor_holds_output():
     async def plot(story, laptop, desk):
         assert (await story.detach(**PATIENT))["can_close"]
-        (run,) = desk.peer.jobs.led.values()
+        (run,) = desk.peer.jobs.runs()
         assert run.scheduler.replayer is None
         await laptop.kill()
         assert await seconds_until(lambda: run.replica.voters == (desk.identity.id,)) < 2
@@ -100,7 +100,7 @@ def test_output_is_not_held_back_if_the_job_has_returned_to_the_detached_laptop(
         await story.detach(**PATIENT)
         await trio.sleep(1)
         replica_on(desk).resign()
-        await seconds_until(lambda: laptop.peer.jobs.led)
+        await seconds_until(lambda: laptop.peer.jobs.runs())
         await laptop.kill()
         assert await story.finishes(desk, 90) == desk.name
 
@@ -124,11 +124,11 @@ def test_output_is_not_held_back_if_the_leader_of_two_machines_leaves(latency_s)
 def test_a_strict_job_of_two_machines_stays_and_pauses():
     async def plot(story, laptop, desk):
         assert not (await story.detach(strict=True, script_on="here"))["can_close"]
-        assert laptop.peer.jobs.led
+        assert laptop.peer.jobs.runs()
         await laptop.kill()
         await trio.sleep(20)
         assert len(replica_on(desk).voters) == 2
-        assert not desk.peer.jobs.led
+        assert not desk.peer.jobs.runs()
 
     play(plot, 2)
 
@@ -138,7 +138,7 @@ def test_ending_a_submit_that_shows_the_job_hands_the_job_over():
         params = {"submission": story.submission(**PATIENT)}
         with trio.move_on_after(3):
             await laptop.ask("submit", params, lambda *event: None)
-        await seconds_until(lambda: desk.peer.jobs.led)
+        await seconds_until(lambda: desk.peer.jobs.runs())
         await laptop.kill()
         assert await seconds_until(lambda: replica_on(desk).voters == (desk.identity.id,)) < 2
 
@@ -235,7 +235,7 @@ def test_failure_during_the_wait_for_the_start_is_reported(monkeypatch):
 
     async def plot(story, laptop):
         async def fail_and_report(held, *arguments):
-            laptop.peer.jobs.led[held.job].end("failed", 125, "the folder is gone", "failed")
+            laptop.peer.jobs.run_of(held.job).end("failed", 125, "the folder is gone", "failed")
             return await report(held, *arguments)
 
         monkeypatch.setattr(job_commands, "report", fail_and_report)

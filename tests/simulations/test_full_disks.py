@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 
 def leader_first(hosts):
-    return sorted(hosts, key=lambda host: not host.peer.jobs.led)
+    return sorted(hosts, key=lambda host: not host.peer.jobs.runs())
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])

@@ -92,13 +92,13 @@ def play(monkeypatch):
 def test_results_outlast_every_machine_that_had_them(play, how):
     async def plot(story, *hosts):
         await story.finish(hosts[0], replicas=2)
-        ended_s = hosts[0].peer.jobs.archived.kept_until_s(story.id)
+        ended_s = hosts[0].peer.archive.kept_until_s(story.id)
         while len(up := [host for host in hosts if host.up]) > 1:
-            await getattr(max(up, key=lambda host: story.id in host.peer.jobs.archived), how)()
+            await getattr(max(up, key=lambda host: host.peer.jobs.is_archived(story.id)), how)()
             await trio.sleep(30 if how == "kill" else 0)
             await story.checks.results(story.job)
         assert await story.unreachable(up[0]) == 0
-        assert up[0].peer.jobs.archived.kept_until_s(story.id) == pytest.approx(ended_s, abs=5)
+        assert up[0].peer.archive.kept_until_s(story.id) == pytest.approx(ended_s, abs=5)
 
     play(plot, 5)
 
@@ -211,7 +211,7 @@ def test_machine_that_was_off_finds_an_ended_job_through_a_neighbour_without_it(
         late.start(story.nursery)
         await trio.sleep(10)
         job = JobId(bytes.fromhex(story.job.id))
-        neighbour = next(host for host in others if job not in host.peer.jobs.archived)
+        neighbour = next(host for host in others if not host.peer.jobs.is_archived(job))
         assert late.peer.board.get(job) is None
         # In a large grid, it would be connected to none of the job's machines.
         monkeypatch.setattr(
@@ -238,7 +238,7 @@ def test_expiry_stops_a_replica_but_deletes_no_other_machines_results(play):
         await laptop.kill()
         await story.finishes(desk)
         await trio.sleep(15)
-        desk.peer.jobs.archived.keep_s = 0
+        desk.peer.archive.keep_s = 0
         await trio.sleep(10)
         await patient.kill()
         await story.restart(desk)
@@ -268,10 +268,10 @@ def test_only_the_owners_signed_order_removes_a_job(play):
             params = {"notice": codec.encode(notice).hex()}
             with pytest.raises(ControlError) as caught:
                 await answers.answer(story.id, "forget", params, stranger.identity.id)
-            assert (caught.value.code, story.id in desk.peer.jobs.archived) == ("not-owner", True)
+            assert (caught.value.code, desk.peer.jobs.is_archived(story.id)) == ("not-owner", True)
         params = {"notice": codec.encode(real).hex()}
         await answers.answer(story.id, "forget", params, stranger.identity.id)
-        assert story.id not in desk.peer.jobs.archived
+        assert not desk.peer.jobs.is_archived(story.id)
 
     play(plot, 3, one_owner=False)
 

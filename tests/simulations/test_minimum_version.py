@@ -140,7 +140,7 @@ class Story(test_takeover.Story):
         while not self.raising.is_set():
             await trio.sleep(0.02)
             for host in self.hosts:
-                if host.up and host.name in self.having("of") and host.peer.jobs.led:
+                if host.up and host.name in self.having("of") and host.peer.jobs.runs():
                     self.replica(host).resign([each.identity.id for each in self.upgraded()])
 
     def upgraded(self):
@@ -320,7 +320,7 @@ def test_the_leader_dies_while_it_raises_the_minimum_version(play, after_s):
     async def plot(story, *hosts):
         await story.begin_old_job()
         await story.lead_on_new_machine()
-        (leader,) = [host for host in story.upgraded() if host.peer.jobs.led]
+        (leader,) = [host for host in story.upgraded() if host.peer.jobs.runs()]
         await trio.sleep(after_s)
         await leader.kill()
         story.go.set()

@@ -225,7 +225,7 @@ def test_an_outcome_that_can_not_be_told_is_a_failure_for_all_who_follow(
             raise error
         return pack_shown(shown)
 
-    monkeypatch.setattr("grid.scheduler.job_run.pack_shown", pack)
+    monkeypatch.setattr("grid.scheduler.conclusion.pack_shown", pack)
     made: list[Untold] = []
 
     def make(*arguments: Any) -> World:

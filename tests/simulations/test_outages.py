@@ -277,7 +277,7 @@ def test_job_survives_any_number_of_outages_with_a_state_of_bounded_size(outages
             two.freezer.thaw()
             assert await story.until(lambda: len(replica().voters) == 2, 60)
             await trio.sleep(1)
-            announcement = one.peer.jobs.board.get(story.id).announcement
+            announcement = one.peer.jobs.announced(story.id).announcement
             sizes.append(len(encode_state(replica().job_state)) + len(codec.encode(announcement)))
         assert len(replica().branch.ancestors) == branches.DEPTH_MAX
         assert max(sizes) < 1.2 * sizes[branches.DEPTH_MAX]

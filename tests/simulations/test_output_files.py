@@ -211,7 +211,7 @@ def test_job_pauses_while_the_disks_are_full_and_loses_nothing(play, monkeypatch
         reasons = (await story.ask(desk, "explain"))["reasons"]
         assert reasons[0]["text"] == pauses.PAUSED
         assert (await story.ask(desk, "show"))["paused"] == pauses.WHY
-        stderr = next(iter(laptop.peer.jobs.hosted.values())).output.stderr.read(0, 1000).decode()
+        stderr = next(iter(laptop.peer.jobs.hosted_jobs())).output.stderr.read(0, 1000).decode()
         assert stderr.count(pauses.PAUSED) == 1
         assert 0 < story.runs.total() < TASKS
         files[0] = 10_000

@@ -52,7 +52,7 @@ def slots(host):
 
 
 def run_on(story, host):
-    return host.peer.jobs.led.get(JobId(bytes.fromhex(story.job.id)))
+    return host.peer.jobs.run_of(JobId(bytes.fromhex(story.job.id)))
 
 
 def workers(host):

@@ -27,9 +27,9 @@ def test_job_is_served_until_its_time_is_over_on_the_last_machine():
         server.start(story.nursery)
         await server.ready.wait()
         for host, keep_s in ((laptop, 1), (desk, 1), (server, 40)):
-            host.peer.jobs.archived.keep_s = keep_s
+            host.peer.archive.keep_s = keep_s
         await trio.sleep(10)
-        assert [len(host.peer.jobs.archived) for host in story.hosts] == [0, 0, 1]
+        assert [len(host.peer.archive) for host in story.hosts] == [0, 0, 1]
         shown = await story.ask(laptop, "show")
         assert shown["kept_until_s"] == shown["ended_s"] + 40
         assert await states(laptop) == ["finished"]

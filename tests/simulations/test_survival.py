@@ -45,7 +45,7 @@ async def until(condition):
 
 
 def run_on(story, host):
-    run = host.peer.jobs.led.get(JobId(bytes.fromhex(story.job.id))) if host.up else None
+    run = host.peer.jobs.run_of(JobId(bytes.fromhex(story.job.id))) if host.up else None
     return run if run and not run.abandoned else None
 
 

@@ -43,7 +43,7 @@ class Follower:
         self.final = False
 
     async def ask(self, wait_s: float = 0.0) -> dict[str, Any]:
-        answer, body = await self.output.poll({**self.at, "wait_s": wait_s})
+        answer, body = await self.life.poll({**self.at, "wait_s": wait_s})
         (out_at, out_size), (err_at, err_size) = answer.stdout, answer.stderr
         assert (out_at, err_at) == (self.at["stdout"], self.at["stderr"])
         self.out += body[:out_size]

@@ -21,10 +21,9 @@ from grid.ipc.answers.jobs import Description
 from grid.protocol import answers, codec
 from grid.protocol.codec import BlobSizes, SizedBlob
 from grid.protocol.job import JobId, JobSpec, Outcome, SignedSpec, first_leader, job_id
-from grid.protocol.lifecycle import Event
 from grid.protocol.messages import Announcement, decode
+from grid.scheduler.job_life import JobLife
 from grid.scheduler.summary import describe
-from grid.storage.job_output import JobOutput
 
 ALONE: Final = "alone"
 """An empty file that marks a `grid.connect()` job, which has no replicas on other peers."""
@@ -72,22 +71,19 @@ class ArchivedJob:
         outcome: Outcome,
         folder: Path,
         shown: Description,
-        output: JobOutput | None = None,
+        life: JobLife | None = None,
     ) -> None:
         self.job = job
         self.spec = spec
         self.outcome = outcome
-        self.output = output or JobOutput(folder)
-        # Any output that the outcome counts, but that this peer lacks, is recorded as a gap.
-        self.output.stdout.expect(outcome.stdout_bytes)
-        self.output.stderr.expect(outcome.stderr_bytes)
-        self.output.outcome = outcome
-        self.output.advance(Event.ARCHIVED)
+        self.life = life or JobLife(folder)
+        self.life.archive(outcome)
+        self.output = self.life.output
         self.shown = shown
         """The leader's final description of the job."""
         self.errors = shown.errors or {}
         """The tracebacks of some failed tasks, by "stage:index"."""
-        if output is None:
+        if life is None:
             # `prints` is a buffer of the text that tasks printed. The buffer exists only in memory,
             # so it is empty for a job that is loaded from disk.
             self.output.prints.whole = False

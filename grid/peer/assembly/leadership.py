@@ -7,7 +7,7 @@ passes through the main parts in this order:
 2. `hosted` creates the log, and reacts to its commits and elections.
 3. When this peer is elected, `led` creates a *run*, which executes the job for one Raft term.
    `gossip` announces the job to the grid.
-4. The run waits in `Leadership._await_turn`, and then starts the script.
+4. The run waits in `admission`, and then starts the script.
 5. After the job has ended, `repair` keeps enough copies of its results until `retention` or
    `removals` deletes them.
 
@@ -42,6 +42,7 @@ from grid.peer.kept.owner_requests import OwnerRequests
 from grid.peer.kept.removals import Removals
 from grid.peer.kept.repair import Repair
 from grid.peer.policy.quarantine import Quarantine
+from grid.peer.queue import admission
 from grid.peer.queue.dormancy import Dormancy
 from grid.peer.queue.job_queue import JobQueue
 from grid.peer.queue.offers import Offers
@@ -52,7 +53,6 @@ from grid.peer.reuse.requests import ReuseRequests
 from grid.peer.reuse.retries import Retries
 from grid.peer.steps.waiting import Dependencies
 from grid.peer.takeover.readiness import Readiness
-from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.successors import Candidates
 from grid.protocol.job import JobSpec, open_spec
 from grid.protocol.messages import Offer, Reserve
@@ -77,8 +77,7 @@ class Leadership:
         machine = local.machine
         mesh = net.mesh
         post = net.outgoing.post
-        # This is the nursery for the parts' background tasks.
-        supervisor = net.supervisor
+        nursery = net.supervisor
         # Disk space. Loading the ended jobs raises the store's quota, so it must come before
         # `CopyHolder` gets its fraction of that quota.
         self.retention = local.load_ended_jobs()
@@ -87,7 +86,7 @@ class Leadership:
         self.gossip = Gossip(
             jobs.me,
             membership.grid,
-            jobs.board,
+            local.board,
             net.node,
             mesh,
             net.outgoing,
@@ -95,7 +94,7 @@ class Leadership:
             local.rng,
             lambda job, entry: self.hosted.heard(job, entry),
             lambda job, leader: self.cancellations.heard_running(job, leader),
-            Witnesses(jobs.me, jobs.board, lambda *asked: self.replicas.survey(*asked), supervisor),
+            Witnesses(jobs.me, local.board, lambda *asked: self.replicas.survey(*asked), nursery),
         )
         # `--verify`, and the list of the machines that it has caught returning wrong results.
         self.quarantine = Quarantine(
@@ -106,10 +105,10 @@ class Leadership:
         )
         # Running scripts: whether this machine is willing, whether it is able, and the runs.
         self.rest_controller = RestController(
-            local.home, local.profile, machine, mesh, net.outgoing, supervisor
+            local.home, local.profile, machine, mesh, net.outgoing, nursery
         )
         self.readiness = Readiness(
-            work.services, jobs, supervisor, lambda: local.profile.leaving, net.mesh.connected
+            work.services, jobs, nursery, lambda: local.profile.leaving, net.mesh.connected
         )
         self.led = LedJobs(
             membership.identity,
@@ -121,23 +120,23 @@ class Leadership:
             net.outgoing,
             verification,
             copies,
-            supervisor,
+            nursery,
             net.access,
             self.readiness,
             Candidates(jobs, mesh, self._may_replicate, lambda: self.submissions.connect_widely()),
-            self._await_turn,
+            lambda: self.admission,
             work.helper,
         )
         # Commands about existing jobs, such as `grid show`, `cancel`, `retry` and `jobs`.
         self.file_servers = FileServers(work.services, mesh, work.services.name_of)
         self.queries = JobQueries(self._answers(work.services), mesh, membership.grid)
         self.cancellations: Cancellations = Cancellations(
-            local.home.path / "jobs.cancelled", self.queries, supervisor
+            local.home.path / "jobs.cancelled", self.queries, nursery
         )
         self.reuse: ReuseRequests = ReuseRequests(self.queries, store, net.fetcher, membership)
         self.retries = Retries(self.reuse)
         self.job_list = JobList(
-            jobs,
+            local.rows,
             net.node,
             mesh,
             net.presence,
@@ -147,7 +146,7 @@ class Leadership:
         )
         # The jobs' Raft replicas. `dormancy` closes those of waiting jobs to save resources.
         self.hosted: HostedJobs = HostedJobs(
-            jobs, self.led, self.queries, work.helper, store, copies, supervisor, self._replicas
+            jobs, self.led, self.queries, work.helper, store, copies, nursery, self._replicas
         )
         self.replicas: ReplicaManager = self.hosted.replicas
         self.dormancy: Dormancy = Dormancy(self.hosted)
@@ -160,7 +159,7 @@ class Leadership:
             jobs,
             mesh,
             net.inventory,
-            supervisor,
+            nursery,
             self._send,
             lambda: self.job_queue.request_round(),
         )
@@ -174,13 +173,16 @@ class Leadership:
         self.job_queue: JobQueue = JobQueue(placer, self.dormancy)
         # Ended jobs: finding their files, passing them on for `--after`, and copying or removing
         # them.
-        self.holdings = Holdings(jobs, local.profile, mesh, net.node, net.fetcher)
+        self.holdings = Holdings(jobs, local.archive, local.profile, mesh, net.node, net.fetcher)
         self.dependencies = Dependencies(self.queries, self.holdings, self.job_list)
+        self.admission: admission.Admission = admission.Admission(
+            self.dependencies, self.led.kept, self.rest_controller.scripts, self.job_queue
+        )
         self.adoption = Adoption(self.hosted, self.holdings, net.access)
         self.repair = Repair(jobs, self.holdings, self.adoption, net.access)
         self.removals = Removals(self.hosted, self.holdings, membership)
         self.owner_requests: OwnerRequests = OwnerRequests(
-            jobs, self.queries, membership, self.removals, supervisor
+            jobs, self.queries, membership, self.removals, nursery
         )
         # New jobs from this machine's user.
         self.submissions: Submissions = Submissions(
@@ -197,28 +199,6 @@ class Leadership:
             placer.place,
         )
 
-    async def _await_turn(self, run: ReplicatedRun) -> None:
-        """Wait until a job that this peer has been elected to lead may start its script here.
-
-        1. Wait for the jobs of `--after` to end.
-        2. If another voter is better suited, for example because this machine is paused, try
-           briefly to hand it the leadership.
-        3. Wait until the queue admits the job.
-
-        The call is cancelled if the job moves to another leader meanwhile.
-        """
-        await self.dependencies.wait(run)
-        if running_script := await self.led.kept.check(run.replica):
-            # The script's process from an earlier term is still running here and has kept its
-            # reservation, so the job doesn't queue again. `--timeout` counts from that start.
-            run.began_s = running_script.began_s
-            return
-        # Skip step 2 if the queue is about to choose the script's machine anyway. It may do that
-        # only for a job that has a `placement`.
-        if run.spec.placement is None or not self.job_queue.must_queue(run):
-            await self.rest_controller.scripts.elected(run)
-        await self.job_queue.admit(run)
-
     def _send(self, peer: PeerId, message: Reserve | Offer) -> None:
         """Deliver a message of the queue, which treats this machine like any other."""
         if peer != self._local.jobs.me:
@@ -232,7 +212,7 @@ class Leadership:
         """Build the part that answers questions about this peer's jobs."""
         net = self._net
         return JobAnswers(
-            self._local.jobs,
+            self._local.rows,
             net.access.check_cancel,
             refusing=lambda spec: net.access.explain(spec) + net.links.explain(),
             for_owner=lambda *asked: self.owner_requests.answer(*asked),
@@ -270,7 +250,7 @@ class Leadership:
                 has_left=net.node.has_left,
                 runs=self._may_replicate,
                 revoked=lambda: net.members.out,
-                needs=local.jobs.board.needs,
+                needs=local.jobs.needs,
                 has_room=lambda: has_room(local.store),
             ),
             name=local.names.look_up,
@@ -287,4 +267,4 @@ class Leadership:
         """Return True if the peer may also keep the job's log, and so run its script."""
         access = self._net.access
         features = access.features_of(peer) or ()
-        return self._may_run(peer, spec) and not access.jobs.board.needs.missing(spec, features)
+        return self._may_run(peer, spec) and not access.jobs.needs.missing(spec, features)

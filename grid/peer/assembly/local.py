@@ -15,10 +15,11 @@ from typing import Final
 
 from dht.core.membership import Membership
 from dht.network import Network
-from grid.peer.archive.archive import KEEP_S
+from grid.peer.archive.archive import KEEP_S, Archive
 from grid.peer.archive.retention import Retention, delete_pinned
 from grid.peer.home import Home, JoinOptions
 from grid.peer.job_registry import JobRegistry
+from grid.peer.jobs.job_rows import JobRows
 from grid.peer.machine import Machine
 from grid.peer.members.directory import Directory
 from grid.peer.members.membership import load_roster
@@ -78,16 +79,13 @@ class Local:
         )
         if options.memory_bytes:
             self.slots.pool.offer_bytes = options.memory_bytes
+        self.board = board
+        unpin = functools.partial(delete_pinned, self.store)
+        self.archive = Archive(home.jobs, me, self.store.pin, unpin, options.keep_s or KEEP_S)
         self.jobs = JobRegistry(
-            home.jobs,
-            me,
-            board,
-            functools.partial(delete_pinned, self.store),
-            self.store.pin,
-            names=self.names.series,
-            keep_s=options.keep_s or KEEP_S,
-            owners=Owners(home.owners),
+            home.jobs, me, board, self.archive, self.names.series, Owners(home.owners)
         )
+        self.rows = JobRows(self.jobs, self.archive)
         # This call records the name of this machine's user as that of its owner.
         self.jobs.owners.label(membership.owner.hex(), user(), me.hex())
         trust = TrustList(
@@ -113,7 +111,7 @@ class Local:
         self.jobs.load()
         disk = shutil.disk_usage(self.home.jobs)
         retention = Retention(
-            self.jobs.archived,
+            self.archive,
             self.jobs.is_open,
             self.store,
             disk.total,

@@ -97,7 +97,7 @@ class Work:
             is_local_grid=options.throwaway,
             relinked=self.files.relinked,
             refusal=net.access.refusal,
-            needs=jobs.board.needs.of,
+            needs=jobs.needs.of,
             trusts=net.access.trusts,
             members=lambda job, spec: self.wheels.members(job, spec),
             wall_s=local.machine.wall_s,
@@ -107,12 +107,12 @@ class Work:
         self.helper = Helper(
             self.services,
             local.membership.identity,
-            jobs.board,
+            local.board,
             net.mesh,
             net.outgoing,
             net.supervisor,
             local.rng,
-            lambda job: job in jobs.led,
+            jobs.leads,
         )
         # A peer that was killed may have left the working folders of its jobs behind.
         trees.remove(home.workspaces)

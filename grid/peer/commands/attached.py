@@ -29,10 +29,19 @@ from grid.ipc import wire
 from grid.ipc.control_client import plain
 from grid.packing import notebook
 from grid.peer.control import Call
-from grid.protocol.job import CANCELLED, FAILED, FINISHED, SESSION_SCRIPT, JobKind, Outcome, job_id
+from grid.protocol.job import (
+    CANCELLED,
+    FAILED,
+    FINISHED,
+    SESSION_SCRIPT,
+    JobId,
+    JobKind,
+    JobSpec,
+    Outcome,
+    job_id,
+)
 from grid.scheduler.driver import serve_driver
-from grid.scheduler.job_run import JobRun
-from grid.scheduler.scheduler import Scheduler
+from grid.scheduler.job_run import JobRun, Links
 from grid.worker.processes.channel import ChildGone
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.process import Child
@@ -47,17 +56,36 @@ if TYPE_CHECKING:
 class AttachedJob(JobRun):
     """The run of a job whose driver is at the other end of a connection to the control socket."""
 
-    stream: trio.SocketStream
-    _attached_driver: Child | None = None
+    def __init__(
+        self,
+        job: JobId,
+        spec: JobSpec,
+        services: Services,
+        links: Links,
+        stream: trio.SocketStream,
+        caller: Caller,
+    ) -> None:
+        super().__init__(job, spec, services, links)
+        self._stream = stream
+        self._caller = caller
+        self._attached_driver: Child | None = None
 
-    async def _drive(
-        self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery
-    ) -> Outcome:
-        assert self.caller is not None
+    async def _run(self) -> Outcome:
+        async with self.execution.opened(caller=self._caller) as tenancy:
+            place = await tenancy.opened()
+            self._connect(place, self._fail_for_limit)
+            async with self._keeping_files(place):
+                outcome = await self._serve_caller(place)
+            await self.conclusion.write_if_room(outcome, self.execution)
+        return outcome
+
+    async def _serve_caller(self, place: Workspace) -> Outcome:
+        scheduler, nursery = self.scheduler, self.execution.nursery
+        assert scheduler is not None
         for _ in range(min(2, self._services.slots.free)):
             place.runner.start_worker()
         # `Child` polls its socket itself, so the connection is detached from trio.
-        connection = socket.socket(fileno=self.stream.socket.detach())
+        connection = socket.socket(fileno=self._stream.socket.detach())
         driver = self._attached_driver = Child("driver", connection, None)
         nursery.start_soon(driver.write)
         # The field `base_snapshot` of the setup message normally names the folder with the job's
@@ -68,18 +96,18 @@ class AttachedJob(JobRun):
             msgspec.structs.replace(
                 place.setup,
                 role="driver",
-                workdir=self.caller.workdir,
+                workdir=self._caller.workdir,
                 base_snapshot=relative_workdir,
             )
         )
-        error = await serve_driver(driver, scheduler, place, nursery, self.extensions)
+        error = await serve_driver(driver, scheduler, place, nursery, self.execution.extensions)
         if error:
             return Outcome(FAILED, None, error)
         cancelled = scheduler.ledger.has_cancelled
         return Outcome(CANCELLED if cancelled else FINISHED, None if cancelled else 0)
 
-    def _printed(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
-        super()._printed(peer, stage, index, fd, data)
+    def printed(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
+        super().printed(peer, stage, index, fd, data)
         assert self.scheduler is not None
         if self._attached_driver is not None:
             with suppress(ChildGone):
@@ -128,8 +156,6 @@ async def run_attached(
         services = replace(services, slots=Slots(services.slots.pool, 0))
     stream = await call.takeover({"notes": [*plain(notes), *submissions.notes(spec, submission)]})
     try:
-        run = AttachedJob(job_id(signed.payload), spec, services, led.connect)
-        run.stream = stream
         environment = Environment.caller(str(params["executable"]), path, str(params["prefix"]))
         library_folders = filter(
             os.path.isabs, str(params.get("library_path", "")).split(os.pathsep)
@@ -137,10 +163,14 @@ async def run_attached(
         environment = replace(
             environment, library_path=(*library_folders, *environment.library_path)
         )
-        run.caller = Caller(environment, os.path.join(cwd, "session"), cwd)
+        caller = Caller(environment, os.path.join(cwd, "session"), cwd)
+        # The job has no replicas, but the files that its tasks store on other peers still need
+        # copies.
+        links = led.links(signed, spec, replicas=())
+        run = AttachedJob(job_id(signed.payload), spec, services, links, stream, caller)
         led.start_alone(run, signed, pins)
     except OSError:
         services.store.unpin(pins)
         raise
-    while run.output.outcome is None:
+    while run.life.outcome is None:
         await run.output.updated.park()

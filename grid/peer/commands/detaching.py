@@ -32,12 +32,13 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.peer.takeover.detach_wait import until_durable
-from grid.peer.takeover.replicated_run import ReplicatedRun, is_placed_script
+from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.standby import until_standby
 from grid.peer.takeover.successors import PAUSE_S_MIN, REASONS_MAX, Candidates
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.job import JobId, JobSpec
 from grid.protocol.lifecycle import WAITING
+from grid.protocol.queueing import is_placed_script
 from grid.replication.absence import DETACHED
 from grid.replication.state.events import Noted
 
@@ -107,8 +108,8 @@ class Detaching:
                 return warning, []
             await report(None)
             warning, remarks = await until_standby(self.candidates, job)
-            hosted_job = self.candidates.jobs.hosted.get(job)
-            if warning or hosted_job is None or hosted_job.output.outcome is not None:
+            hosted_job = self.candidates.jobs.hosted_job(job)
+            if warning or hosted_job is None or hosted_job.life.outcome is not None:
                 return warning, remarks
             if idle_reasons := await self._why_all_idle(hosted_job.spec):
                 return (
@@ -149,19 +150,16 @@ class Detaching:
         with trio.move_on_after(HAND_OVER_S), suppress(NotLeadingError):
             await replica.committed(replica.propose([Noted(DETACHED, jobs.me)]))
             # Once the queue has chosen a script's machine, the job goes there and stays there.
-            is_placed = is_placed_script(run.spec) and run.output.life.phase not in WAITING
-            # `run.place` is the job's workspace on this machine, if one is open.
+            is_placed = is_placed_script(run.spec) and run.life.phase not in WAITING
             is_busy = run.place is not None and run.place.runner.held_s > BUSY_S
             # A machine that would rather not run scripts, such as another owner's workstation,
             # would pass the job straight back (see `grid.peer.rest.scripts`).
             if stays or is_placed or is_busy or self.neighbours.reluctance(other, run.spec):
                 return
-            # Repeat the handover until the list of jobs shows the new leader. `abandoned` means
-            # that this peer has already stepped down. `is_concluding` means that the job is about
-            # to end.
-            while (entry := jobs.board.get(run.job)) is not None and entry.leader != other:
+            # Repeat the handover until the list of jobs shows the new leader.
+            while (entry := jobs.announced(run.job)) is not None and entry.leader != other:
                 if not run.abandoned:
                     if run.is_concluding:
                         return
-                    await run.hand_over([other])
+                    await run.log.hand_over([other])
                 await trio.sleep(PAUSE_S_MIN)

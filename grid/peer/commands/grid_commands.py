@@ -96,7 +96,8 @@ class GridCommands:
         With the parameter "without_jobs", the cost does not depend on the number of jobs.
         """
         me = self.jobs.me
-        jobs = [] if call and call.params.get("without_jobs") else [*self.jobs.known().values()]
+        local = self.job_list.local
+        jobs = [] if call and call.params.get("without_jobs") else [*local.known().values()]
         rows, occupancies = await self._survey(jobs)
         unreachable = self.links.unreachable()
         self._add_absent(rows, unreachable)
@@ -127,7 +128,7 @@ class GridCommands:
             me=me.hex(),
             peers=[own_row, *sorted(rows.values(), key=lambda row: (row.name, row.id))],
             jobs=job_rows[:STATUS_JOBS_MAX],
-            jobs_known=self.jobs.archived.count_listed({row.id for row in job_rows}),
+            jobs_known=local.archive.count_listed({row.id for row in job_rows}),
             alone=self.disconnection.why(),
             updates=updates,
             # Events are timed by trio's clock, which is converted to Unix time here.

@@ -186,7 +186,7 @@ class Commands:
             with _submission_errors():
                 job = await self.hosted.found(spec, signed_spec, blobs, pin_owner, env_key)
             # This is this peer's record of the job, or None if it doesn't host the job.
-            hosted_job = self.hosted.jobs.hosted.get(job)
+            hosted_job = self.hosted.jobs.hosted_job(job)
             await call.event("submitted", Accepted(job.hex()))
             warning, reasons = await self.detaching.detach(
                 job, progress, stays=script_machine == "here"
@@ -209,7 +209,7 @@ class Commands:
             accepted.status, queue_notes = await report(
                 hosted_job, script_machine, queue.starts.placer, self.queries
             )
-            accepted.state, accepted.notes = hosted_job.state, [*plain(queue_notes), *notes]
+            accepted.state, accepted.notes = hosted_job.life.state, [*plain(queue_notes), *notes]
             accepted.warnings = [str(note) for note in queue_notes if isinstance(note, WarningNote)]
         # The job may have failed while `report` waited for its start.
         description = self.hosted.jobs.describe(job)
@@ -225,7 +225,7 @@ class Commands:
                 "check can stop that owner from cheating. To keep it here, use --replicas 1"
             ]
         # The board has the newest announcement that this peer has heard about each job.
-        entry = self.hosted.jobs.board.get(job)
+        entry = self.hosted.jobs.announced(job)
         announced_leader = entry.leader if entry else None
         # A job with a placement will move to the machine `on`, which will then lead it.
         leader = PeerId(spec.placement.on) if spec.placement else announced_leader

@@ -153,7 +153,7 @@ class Notifications:
         last_known_s = trio.current_time()
         while True:
             # Announcements arrive anyway, so a running job costs no requests.
-            while recently_live(self.queries.local.jobs.board.get(job)):
+            while recently_live(self.queries.local.jobs.announced(job)):
                 await trio.sleep(CHECK_S)
                 last_known_s = trio.current_time()
             try:

@@ -6,8 +6,11 @@ log. The peer that leads the log also runs the job's script.
 The life of a job:
 
 - `submission.py` turns a packed script into a signed job, and chooses the peers for its replicas.
-- `hosted_jobs.py` watches the replicas that this peer stores. It starts a job's script when this
-  peer becomes the leader.
+- `hosted_jobs.py` watches the replicas that this peer stores. `leading.py` starts a job's run
+  when this peer becomes the leader.
+- `output_gaps.py` fetches the output that a replica has missed.
+- `rival_outcomes.py` gives up an outcome that another branch of the job overrules.
+- `copy_requests.py` keeps copies of a job's blobs for its leader.
 - `led_jobs.py` handles the communication with other peers for each job that this peer leads. It
   uses `verification.py` for `--verify`.
 - `hubs.py` combines the messages between a leader and its helpers, once the helpers are many.
@@ -24,6 +27,6 @@ Questions about jobs:
 - `file_servers.py` finds the unresponsive shared folders that block a job.
 - `snapshots.py` collects the files of a running job from its machines.
 - `queries.py` finds the peer that can answer a question about any job.
-- `job_list.py` merges the peers' lists for `grid jobs`.
+- `job_rows.py` lists this peer's jobs, and `job_list.py` merges the peers' lists for `grid jobs`.
 - `cancellations.py` repeats a user's `grid cancel` to every history of the job.
 """

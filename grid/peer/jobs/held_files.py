@@ -98,7 +98,7 @@ class HeldFiles:
 
     def heard_end(self, job: JobId, entry: Entry) -> None:
         """Handle the announcement that a job without a replica here has ended."""
-        if job in self.copy_holder.jobs() and job not in self.jobs.archived:
+        if job in self.copy_holder.jobs() and not self.jobs.is_archived(job):
             self._begin(job, entry)
 
     def _begin(self, job: JobId, end: Outcome | Entry) -> None:
@@ -133,7 +133,7 @@ class HeldFiles:
                         short_id(job),
                         error,
                     )
-                    if self.jobs.archived.was_removed(job) or getattr(error, "code", "") == REMOVED:
+                    if self.jobs.was_removed(job) or getattr(error, "code", "") == REMOVED:
                         return
                 await trio.sleep(backoff.take())
         finally:
@@ -150,8 +150,8 @@ class HeldFiles:
         )
         # While we waited, the user may have run `grid forget`. The job may even be live again, if
         # it had failed on one side of a network split and has gone on running on the other.
-        if blob_sizes and not (self.jobs.archived.was_removed(job) or entry.live):
-            if job not in self.jobs.hosted and job not in self.jobs.archived:
+        if blob_sizes and not (self.jobs.was_removed(job) or entry.live):
+            if not self.jobs.hosts(job) and not self.jobs.is_archived(job):
                 # This machine has no record of the job yet, so create one in the archive.
                 self.jobs.adopt(job, entry.announcement.spec, entry.spec, outcome, description)
             self._record(job, blob_sizes)
@@ -210,7 +210,7 @@ class HeldFiles:
         """
         job = ended.job
         pins = self.copy_holder.store.pins
-        entry = self.jobs.archived.entries[job]
+        entry = self.jobs.archive_entries()[job]
         is_pinned = pins.has(pins_of(job), BlobId(blob))
         # `ended.shown` is the job's final description.
         if not is_pinned or (features.OUTPUTS in ended.shown.needs and not entry.is_spread):
@@ -222,7 +222,7 @@ class HeldFiles:
     def _record(self, job: JobId, held: BlobSizes) -> None:
         """Also keep these blobs for as long as the job is archived. Raises OSError."""
         store = self.copy_holder.store
-        path = self.jobs.folder / job.hex() / folders.HELD
+        path = self.jobs.folders.of(job) / folders.HELD
         # This file lists the blobs on disk, so that they are still kept after a restart.
         held = (folders.sizes_in(str(path)) or {}) | held
         write_file(path, codec.encode(list(held.items())))
@@ -231,4 +231,4 @@ class HeldFiles:
             if (size := store.size(blob)) is not None:
                 # Output files don't count against the store's quota.
                 store.exempt(blob, size)
-        self.jobs.archived.refresh(job)
+        self.jobs.folder_changed(job)

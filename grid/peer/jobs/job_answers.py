@@ -44,7 +44,9 @@ from grid.ipc.answers.values import Hash
 from grid.ipc.control_client import ControlError
 from grid.ipc.watching import task_notes
 from grid.peer.archive.archive import REMOVED
-from grid.peer.job_registry import HostedJob, JobRegistry, KnownJob
+from grid.peer.hosted_job import HostedJob
+from grid.peer.job_registry import KnownJob
+from grid.peer.jobs.job_rows import JobRows
 from grid.peer.jobs.queue_reasons import why_queued
 from grid.peer.jobs.row_reasons import RowReasons
 from grid.peer.takeover.replicated_run import ReplicatedRun
@@ -56,6 +58,7 @@ from grid.protocol.job import CANCELLED, FINAL, RUNNING, JobId, JobSpec, Outcome
 from grid.protocol.lifecycle import WAITING
 from grid.protocol.messages import Announcement, Answer, Ask, Question
 from grid.protocol.transcript import digest as digest_of
+from grid.scheduler.job_life import JobLife
 from grid.scheduler.job_run import JobRun
 from grid.scheduler.obstacles import Machines
 from grid.scheduler.summary import STAGES_TOLD_MAX, machines_in, outcome_of
@@ -108,10 +111,10 @@ class ListQuestion(msgspec.Struct, frozen=True):
 class JobAnswers:
     """Answers questions about the jobs in this peer's registry.
 
-    The fields after `jobs` are functions that other parts of the peer supply.
+    The fields after `rows` are functions that other parts of the peer supply.
     """
 
-    jobs: JobRegistry
+    rows: JobRows
     check_cancel: Callable[[KnownJob, PeerId, bool], None]
     """A function that raises ControlError unless a member may cancel a job. Its last argument is
     true if the user passed `--force`.
@@ -147,6 +150,7 @@ class JobAnswers:
     """The handler of the method "snapshot" (see `grid.peer.jobs.snapshots`)."""
 
     def __post_init__(self) -> None:
+        self.jobs = self.rows.jobs
         for_progress = True
         # `reasons` adds to each row of `grid jobs` the reason why that job waits.
         self.reasons = RowReasons(
@@ -169,7 +173,7 @@ class JobAnswers:
         if method == "snapshot":
             return await self.snapshot(job)
         # 1. Wake a dormant job, unless its stored state is current and suffices for this question.
-        hosted = self.jobs.hosted.get(job)
+        hosted = self.jobs.hosted_job(job)
         if (
             hosted
             and hosted.dormant
@@ -187,8 +191,8 @@ class JobAnswers:
             await self.for_owner(job, method, asker, notice)
             return {}, b""
         # 3. If the job is not here, fail with a code that guides the asker's search.
-        if known_job is None and self.jobs.archived.was_removed(job):
-            error = removed_error(self.jobs, job)
+        if known_job is None and self.jobs.was_removed(job):
+            error = removed_error(self.rows, job)
             # Older releases don't know the error code "removed". Such a release gives up if a
             # leader sends that code, although a replica may still have the job. Questions meant for
             # a leader are therefore answered with "unknown-job", which makes the asker try the
@@ -198,7 +202,7 @@ class JobAnswers:
             raise error
         if known_job is None:
             code = "unknown-job"
-            entry = self.jobs.board.get(job)
+            entry = self.jobs.announced(job)
             if method == "credentials" and entry is not None and not entry.live:
                 # The job has ended, and this peer knows it only from gossip (`board`). The end is
                 # announced only once, so an asker that was off at the time has missed it. In a
@@ -210,11 +214,11 @@ class JobAnswers:
         # 4. Answer the questions that need no leader. The credentials are the job's signed spec and
         # the proof that this peer is or was one of its replicas.
         if method == "credentials":
-            return None, self.jobs.credentials(job)
+            return None, self.jobs.folders.credentials(job)
         if method == "reusable":
             return None, await self.reusable(job, asker)
         # 5. Answer as a replica if the job has not ended and is not led here.
-        if isinstance(known_job, HostedJob) and known_job.output.outcome is None:
+        if isinstance(known_job, HostedJob) and known_job.life.outcome is None:
             if not params.get("replica"):
                 raise ControlError("not-leader", f"this peer does not run job {short_id(job, 12)}")
             # `replica` is the open Raft replica of the job's log. A dormant job has none.
@@ -225,14 +229,14 @@ class JobAnswers:
                 known_job.replica.is_cancelled = True
             return await self._answer_as_replica(known_job, method, params)
         # 6. This peer leads the job or has its outcome, so it can answer in full.
-        output = known_job.output
+        outcome = known_job.life.outcome
         match method:
             case "poll":
                 return await self._poll(run, known_job, params)
             case "show":
                 return self._show(job), b""
             case "files":
-                return _files(output.outcome, int(params.get("index", -1)))
+                return _files(outcome, int(params.get("index", -1)))
             case "finished_files":
                 return _finished_files(run, int(params["index"])), b""
             case "task_log":
@@ -241,15 +245,15 @@ class JobAnswers:
                 if run is not None:
                     self.check_cancel(run, asker, bool(params.get("force")))
                     await self._cancel(run)
-                return Cancelled(output.state), b""
+                return Cancelled(known_job.life.state), b""
             case "explain":
                 for_progress = bool(params.get("for_progress"))
-                if run is None or output.outcome is not None:
+                if run is None or outcome is not None:
                     return Explanation([]), b""
                 return Explanation(await self._explain(run, for_progress)), b""
             # A replica that missed the end of the job asks for the outcome.
-            case "outcome" if output.outcome is not None:
-                return known_job.describe(), codec.encode(output.outcome)
+            case "outcome" if outcome is not None:
+                return known_job.describe(), codec.encode(outcome)
         raise ControlError(
             "unknown-method",
             f"{method!r} is not a known question about a job",
@@ -272,10 +276,13 @@ class JobAnswers:
         share_reasons = await self.why_stalled(run, for_progress)
         if isinstance(run, ReplicatedRun):
             reasons = run.why_waiting()
-            hosted = self.jobs.hosted.get(run.job)
-            # In the `WAITING` phases, the job has not begun. `run.search` is set if it waits for a
-            # machine that can run its script, and not for its turn in the queue.
-            if hosted and hosted.life.phase in WAITING and run.search is None and not run.is_ending:
+            hosted = self.jobs.hosted_job(run.job)
+            if (
+                hosted
+                and hosted.life.phase in WAITING
+                and not run.awaits_machine
+                and not run.is_ending
+            ):
                 reasons += why_queued(hosted, self.jobs, await self.machines(hosted, for_progress))
             if reasons:
                 return share_reasons + reasons + self.refusing(run.spec)
@@ -316,15 +323,15 @@ class JobAnswers:
         Running jobs and the jobs that match `question.match` come first. Ended jobs follow, newest
         first.
         """
-        archive = self.jobs.archived
+        archive = self.rows.archive
         matches = archive.matching(question.match, MATCHES_MAX) if question.match else ()
         matching_jobs = dict.fromkeys(matches)
         newest = archive.newest(LISTED_MAX) if question.older else ()
         requested_jobs = [JobId(bytes.fromhex(job)) for job in question.only[:LISTED_MAX]]
         rows_by_job = (
-            self.jobs.rows(requested_jobs)
+            self.rows.rows(requested_jobs)
             if requested_jobs
-            else self.jobs.known([*matching_jobs, *newest])
+            else self.rows.known([*matching_jobs, *newest])
         )
         await self.reasons.add(rows_by_job)
         rows = []
@@ -351,21 +358,21 @@ class JobAnswers:
                 if hosted.replica is not None and hosted.replica.empty:
                     raise ControlError("not-here", "this peer has not received the job's log yet")
                 history = hosted.history.hex()
-                params = await _verify_shown_output(hosted.output, history, params)
+                params = await _verify_shown_output(hosted.life, history, params)
                 # A replica overrides two parameters:
                 # - "print": tasks' prints are not replicated, so they are skipped. `print_next`
                 #   below gives the client its own position back.
                 # - "seen": each peer numbers the versions of the progress itself. Another peer's
                 #   number would look like news, and would end every wait at once.
-                answer, body = await hosted.output.poll(
+                answer, body = await hosted.life.poll(
                     {**params, "print": -1, "seen": hosted.output.version}
                 )
                 answer.history = params.get("history", history)
-                answer.state, answer.print_next = hosted.state, params.get("print", -1)
+                answer.state, answer.print_next = hosted.life.state, params.get("print", -1)
                 # "history" remains in the parameters while the check of the shown output is
                 # unfinished. The client must then poll again, so this answer is not the last.
-                answer.final &= hosted.output.outcome is not None and "history" not in params
-                return _with_outcome(answer, hosted.output), body
+                answer.final &= hosted.life.outcome is not None and "history" not in params
+                return _with_outcome(answer, hosted.life), body
             case "show":
                 return self._show(hosted.job), b""
             # A dormant job has no leader on purpose, so the reason is its place in the queue.
@@ -394,8 +401,8 @@ class JobAnswers:
         )
         # Name the branch (history after a network split) from which this peer's output comes.
         history = describe(0).branch or ""
-        params = await _verify_shown_output(known_job.output, history, params)
-        answer, body = await known_job.output.poll(params)
+        params = await _verify_shown_output(known_job.life, history, params)
+        answer, body = await known_job.life.poll(params)
         answer.history = params.get("history", history)
         # "history" remains in the parameters if `_verify_shown_output` could not finish its check
         # yet. The client must then poll again, so this answer is not the last.
@@ -416,7 +423,7 @@ class JobAnswers:
             if description.leader == self.jobs.me.hex()
             else ""
         )
-        return _with_outcome(answer, known_job.output), body
+        return _with_outcome(answer, known_job.life), body
 
     def _task_log(self, known_job: KnownJob, stage: int, index: int) -> Reply:
         """Return the text that a task printed, and its error.
@@ -470,20 +477,20 @@ class JobAnswers:
         if run.replica is not None:
             run.replica.is_cancelled = True
         with trio.move_on_after(CANCEL_S):
-            while run.output.outcome is None:
+            while run.life.outcome is None:
                 if run.abandoned:
                     raise ControlError("not-leader", "another peer has become the job's leader")
                 with trio.move_on_after(limits.HEARTBEAT_S):
                     await run.output.updated.park()
-        if run.output.outcome is None:
+        if run.life.outcome is None:
             text = "the job was stopped here, but its cancellation isn't final yet"
             raise ControlError("not-final", text, "check the job's state with: grid show JOB")
 
 
-def removed_error(jobs: JobRegistry, job: JobId) -> ControlError:
+def removed_error(rows: JobRows, job: JobId) -> ControlError:
     """Return the error for a job that this peer has removed."""
-    machine = jobs.names([jobs.me])
-    tombstone = jobs.archived.tombstone(job)
+    machine = rows.jobs.names([rows.jobs.me])
+    tombstone = rows.archive.tombstone(job)
     text = f"job {short_id(job)} was removed from {machine}"
     if row := tombstone.row:
         when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(row.removed_s or 0))
@@ -495,13 +502,13 @@ def removed_error(jobs: JobRegistry, job: JobId) -> ControlError:
     return ControlError(REMOVED, text, REMOVED_HINT)
 
 
-def _with_outcome(answer: Poll, output: JobOutput) -> Poll:
+def _with_outcome(answer: Poll, life: JobLife) -> Poll:
     if answer.state in FINAL:
-        answer.outcome = outcome_of(output.outcome)
+        answer.outcome = outcome_of(life.outcome)
     return answer
 
 
-async def _verify_shown_output(output: JobOutput, history: str, params: QueryParams) -> QueryParams:
+async def _verify_shown_output(life: JobLife, history: str, params: QueryParams) -> QueryParams:
     """Check that a client has so far shown the same output as this peer has stored.
 
     Return the parameters with which to serve the client's poll.
@@ -515,6 +522,7 @@ async def _verify_shown_output(output: JobOutput, history: str, params: QueryPar
       then keep "history" and request no output. The check is then repeated at the next poll.
     - If the output differs, or this peer lacks a part of it, ControlError is raised.
     """
+    output = life.output
     _check_no_gap(output, params)
     verified = {key: value for key, value in params.items() if key != "history"}
     if params.get("history", history) == history:
@@ -522,7 +530,7 @@ async def _verify_shown_output(output: JobOutput, history: str, params: QueryPar
     # Each item is the hash of the bytes [lo, hi) of stdout or stderr, as the client showed them.
     for fd, lo, hi, digest in params.get("shown", ()):
         # `end` is the position up to which an ordinary poll may read the stream.
-        if hi > output.end(fd, {}) and output.outcome is None:
+        if hi > output.end(fd, {}) and life.outcome is None:
             return {**params, "stdout": -1, "stderr": -1}
         data = await trio.to_thread.run_sync(output.log(fd).read, lo, hi - lo)
         if len(data) < hi - lo and hi <= output.log(fd).length:
@@ -552,10 +560,10 @@ def _finished_files(run: JobRun | None, first: int) -> FinishedFiles:
 
     Once the job has ended, there are none, because its outcome says which files are output.
     """
-    if run is None or run.output.outcome is not None:
+    if run is None or run.life.outcome is not None:
         return FinishedFiles("", [])
     description = run.describe(0)
-    files = run.finished_files(max(first, 0), FINISHED_FILES_MAX)
+    files = run.execution.finished_files(max(first, 0), FINISHED_FILES_MAX)
     return FinishedFiles(
         f"{description.leader}:{description.epoch}",
         [(blob.hex(), size, [peer.hex() for peer in holders]) for blob, size, holders in files],

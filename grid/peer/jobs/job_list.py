@@ -21,6 +21,7 @@ from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import BATCH_JOBS, REMOVED
 from grid.peer.asking import for_each
 from grid.peer.jobs.job_answers import LIST_BYTES_MAX, LISTED_MAX, MATCHES_MAX
+from grid.peer.jobs.job_rows import JobRows
 from grid.protocol import answers
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL, JobId
@@ -29,7 +30,6 @@ from grid.transport.errors import TransportError
 
 if TYPE_CHECKING:
     from dht.node import Node
-    from grid.peer.job_registry import JobRegistry
     from grid.peer.members.presence import Presence
     from grid.transport.mesh import Mesh
 
@@ -77,7 +77,7 @@ class _Report(NamedTuple):
 class JobList:
     """Produces the rows that `grid jobs --json` prints."""
 
-    jobs: JobRegistry
+    local: JobRows
     node: Node
     mesh: Mesh
     presence: Presence
@@ -105,10 +105,10 @@ class JobList:
         reports = await self._ask_other_peers(leaders, answered, older=older)
         # `known` returns this peer's rows of running and recent jobs. Its argument adds older
         # archived jobs, here those that other peers have reported.
-        local_rows = self.jobs.known([JobId(bytes.fromhex(job)) for job in reports])
+        local_rows = self.local.known([JobId(bytes.fromhex(job)) for job in reports])
         await self.add_reasons(local_rows)
         for row in local_rows.values():
-            local_report = _Report(row, self.jobs.me.hex())
+            local_report = _Report(row, self.local.jobs.me.hex())
             # This peer's own row wins a tie, and is also taken if no other peer has sent one.
             if local_report.rank() >= reports.get(row.id, local_report).rank():
                 reports[row.id] = local_report
@@ -125,7 +125,7 @@ class JobList:
 
     def rest(self, listed: list[JobRow]) -> Iterator[list[JobRow]]:
         """Yield the rows of the archived jobs that `listed` lacks, in batches, newest first."""
-        archive = self.jobs.archived
+        archive = self.local.archive
         gone = {peer.hex() for peer in self.presence.gone()}
         seen = {row.id for row in listed}
         jobs = [job for job in archive.newest(archive.count_listed()) if job.hex() not in seen]
@@ -139,7 +139,7 @@ class JobList:
         """Fill in the `machines` of a row, without those whose ids are in `gone`, and its
         `owner_label`. Return the row.
         """
-        row.owner_label = self.jobs.owners.label(row.owner, row.owner_name)
+        row.owner_label = self.local.jobs.owners.label(row.owner, row.owner_name)
         machines = list(dict.fromkeys(filter(None, (row.leader, *row.peers))))[:MACHINES_MAX]
         row.machines = [
             self.presence.name(peer_from_hex(peer)) for peer in machines if peer not in gone
@@ -179,7 +179,7 @@ class JobList:
 
     def _local_rows(self, text: str) -> list[JobRow]:
         """Return this peer's own rows: its recent jobs, and archived ones that match `text`."""
-        return [*self.jobs.known(self.jobs.archived.matching(text, MATCHES_MAX)).values()]
+        return [*self.local.known(self.local.archive.matching(text, MATCHES_MAX)).values()]
 
     async def matching(self, text: str, answered: list[PeerId] | None = None) -> list[JobRow]:
         """Return the recent jobs and those that match `text`, newest first, from all peers.
@@ -206,7 +206,7 @@ class JobList:
         job = f"{row.name} ({row.id[:8]})"
         warnings = []
         if row.owner != owner:
-            label = self.jobs.owners.label(row.owner, row.owner_name)
+            label = self.local.jobs.owners.label(row.owner, row.owner_name)
             warnings.append(
                 f"you have no job of that name, and {job} is {label}'s. "
                 "If you meant another job, look for it with: grid jobs"
@@ -227,7 +227,7 @@ class JobList:
 
         `question` holds the fields of a `ListQuestion`, and `answered` is as in `matching`.
         """
-        contacts = [contact for contact in self.node.contacts() if contact.id != self.jobs.me]
+        contacts = [contact for contact in self.node.contacts() if contact.id != self.local.jobs.me]
         if leaders is not None:
             contacts = [contact for contact in contacts if contact.id.hex() in leaders]
         best_reports: dict[str, _Report] = {}

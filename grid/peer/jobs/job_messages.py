@@ -87,8 +87,7 @@ class JobMessages:
         Both exist if this peer was elected while it was running tasks for the previous leader. The
         message is queued if the run is not ready, or if earlier messages are still queued.
         """
-        # A run is `abandoned` once another peer leads its job. `hold` queues a message in `early`.
-        if (run := self.jobs.led.get(_job_of(message))) is None or run.abandoned:
+        if (run := self.jobs.run_of(_job_of(message))) is None or run.abandoned:
             return
         if run.helpers is None or run.early:
             run.hold(self.jobs.me, message)
@@ -104,8 +103,7 @@ class JobMessages:
 
     def _discard(self, peer: PeerId, message: Discard) -> None:
         """Discard the copies that this peer keeps of some blobs, and deliver the message too."""
-        # `keep` handles both kinds of request about copies, `Keep` and `Discard`.
-        self.hosted.keep(peer, message)
+        self.hosted.copy_requests.keep(peer, message)
         self.deliver(peer, message)
 
     def deliver(self, peer: PeerId, message: Any) -> None:
@@ -118,8 +116,8 @@ class JobMessages:
         3. Otherwise the message is dropped.
         """
         job = _job_of(message)
-        run = self.jobs.led.get(job)
-        # `Needs` lists the features that a job requires. They are recorded even if this peer has no
+        run = self.jobs.run_of(job)
+        # A job's required features are recorded even if this peer has no
         # workspace for the job.
         if isinstance(message, Needs):
             self.helper.needed(peer, message)
@@ -142,8 +140,8 @@ class JobMessages:
         # workspace for the job.
         if self.helper.remotes(job):
             self.helper.handle(job, peer, message)
-        elif isinstance(message, Claims | Completed) and job in self.jobs.archived:
-            entry = self.jobs.board.get(job)
+        elif isinstance(message, Claims | Completed) and self.jobs.is_archived(job):
+            entry = self.jobs.announced(job)
             if entry is not None:
                 # The sender doesn't know yet that the job has ended, so send it the announcement
                 # that says so.
@@ -157,11 +155,11 @@ class JobMessages:
         lists those features.
         """
         job = JobId(message.job)
-        job_record = self.jobs.led.get(job) or self.jobs.board.get(job)
+        job_record = self.jobs.run_of(job) or self.jobs.announced(job)
         if job_record is None and job in self.helper.jobs:
             # Without the job's description, we can't check that the peer may run the job.
             return Nothing()
-        needs = self.jobs.board.needs.of_helpers(job_record.spec) if job_record is not None else ()
+        needs = self.jobs.needs.of_helpers(job_record.spec) if job_record is not None else ()
         answer = await self._steal(job, peer, message)
         # A `bare` request asks only for the tasks' numbers, without their arguments. It comes from
         # the leader, which is taking tasks back. The leader already knows the needed features, so
@@ -174,13 +172,13 @@ class JobMessages:
 
     async def _steal(self, job: JobId, peer: PeerId, message: Steal) -> Message:
         """Give `peer` tasks from this peer's run, or else from those that it holds as a helper."""
-        run = self.jobs.led.get(job)
+        run = self.jobs.run_of(job)
         workspace = self.helper.jobs.get(job)
         if run is not None and run.helpers is not None:
             return _with_key(await run.helpers.steal(peer, message), run.key)
         if workspace is not None and workspace.remote is not None and workspace.ready.is_set():
             return _with_key(await workspace.remote.steal(peer, message), workspace.key)
-        return Nothing(state="final" if job in self.jobs.archived else "")
+        return Nothing(state="final" if self.jobs.is_archived(job) else "")
 
     async def find_blob(self, peer: PeerId, message: FindBlob) -> Holders:
         """Return the peers that may store a blob of a job that this peer leads.
@@ -189,11 +187,11 @@ class JobMessages:
         letting it fail. It is True if the job is not led here, since only the leader can know that
         a blob is lost.
         """
-        run = self.jobs.led.get(JobId(message.job))
+        run = self.jobs.run_of(JobId(message.job))
         if run is None:
             return Holders((), again=True)
         again = message.task is not None and run.request_retry(message.task, message.blob)
-        return Holders(tuple(await run.find(message.blob)), again)
+        return Holders(tuple(await run.execution.find(message.blob)), again)
 
 
 def _job_of(message: Any) -> JobId:

@@ -10,7 +10,7 @@ network. This module gives each run three things:
 
 A run begins in one of two ways:
 
-- A submitted job has a Raft log. When this peer becomes its leader, `hosted_jobs.py` calls
+- A submitted job has a Raft log. When this peer becomes its leader, `leading.py` calls
   `new_run`, and starts the result.
 - A job of `grid.connect()` has no log and never gets another leader. `grid.peer.commands.attached`
   builds its run, and passes it to `start_alone`.
@@ -25,7 +25,7 @@ are those that a peer must have to take part in it.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -39,14 +39,14 @@ from grid.ipc import wire
 from grid.peer.asking import request
 from grid.peer.home import parse_address
 from grid.peer.takeover.kept_scripts import KeptScripts
-from grid.peer.takeover.replicated_run import ReplicatedRun
+from grid.peer.takeover.replicated_run import Admitter, ReplicatedRun
 from grid.protocol import features
 from grid.protocol.gossip.announcements import sign_announcement
 from grid.protocol.gossip.needs import in_words
-from grid.protocol.job import JobId, SignedSpec, first_leader, job_id
+from grid.protocol.job import JobId, JobSpec, SignedSpec, first_leader, job_id
 from grid.protocol.messages import Announcement, LoneFailure, Needs
 from grid.scheduler.helpers.helpers import HelperPolicy, Helpers
-from grid.scheduler.job_run import JobRun
+from grid.scheduler.job_run import JobRun, Links
 from grid.scheduler.recorder import recorded_leaders
 from grid.scheduler.verify.gate import open_gate
 from grid.storage.copies import CopyHolder, CopyManager
@@ -63,8 +63,8 @@ if TYPE_CHECKING:
     from grid.peer.takeover.successors import Candidates
     from grid.peer.wiring import Wiring
     from grid.replication.replica import Replica
+    from grid.scheduler.job_life import JobLife
     from grid.scheduler.producer import Post
-    from grid.storage.job_output import JobOutput
     from grid.transport.hello import Hello
     from grid.transport.mesh import Mesh
     from grid.transport.outgoing import OutgoingQueue
@@ -78,7 +78,7 @@ of them, because they treat such a job differently.
 
 @dataclass
 class LedJobs:
-    """Creates and announces this peer's runs. The active runs are in `JobRegistry.led`."""
+    """Creates and announces this peer's runs."""
 
     identity: Identity
     profile: Profile
@@ -86,7 +86,6 @@ class LedJobs:
     services: Services
     """The resources that all jobs on this peer share, such as the slots and the blob store."""
     jobs: JobRegistry
-    """All jobs that this peer knows. Its `board` has the latest announcement of each."""
     gossip: Gossip
     mesh: Mesh
     """The connections to other peers."""
@@ -102,8 +101,8 @@ class LedJobs:
     """Remembers for each job whether this machine can start its script."""
     candidates: Candidates
     """A run uses these to search for another machine that can start its script."""
-    await_turn: Callable[[ReplicatedRun], Awaitable[None]]
-    """A function that waits until a run may start its script, for example in the queue."""
+    admission: Callable[[], Admitter]
+    """A function, because the queue is built after this object."""
     helper: Helper
     """The part of this peer that runs other leaders' tasks. It may still be running some for a job
     of which this peer has just become the leader.
@@ -112,7 +111,7 @@ class LedJobs:
     def __post_init__(self) -> None:
         self.loopback = Loopback(self.identity.id, self.outgoing, self.mesh, self.nursery)
         """Sends the runs' messages, including those to this peer's own `helper`."""
-        self.kept = KeptScripts(self.services, self.profile)
+        self.kept = KeptScripts(self.services, self.profile, self.helper)
         """The scripts' processes that are still running from an earlier term of leadership."""
 
     def declare(self, wiring: Wiring) -> None:
@@ -123,48 +122,40 @@ class LedJobs:
         wiring.on_lost.append(self.down)
         wiring.on_policy.append(self.policy_changed)
 
-    def new_run(self, replica: Replica, term: int, output: JobOutput) -> JobRun:
-        """Create a run of a job whose Raft log this peer leads in `term`, but do not start it.
-
-        `output` is this peer's record of the job's printed output, its state and its outcome.
-        """
-        run = ReplicatedRun(
+    def new_run(self, replica: Replica, term: int, life: JobLife) -> JobRun:
+        """Create a run of a job whose Raft log this peer leads in `term`, but do not start it."""
+        return ReplicatedRun(
             replica,
             term,
-            output,
+            life,
             self.services,
-            self.connect,
+            self.links(replica.info.signed, replica.spec, replica.voters),
             self.readiness,
             self.candidates,
-            self.await_turn,
-            self.helper,
+            self.admission(),
             self.kept,
         )
-        run.copies = self._new_copy_manager(run, replica.voters)
-        run.announce = lambda: self.announce(run, replica.info.signed)
-        return run
 
     def policy_changed(self) -> None:
         """Stop running the jobs that this peer's new policy refuses.
 
         This peer also resigns as their leader, so that other peers can continue them.
         """
-        for run in self.jobs.led.values():
-            # `run.search` is set if the run is already looking for another machine for its script.
+        for run in self.jobs.runs():
             if (
                 isinstance(run, ReplicatedRun)
-                and run.search is None
+                and not run.awaits_machine
                 and self.access.refusal(run.spec)
             ):
                 run.abandon()
                 # Offer the leadership to those voters that may run the job.
                 run.replica.resign(self.access.runners(run.replica.voters, run.spec))
 
-    def _new_copy_manager(self, run: JobRun, replicas: Sequence[PeerId]) -> CopyManager:
-        """Return a run's `CopyManager`. `replicas` are the peers that store the job's log."""
-        wanted_copies = run.spec.options.replicas
-        return CopyManager(
-            run.job,
+    def links(self, signed: SignedSpec, spec: JobSpec, replicas: Sequence[PeerId]) -> Links:
+        """Return a run's ties to the other peers. `replicas` are those that store the job's log."""
+        wanted_copies = spec.options.replicas
+        copies = CopyManager(
+            job_id(signed.payload),
             self.identity.id,
             self.copy_holder,
             self.outgoing.post,
@@ -176,9 +167,10 @@ class LedJobs:
             max(1, min(wanted_copies, len(replicas))),
             wanted_copies,
             # The job's files are spread over the peers that may run it, except for its submitter.
-            first_leader(run.spec),
-            lambda peer: self.access.runs(peer, run.spec),
+            first_leader(spec),
+            lambda peer: self.access.runs(peer, spec),
         )
+        return Links(copies, self.connect, lambda run: self.announce(run, signed))
 
     def start_alone(self, run: JobRun, signed: SignedSpec, pins: str) -> None:
         """Start the run of a `grid.connect()` job, which has no replicated log. Raises OSError.
@@ -187,10 +179,6 @@ class LedJobs:
         peer's store. They are unpinned when the job ends.
         """
         self.jobs.begin(run.job, run, signed)
-        # The job has no replicas, but the files that its tasks store on other peers still need
-        # copies.
-        run.copies = self._new_copy_manager(run, ())
-        run.announce = lambda: self.announce(run, signed)
         run.announce()
         self.nursery.start_soon(self._run_alone, run, pins)
 
@@ -204,13 +192,12 @@ class LedJobs:
         finally:
             self.services.store.unpin(pins)
             self.copy_holder.release(run.job)
-            if run.output.outcome is not None:
+            if run.life.outcome is not None:
                 self.jobs.ended(run)
 
     def connect(self, run: JobRun, workspace: Workspace, nursery: trio.Nursery) -> Helpers:
         """Return the object through which the run hands out tasks to other peers."""
         assert run.scheduler is not None
-        # `members` tells `--verify` who the grid's members are, and which of them are barred.
         members = self.verification.members(run.spec)
         may_lead = run.replica.leads if run.replica is not None else (lambda: True)
         policy = HelperPolicy(
@@ -256,7 +243,7 @@ class LedJobs:
         here, except `MODULE_OBJECTS`.
         """
         feature = request.feature
-        needs_table = self.jobs.board.needs
+        needs_table = self.jobs.needs
         error = ""
         # The table has the needs of each job, and in `own` the features of this peer's release.
         if feature not in needs_table.own:
@@ -269,7 +256,7 @@ class LedJobs:
             # This only arms the warning in `_warn_if_outdated`.
             run.changes_modules = True
         elif feature == features.GPUS:
-            await run.find_gpus()
+            await run.execution.find_gpus()
         elif feature in RECORDED and feature not in run.needs and run.scheduler is not None:
             # Tell the job's log, the table, and the helpers that hold tasks of the job (`claims`).
             run.record_need(feature)
@@ -283,15 +270,14 @@ class LedJobs:
     def announce(self, run: JobRun, signed: SignedSpec) -> None:
         """Announce the state of a run, unless this peer has lost the job's leadership."""
         if not run.abandoned:
-            # `run.place` is the job's workspace on this machine, which has its queue of tasks.
             work = run.place is not None and bool(run.place.runner.queue)
-            self.announce_state(signed, run.epoch, run.output, run.replica, work=work)
+            self.announce_state(signed, run.epoch, run.life, run.replica, work=work)
 
     def announce_state(
         self,
         signed: SignedSpec,
         epoch: int,
-        output: JobOutput,
+        life: JobLife,
         replica: Replica | None,
         *,
         work: bool = False,
@@ -301,24 +287,19 @@ class LedJobs:
         `work` is True if the job has queued tasks that other peers could take.
         """
         job = job_id(signed.payload)
-        # `alone_in` is set if the job failed while cut off from most of its replicas. Such a
-        # failure has a message type of its own. Older releases aren't sent that type, because they
-        # would end the job even where a majority still runs it.
-        is_minority_failure = output.outcome is not None and output.outcome.alone_in is not None
+        # A minority failure has a message type of its own. Older releases aren't sent that type,
+        # because they would end the job even where a majority still runs it.
+        is_minority_failure = life.outcome is not None and life.outcome.is_minority_failure
         announcement = (LoneFailure if is_minority_failure else Announcement)(
             signed,
             epoch,
             self.identity.id,
             parse_address(self.profile.address),
             self._next_version(job, epoch),
-            output.state,
+            life.state,
             work,
         )
         if replica is not None:
-            # `branch` says in which of the job's histories this peer leads, because a network split
-            # can leave several. `proof` has the signatures of the replicas that elected it, and
-            # `lineage` those that show that it was chosen as a replica. `leaders` are those in the
-            # job's log.
             announcement = replace(
                 announcement,
                 branch=replica.standing_branch,
@@ -330,7 +311,7 @@ class LedJobs:
 
     def _next_version(self, job: JobId, epoch: int) -> int:
         """Return the next version of this peer's announcements of a job in an epoch."""
-        entry = self.jobs.board.get(job)
+        entry = self.jobs.announced(job)
         if entry is None or (entry.leader, entry.announcement.epoch) != (self.identity.id, epoch):
             return 1
         return entry.announcement.version + 1
@@ -339,12 +320,12 @@ class LedJobs:
 
     def _up(self, peer: PeerId, hello: Hello) -> None:
         """Notify the runs that a peer has connected and can store copies."""
-        for run in self.jobs.led.values():
+        for run in self.jobs.runs():
             run.copies.up(peer)
 
     def down(self, peer: PeerId) -> None:
         """Notify the runs that a peer has disconnected or has stopped accepting messages."""
-        for run in self.jobs.led.values():
+        for run in self.jobs.runs():
             if run.helpers is not None:
                 run.helpers.lost(peer)
             run.copies.down(peer)

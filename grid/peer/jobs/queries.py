@@ -23,11 +23,7 @@ announcement or after `RETRY_S`.
   waits for new output) for a job of which this peer has a replica. That replica keeps answering
   polls.
 
-The peer's `JobRegistry`, here called `jobs`, has these tables for deciding whom to ask:
-
-    jobs.board      each job's latest announcement, as an `entry`. A *live* job has not ended.
-    jobs.hosted     the jobs of which this peer has a replica
-    jobs.archived   the ended jobs whose results this peer keeps
+An `entry` is a job's latest announcement. A *live* job has not ended.
 
 A question is a `method`, such as "show", "poll" or "files", with its `params`. A `Reply` is a pair
 of the result and a body of raw bytes.
@@ -133,7 +129,7 @@ class JobQueries:
     _began_s: float = field(default_factory=trio.current_time, init=False)
 
     def __post_init__(self) -> None:
-        self.local.jobs.board.listeners.append(self._on_announcement)
+        self.local.jobs.watch_announcements(self._on_announcement)
 
     def _on_announcement(self, job: JobId) -> None:
         self.announced.unpark_all()
@@ -192,7 +188,7 @@ class JobQueries:
     async def _wait_until_announced(self, job: JobId) -> None:
         """Wait a little for an announcement, which this peer may have to confirm with others."""
         with trio.move_on_after(HOLDER_POLL_S):
-            while self.local.jobs.board.get(job) is None:
+            while self.local.jobs.announced(job) is None:
                 await self.announced.park()
 
     async def request_unproved(
@@ -227,8 +223,8 @@ class JobQueries:
     def replicas(self, job: JobId) -> list[PeerId]:
         """Return the other peers that are known to keep a job's log, or to have kept it."""
         jobs = self.local.jobs
-        entry = jobs.board.get(job)
-        hosted = jobs.hosted.get(job)
+        entry = jobs.announced(job)
+        hosted = jobs.hosted_job(job)
         voters = hosted.replica.voters if hosted is not None and hosted.replica is not None else ()
         # Unlike the method `holders`, `entry.holders` has only the job's announced leader and
         # voters, and those that it began with.
@@ -278,7 +274,7 @@ class _Search:
     @property
     def _entry(self) -> Entry | None:
         """The job's latest announcement and related facts, or None. Any wait may change it."""
-        return self._jobs.board.get(self._job)
+        return self._jobs.announced(self._job)
 
     async def run(self) -> Reply:
         """Ask until there is an answer. Raises ControlError."""
@@ -308,7 +304,7 @@ class _Search:
         6. The job is live on other machines: wait up to `GIVE_UP_S` for one to answer.
         """
         entry = self._entry
-        hosted = self._jobs.hosted.get(self._job)
+        hosted = self._jobs.hosted_job(self._job)
         if self._is_task_log_lost():
             raise self._error
         if hosted is None and (removed := self._error_if_removed(entry)) is not None:
@@ -349,8 +345,8 @@ class _Search:
 
     def _error_if_removed(self, entry: Entry | None) -> ControlError | None:
         """Return the "removed" error if the job seems to have been removed, else None."""
-        if self._jobs.archived.was_removed(self._job):
-            return removed_error(self._jobs, self._job)
+        if self._jobs.was_removed(self._job):
+            return removed_error(self._queries.local.rows, self._job)
         if recently_live(entry):
             return None
         if self._error.code == REMOVED:
@@ -370,9 +366,9 @@ class _Search:
 
     def _status(self) -> _JobStatus:
         entry = self._entry
-        hosted = self._jobs.hosted.get(self._job)
-        has_outcome = self._job in self._jobs.archived or (
-            hosted is not None and hosted.output.outcome is not None
+        hosted = self._jobs.hosted_job(self._job)
+        has_outcome = self._jobs.is_archived(self._job) or (
+            hosted is not None and hosted.life.outcome is not None
         )
         # `running` returns None unless this peer leads the job.
         is_here = has_outcome or self._jobs.running(self._job) is not None
@@ -424,7 +420,7 @@ class _Search:
         return answer
 
     async def _ask_own_replica(self) -> Reply | None:
-        if self._job not in self._jobs.hosted:
+        if not self._jobs.hosts(self._job):
             return None
         answer = await self._answer_here(self._current_params(RETRY_S))
         return answer if answer is not None and self._is_useful(answer, self._jobs.me) else None
@@ -451,7 +447,7 @@ class _Search:
         # it. Other peers are polled only for output that this replica lacks.
         waits_here = (
             self._method == "poll"
-            and self._job in self._jobs.hosted
+            and self._jobs.hosts(self._job)
             and self._error.code != "not-here"
         )
         if waits_here or not peers:

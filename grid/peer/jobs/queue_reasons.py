@@ -17,7 +17,8 @@ from grid.protocol.lifecycle import Phase
 from grid.scheduler.obstacles import in_words
 
 if TYPE_CHECKING:
-    from grid.peer.job_registry import HostedJob, JobRegistry
+    from grid.peer.hosted_job import HostedJob
+    from grid.peer.job_registry import JobRegistry
     from grid.scheduler.obstacles import Machines
 
 

@@ -55,8 +55,8 @@ class RowReasons:
         The original rows are not modified, because they may be cached.
         """
         queue_positions = queueing.places(
-            (queueing.rank_of(hosted.spec), hosted.spec.owner, job)
-            for job, hosted in self.jobs.hosted.items()
+            (queueing.rank_of(hosted.spec), hosted.spec.owner, hosted.job)
+            for hosted in self.jobs.hosted_jobs()
             if hosted.life.phase is Phase.QUEUED
         )
         until_s = trio.current_time() + SURVEY_S

@@ -50,7 +50,7 @@ class Snapshots:
             run = self.jobs.running(job)
             if workspace is None:
                 return Snapshot(), listing.pack_page([])
-            root = run.script_root() if run is not None else None
+            root = run.execution.script_root() if run is not None else None
             try:
                 files, left_out = await snapshots.take(workspace, root, self.services.store)
             except (OSError, ValueError, StoreFull, trees.TooDeepError) as error:

@@ -85,11 +85,11 @@ class Adoption:
 
     async def settled(self) -> None:
         """Wait up to `CLOSING_S` until each job that has ended here is archived with its files."""
-        hosted = self._jobs.hosted.values()
+        hosted = self._jobs.hosted_jobs()
         with trio.move_on_after(CLOSING_S):
             # `sorting` counts the ended jobs whose blobs are not archived yet. A job in `hosted`
             # that has an outcome has ended, but is still open.
-            while self.hosted.held_files.sorting or any(each.output.outcome for each in hosted):  # noqa: ASYNC110
+            while self.hosted.held_files.sorting or any(each.life.outcome for each in hosted):  # noqa: ASYNC110
                 await trio.sleep(CHECK_S)
 
     # ---- asking ----
@@ -107,10 +107,10 @@ class Adoption:
         Return the names of those that it keeps, or None if it refuses or the request fails.
         """
         job = ended.job
-        archive_entry = self._jobs.archived.entries.get(ended.job)
+        archive_entry = self.holdings.archive.entries.get(ended.job)
         try:
             signed_spec, own_lineage = codec.decode(
-                self._jobs.credentials(job), tuple[SignedSpec, lineage.Lineage]
+                self._jobs.folders.credentials(job), tuple[SignedSpec, lineage.Lineage]
             )
         except codec.CodecError:
             return None
@@ -119,7 +119,7 @@ class Adoption:
         # Pass on the leader's signed announcement that the job has ended. A replica that was
         # offline at the time must learn of the end, and the new holder may be the only one left to
         # tell it.
-        if (end_announcement := self._jobs.archived.end_of(job)) is not None:
+        if (end_announcement := self.holdings.archive.end_of(job)) is not None:
             self.hosted.led.gossip.send(order.peer, end_announcement)
         identity = self.access.membership.identity
         # Extend our lineage to the receiver, so that it can prove in turn that it was given the
@@ -158,7 +158,7 @@ class Adoption:
                 await self._archive(job, spec, peer, request)
             for name, size in request.parts:
                 # The job was not adopted, or has been removed during an earlier download.
-                if (ended := self._jobs.archived.get(job)) is None:
+                if (ended := self._jobs.archived_job(job)) is None:
                     break
                 if name == job:
                     await self._take_record(ended, peer, request.lineage)
@@ -169,24 +169,24 @@ class Adoption:
         except (ControlError, OSError, *BLOB_ERRORS) as error:
             log.debug("job %s is not kept for %s: %s", short_id(job), short_id(peer), error)
             return Nothing()
-        if job not in self._jobs.archived or self.holdings.is_leaving:
+        if not self._jobs.is_archived(job) or self.holdings.is_leaving:
             return Nothing()
         return Have(job, tuple(kept_parts))
 
     async def _closed(self, job: JobId) -> None:
         """Wait for a while if this machine's replica of the job is about to be archived."""
         with trio.move_on_after(CLOSING_S):
-            while job in self._jobs.hosted and job not in self._jobs.archived:
+            while self._jobs.hosts(job) and not self._jobs.is_archived(job):
                 await self._jobs.closed.park()
 
     def _should_adopt(self, job: JobId, spec: JobSpec, age_s: float) -> bool:
         """Return True if this machine is willing to keep a job, and doesn't have it yet."""
         jobs = self._jobs
-        if job in jobs.archived:
+        if jobs.is_archived(job):
             return False
         # The `board` has the latest announcement of each job in the grid.
-        is_running = job in jobs.hosted or recently_live(jobs.board.get(job))
-        is_removed_or_expired = jobs.archived.was_removed(job) or age_s >= jobs.archived.keep_s
+        is_running = jobs.hosts(job) or recently_live(jobs.announced(job))
+        is_removed_or_expired = jobs.was_removed(job) or age_s >= self.holdings.archive.keep_s
         can_store = has_room(self._store) and not self.holdings.is_leaving
         return (
             can_store
@@ -203,7 +203,7 @@ class Adoption:
             since_s = time.time() - request.age_s
             self._jobs.adopt(job, request.spec, spec, outcome, description, since_s)
             if request.is_fetched:
-                self._jobs.archived.mark_fetched(job)
+                self.holdings.archive.mark_fetched(job)
 
     async def _take_record(
         self, ended: ArchivedJob, sender: PeerId, proof: lineage.Lineage
@@ -213,20 +213,20 @@ class Adoption:
         output = ended.output
         # `prove` checks the signatures, and cuts the lineage off after the one for this machine.
         if proof := lineage.prove(proof, job, ended.spec, self._jobs.me):
-            write_file(self._jobs.folder / job.hex() / folders.LINEAGE, codec.encode(proof))
+            write_file(self._jobs.folders.of(job) / folders.LINEAGE, codec.encode(proof))
         # Filling is the background download of the printed output that this machine lacks. A job
         # that was recovered after a network split has several histories, and `branch` selects one.
-        self.hosted.begin_filling(job, output, bytes.fromhex(ended.shown.branch or ""), sender)
+        self.hosted.gaps.begin_filling(job, output, bytes.fromhex(ended.shown.branch or ""), sender)
         while output.filling is not None:  # noqa: ASYNC110  # The sender's timeout ends the wait.
             await trio.sleep(CHECK_S)
         await trio.to_thread.run_sync(output.sync)
-        self._jobs.archived.refresh(job)
+        self._jobs.folder_changed(job)
 
     async def _take_blob(self, job: JobId, name: bytes, size: int, sources: list[PeerId]) -> None:
         """Store one blob of output files, unless there is no room or no source for it."""
         # The blob is pinned under the job's label (`pins_of`), so that the store never evicts it.
         with suppress(OSError, *BLOB_ERRORS):
             await self.hosted.copy_holder.store_file(BlobId(name), size, sources, pins_of(job))
-        if job not in self._jobs.archived:
+        if not self._jobs.is_archived(job):
             # The job was removed during the download.
             delete_pinned(self._store, pins_of(job))

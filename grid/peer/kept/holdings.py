@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import trio
 
 from dht.core.identity import PeerId
-from grid.peer.archive.archive import pins_of
+from grid.peer.archive.archive import Archive, pins_of
 from grid.peer.asking import for_each, try_request
 from grid.protocol import features
 from grid.protocol.job import JobId
@@ -70,6 +70,7 @@ class Holdings:
     """Asks the other machines which parts of ended jobs they have. The result is a `Census`."""
 
     jobs: JobRegistry
+    archive: Archive
     profile: Profile
     mesh: Mesh
     node: Node
@@ -90,11 +91,11 @@ class Holdings:
         job, name = part
         # This part is the job's record.
         if name == job:
-            entry = self.jobs.archived.entries.get(job)
-            hosted = self.jobs.hosted.get(job)
+            entry = self.archive.entries.get(job)
+            hosted = self.jobs.hosted_job(job)
             # A job that has just ended is not archived yet, but already has its record.
             if entry is None:
-                return KEPT if hosted is not None and hosted.output.outcome else ABSENT
+                return KEPT if hosted is not None and hosted.life.outcome else ABSENT
             return KEPT if entry.has_record else ABSENT
         store = self.fetcher.store
         if not await store.seems_intact(BlobId(name)):

@@ -31,11 +31,11 @@ async def unshared(
     `more` lists further input blobs of the job, which another machine has named.
     """
     inputs_by_job = {
-        job_id: inputs_of(entry.spec) for job_id, entry in jobs.board.entries() if entry.live
+        job_id: inputs_of(entry.spec) for job_id, entry in jobs.announcements() if entry.live
     }
-    inputs_by_job |= {job_id: inputs_of(hosted.spec) for job_id, hosted in jobs.hosted.items()}
-    inputs_by_job |= {job_id: entry.inputs for job_id, entry in jobs.archived.entries.items()}
-    entry = jobs.board.get(job)
+    inputs_by_job |= {hosted.job: inputs_of(hosted.spec) for hosted in jobs.hosted_jobs()}
+    inputs_by_job |= {job_id: entry.inputs for job_id, entry in jobs.archive_entries().items()}
+    entry = jobs.announced(job)
     job_inputs = inputs_by_job.pop(job, inputs_of(entry.spec) if entry is not None else ())
     unshared_blobs = dict.fromkeys([*more, *await _with_packs(job_inputs, store)])
     for other_inputs in dict.fromkeys(inputs_by_job.values()):

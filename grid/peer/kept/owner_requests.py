@@ -69,7 +69,7 @@ class OwnerRequests:
 
         Raises ControlError if the job is unknown, has not ended, or belongs to another owner.
         """
-        archive = self.jobs.archived
+        archive = self.removals.holdings.archive
         # A tombstone is the record of a job that was removed here. It lists the machines that may
         # still have the job. Without a tombstone, the list is empty.
         replicas = archive.tombstone(job).holders
@@ -192,12 +192,12 @@ class OwnerRequests:
         # This is "fetched", or "forget" from an earlier release. `known_job` is this peer's own
         # record. The board has what gossip says, and may know of an end that the record lacks.
         known_job = self.jobs.get(job)
-        board_entry = self.jobs.board.get(job)
+        board_entry = self.jobs.announced(job)
         assert known_job is not None
         self._check_owner(asker, job, known_job.spec.owner.hex(), known_job.spec.owner_name)
         if method == "fetched":
-            self.jobs.archived.mark_fetched(job)
-        elif known_job.output.outcome is None and (board_entry is None or board_entry.live):
+            self.removals.holdings.archive.mark_fetched(job)
+        elif known_job.life.outcome is None and (board_entry is None or board_entry.live):
             raise _still_running_error(job)
         else:
             await self.removals.remove(job, None)

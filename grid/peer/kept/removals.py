@@ -18,8 +18,8 @@ blobs but no replica has no other way to learn of an end that it has missed.
 
 A machine can have three things of a job, and an order removes them all:
 
-    _jobs.hosted         a replica of the job's log, while the job runs
-    _jobs.archived       its results after it has ended. This archive also keeps the tombstones.
+    hosted               a replica of the job's log, while the job runs
+    archived             its results after it has ended. This archive also keeps the tombstones.
     hosted.copy_holder   copies of its blobs, which the machine may store without having a replica
 """
 
@@ -99,7 +99,7 @@ class Removals:
         For a job that the peer believes to be running, any notice counts. For one that it has
         archived, only an order does. These jobs are `wanted.running` and `wanted.kept`.
         """
-        archive = self._jobs.archived
+        archive = self.holdings.archive
         # Of the "running" jobs, those that were removed here have a notice in their tombstone. For
         # those that have ended and are still kept here, we send the announcement of the end.
         ended = filter(archive.__contains__, map(JobId, wanted.running))
@@ -114,13 +114,16 @@ class Removals:
         """Ask a peer which of this machine's jobs have been removed, and act on its notices."""
         await self._is_loaded.wait()
         jobs_with_copies = self.hosted.copy_holder.jobs()
-        jobs = list(dict.fromkeys([*self._jobs.hosted, *jobs_with_copies, *self._jobs.archived]))
+        hosted_jobs = [hosted.job for hosted in self._jobs.hosted_jobs()]
+        jobs = list(dict.fromkeys([*hosted_jobs, *jobs_with_copies, *self.holdings.archive]))
         # `understands` is False once the peer has disconnected, or if its release is too old.
         while jobs and self.holdings.understands(peer):
             batch = jobs[:PARTS_ASKED_MAX]
             jobs = jobs[PARTS_ASKED_MAX:]
-            running = tuple(job for job in batch if job not in self._jobs.archived)
-            wanted = NoticesWanted(running, tuple(filter(self._jobs.archived.__contains__, batch)))
+            running = tuple(job for job in batch if not self._jobs.is_archived(job))
+            wanted = NoticesWanted(
+                running, tuple(filter(self.holdings.archive.__contains__, batch))
+            )
             answer = await try_request(self.holdings.mesh, peer, wanted, ASK_S, Notices)
             notices = answer.notices if answer is not None else ()
             for notice in notices:
@@ -147,14 +150,14 @@ class Removals:
         # Without a replica, the spec may be on the `board`, the table of the announced jobs.
         if (replica := self.hosted.replicas.get(job)) is not None:
             return replica.info.signed
-        entry = self._jobs.board.get(job)
+        entry = self._jobs.announced(job)
         return None if entry is None else entry.announcement.spec
 
     # ---- forgetting ----
 
     async def order(self, job: JobId) -> Notice:
         """Return this machine's signed order to forget a job."""
-        job_entry = self._jobs.get(job) or self._jobs.board.get(job)
+        job_entry = self._jobs.get(job) or self._jobs.announced(job)
         if job_entry is not None and (manifest := job_entry.spec.inputs) is not None:
             # Fetch the manifest, which lists the job's input blobs, so that the order can name
             # them. A machine that has some inputs but no manifest could not find them otherwise.
@@ -174,7 +177,7 @@ class Removals:
         `INVALID` if the order is not that of the job's owner.
         """
         job = JobId(notice.job)
-        archive = self._jobs.archived
+        archive = self.holdings.archive
         self._check(notice)
         # 1. Find the input blobs that no other job uses. This needs the job's record, so it comes
         # before the removal.
@@ -189,7 +192,7 @@ class Removals:
             archive.bury(job, replace(archive.tombstone(job), notice=codec.encode(notice).hex()))
         # 3. Even a machine without a record of the job may run its tasks, or have its blobs. Mark
         # the job as ended, stop the tasks, and free the copies and inputs.
-        self._jobs.board.close(job)
+        self._jobs.close_announcement(job)
         self.hosted.helper.over(job)
         self.hosted.copy_holder.release(job)
         inputs.free(unshared_inputs, self._store)
@@ -214,9 +217,9 @@ class Removals:
         jobs = self._jobs
         # A dormant replica exists only on disk. Open it, so that `drop` below can delete it.
         await self.hosted.replicas.wake(job, to_lead=False)
-        if (hosted := jobs.hosted.get(job)) is not None and job not in jobs.archived:
+        if (hosted := jobs.hosted_job(job)) is not None and not jobs.is_archived(job):
             # The tombstone comes first, so that no leader can make this peer a replica again.
-            jobs.archived.bury_running(hosted.spec, hosted.describe(), FORGOTTEN, notice)
+            self.holdings.archive.bury_running(hosted.spec, hosted.describe(), FORGOTTEN, notice)
         with trio.move_on_after(CLOSING_S):
             # The job is open while it is led or hosted here. `closed` wakes us when any job closes.
             while jobs.is_open(job):
@@ -228,7 +231,7 @@ class Removals:
                 "try again in a moment"
             )
             raise ControlError("busy", text)
-        jobs.archived.remove([job], FORGOTTEN, notice)
-        if job in jobs.archived:
+        self.holdings.archive.remove([job], FORGOTTEN, notice)
+        if jobs.is_archived(job):
             text = "the job's folder can't be removed on that machine: see that peer's log"
             raise ControlError("disk", text)

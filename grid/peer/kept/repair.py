@@ -149,7 +149,7 @@ class Repair:
             self._changed = trio.Event()
             if await self._has_lost_holder() or trio.current_time() >= recheck_s:
                 recheck_s = trio.current_time() + RECHECK_S
-                self._due.update(dict.fromkeys(self.jobs.archived))
+                self._due.update(dict.fromkeys(self.holdings.archive))
             due = [*{**self._due, **self._under_replicated}]
             self._due = {}
             if not self.holdings.is_leaving:
@@ -179,7 +179,7 @@ class Repair:
         """
         # Wait until the jobs that have just ended are archived, so that they are included.
         await self.adoption.settled()
-        only_here = await self._meet(HANDED_OVER, list(self.jobs.archived), note)
+        only_here = await self._meet(HANDED_OVER, list(self.holdings.archive), note)
         # A part that is named by its job's id is the record, and holds no output files.
         file_parts = [(job, blob) for job, blob in only_here if blob != job]
         # Peers of earlier releases take no part in a census, but may have the blobs all the same.
@@ -189,7 +189,7 @@ class Repair:
         )
         if not jobs_at_risk:
             return
-        rows = self.jobs.archived.rows(jobs_at_risk).values()
+        rows = self.holdings.archive.rows(jobs_at_risk).values()
         names = first_few([f"{row.name} ({row.id[:8]})" for row in rows], NAMED_MAX)
         text = f"no other machine that can be reached has all output files of {names}"
         if strict:
@@ -246,7 +246,7 @@ class Repair:
         An archived job lists the blobs of its output files first, and `output_blobs` is their
         number. Its other blobs serve only `--reuse`, and are not repaired.
         """
-        entries = [self.jobs.archived.entries[job] for job in jobs if job in self.jobs.archived]
+        entries = [self.holdings.archive.entries[job] for job in jobs if self.jobs.is_archived(job)]
         parts = [
             (JobId(entry.job), name)
             for entry in entries
@@ -262,7 +262,7 @@ class Repair:
         for job, name in goal.unmet(census):
             lacking.setdefault(job, {})[job, name] = census.states[job, name]
         for job, states in lacking.items():
-            if (archived_job := self.jobs.archived.get(job)) is None:
+            if (archived_job := self.jobs.archived_job(job)) is None:
                 continue
             # A rank is (is borrowed, is the submitter), and lower is better.
             ranks = {
@@ -309,7 +309,7 @@ class Repair:
             await for_each(partial(self._send, archived_job, plan, census), orders)
             # Stop if the job was removed meanwhile, or if this machine has begun to leave while the
             # plan still counts its copies.
-            if job not in self.jobs.archived or (self.holdings.is_leaving and me in counted):
+            if not self.jobs.is_archived(job) or (self.holdings.is_leaving and me in counted):
                 return
 
     async def _send(

@@ -35,7 +35,7 @@ from dht.node import Contact, Node, Unanswered
 from grid.ipc.answers.machines import Gpu, Machine, MachineChange, SlotUse
 from grid.ipc.phrases import series
 from grid.peer.asking import request
-from grid.peer.job_registry import HostedJob
+from grid.peer.hosted_job import HostedJob
 from grid.peer.members.polling import ANSWER_S, Poll
 from grid.peer.members.releases import read_any_info
 from grid.protocol import features
@@ -204,7 +204,7 @@ class Inventory:
             occupancies,
             lambda peer: runs(peer, run.spec) and peer not in unfit,
             self.name,
-            self.profile.jobs.board.spec,
+            self.profile.jobs.announced_spec,
             self.node.clock(),
             self.profile.jobs.owners.label,
         )

@@ -149,7 +149,7 @@ class Members:
         wiring.task(admission.republish, restart=False)
         wiring.task(self.directory.run)
         wiring.task(self.renewal.run)
-        self.jobs.board.listeners.append(self._end_if_revoked)
+        self.jobs.watch_announcements(self._end_if_revoked)
 
     def _up(self, peer: PeerId, hello: Hello) -> None:
         """Compare rosters with a peer that has just connected, and record its name."""
@@ -209,7 +209,7 @@ class Members:
         self.out = self._revoked_machines()
         for peer in [peer for peer in self.out if peer not in already_revoked][:NAMED_MAX]:
             self.presence.tell(f"{self.out[peer] or self.presence.name(peer)} was revoked")
-        for job, _ in self.jobs.board.entries():
+        for job, _ in self.jobs.announcements():
             self._end_if_revoked(job)
 
     def _disagrees(self, peer: PeerId, admin: bytes) -> None:
@@ -249,10 +249,10 @@ class Members:
 
     def _end_if_revoked(self, job: JobId) -> None:
         """If a job's submitter is revoked, stop its tasks here, and cancel it if we lead it."""
-        entry = self.jobs.board.get(job)
+        entry = self.jobs.announced(job)
         if entry is not None and entry.live and self.membership.amendments.is_revoked(entry.chain):
             self.stop_helping(job)
-            if (run := self.jobs.led.get(job)) is not None:
+            if (run := self.jobs.run_of(job)) is not None:
                 run.end(CANCELLED, None, "the job's submitter was revoked", "revoked")
 
     def _statements_for(self, chain: Chain) -> bytes:

@@ -170,7 +170,7 @@ class Presence:
         The texts are grouped by the job's former leader. If that machine is gone, the caller can
         then report the machine and its jobs in one line.
         """
-        entries = self._jobs.board.entries()
+        entries = self._jobs.announcements()
         previous_leaders = self._leaders
         self._leaders = {job: entry.leader if entry.live else None for job, entry in entries}
         moves_by_old_leader: dict[PeerId, list[str]] = {}

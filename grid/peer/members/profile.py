@@ -130,8 +130,7 @@ class Profile:
 
     def info(self) -> bytes:
         """Return this peer's row of `grid status`, encoded in less than 1 KiB."""
-        # These are the unfinished jobs of which this peer is the leader.
-        leads = [job for job, run in self.jobs.led.items() if run.output.state not in FINAL]
+        leads = [run.job for run in self.jobs.runs() if run.life.state not in FINAL]
         return codec.encode(
             (
                 self.name[:NAME_CHARS_MAX],

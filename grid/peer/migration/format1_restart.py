@@ -35,7 +35,7 @@ from blake3 import blake3
 
 from dht.core.identity import PeerId
 from grid.peer.migration import durable
-from grid.peer.takeover.replicated_run import STARTABLE, YES
+from grid.peer.takeover.leader_log import STARTABLE, YES
 from grid.protocol import codec
 from grid.protocol.branches import Branch
 from grid.protocol.job import JobSpec, SignedSpec, first_leader, job_id

@@ -158,8 +158,8 @@ class Access:
     mesh: Mesh
     outgoing: OutgoingQueue
     jobs: JobRegistry
-    """The jobs in which this peer takes part. `jobs.board` has all jobs that have been announced
-    to it, and `jobs.me` is this peer's id.
+    """The jobs in which this peer takes part. `jobs.announcements` has all jobs that have been
+    announced to it, and `jobs.me` is this peer's id.
     """
     _peers: dict[PeerId, _Rights] = field(default_factory=dict, init=False)
     """The certificate and policy of each connected peer. `mesh`, which manages the connections,
@@ -203,12 +203,12 @@ class Access:
     def features_of(self, peer: PeerId) -> Collection[str] | None:
         """Return the optional features of this peer or a connected peer, or None for any other."""
         if peer == self.jobs.me:
-            return self.jobs.board.needs.own
+            return self.jobs.needs.own
         return hello.features if (hello := self.mesh.hello(peer)) else None
 
     def missing(self, peer: PeerId, spec: JobSpec) -> tuple[str, ...]:
         """Return the features that a job's tasks need and that a peer is not known to have."""
-        needs = self.jobs.board.needs.of_helpers(spec)
+        needs = self.jobs.needs.of_helpers(spec)
         return tuple(name for name in needs if name not in (self.features_of(peer) or ()))
 
     def refusal(self, spec: JobSpec) -> Refusal | None:
@@ -319,7 +319,9 @@ class Access:
             else message
         )
         local_job = self.jobs.get(JobId(body.job))
-        return local_job.spec if local_job is not None else self.jobs.board.spec(JobId(body.job))
+        return (
+            local_job.spec if local_job is not None else self.jobs.announced_spec(JobId(body.job))
+        )
 
     def may_submit(self, peer: PeerId) -> bool:
         """Return whether `peer` may submit jobs. A peer that isn't connected gets False."""
@@ -338,7 +340,7 @@ class Access:
         """
         if not job:
             return False
-        if (entry := self.jobs.board.get(JobId(job))) is None:
+        if (entry := self.jobs.announced(JobId(job))) is None:
             raise NoAnswer("this peer has not heard of the job")
         # Nobody works for a job that has ended, or whose submitter's certificates (`entry.chain`)
         # have been revoked.

@@ -9,7 +9,8 @@ else the connected member with the lowest id. That peer asks machines to reserve
 resources. Each machine alone decides which request it grants, so peers that disagree about a job
 can't overfill a machine. Nor can they start the job twice, because only its Raft leader starts it.
 
-- `job_queue.py` is this peer's queue. Read it first.
+- `admission.py` lists what a job waits for before it starts, of which the queue comes last.
+- `job_queue.py` is this peer's queue. Read it next.
 - `plan.py` decides which machines are asked for which jobs. It does no I/O.
 - `offers.py` sends those requests, and `reserving.py` answers them on each machine.
 - `placement.py` says which machines suit a job.

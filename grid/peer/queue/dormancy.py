@@ -16,9 +16,8 @@ at a time. Each elects a leader, gets a new replica, and is closed again by `put
 
 A job with `--strict` stays awake, because its group must shrink while a member is leaving.
 
-`held` is always this peer's record of a job of which it has a replica, open or dormant. `held.life`
-has the job's `phase`, this peer's `role` in the group, and the time `since_s` at which that role
-began. For a dormant job, that is when its replica began to close.
+`held` is always this peer's record of a job of which it has a replica, open or dormant. For a
+dormant job, `held.life.role_since_s` is the time at which its replica began to close.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ from dht.core.identity import PeerId
 from grid.peer.jobs.queries import recently_live
 from grid.protocol import features
 from grid.protocol.job import JobId, JobKind, kind_of
-from grid.protocol.lifecycle import WAITING, Event, Role
+from grid.protocol.lifecycle import WAITING, Role
 
 if TYPE_CHECKING:
-    from grid.peer.job_registry import HostedJob
+    from grid.peer.hosted_job import HostedJob
     from grid.peer.jobs.hosted_jobs import HostedJobs
     from grid.peer.takeover.replicated_run import ReplicatedRun
     from grid.peer.wiring import Wiring
@@ -72,7 +71,6 @@ class Dormancy:
         That is its last known leader if that is reachable, or else the reachable member with the
         lowest id. Members that see the same peers thus agree without an election.
         """
-        # `replica` is the open replica, and `dormant` the closed one. Both know the group.
         if (group := held.replica or held.dormant) is None:
             return None
         me = self.hosted.jobs.me
@@ -91,7 +89,7 @@ class Dormancy:
         queue_peer = self.queued_on(held)
         # A member that was disconnected may have missed a waking of the rest of the group.
         return any(
-            self._connected_s.get(peer, -math.inf) > held.life.since_s
+            self._connected_s.get(peer, -math.inf) > held.life.role_since_s
             for peer in held.dormant.members
             if queue_peer in (peer, self.hosted.jobs.me)
         )
@@ -103,13 +101,11 @@ class Dormancy:
         after `UNSEEN_S` of dormancy if a dependency is neither stored here nor announced.
         """
         jobs = self.hosted.jobs
-        if any(jobs.archived.was_removed(JobId(dependency.job)) for dependency in held.spec.after):
+        if any(jobs.was_removed(JobId(dependency.job)) for dependency in held.spec.after):
             return True
-        # `waits_for` has the dependencies that were not seen to end. `jobs.board` has the latest
-        # announcement from each job's leader.
         for job in (JobId(dependency.job) for dependency in held.waits_for):
-            is_seen = job in jobs.hosted or recently_live(jobs.board.get(job))
-            is_due = held.dormant and trio.current_time() > held.life.since_s + UNSEEN_S
+            is_seen = jobs.hosts(job) or recently_live(jobs.announced(job))
+            is_due = held.dormant and trio.current_time() > held.life.role_since_s + UNSEEN_S
             if jobs.has_ended(job) or (is_due and not is_seen):
                 return True
         return not held.waits_for
@@ -118,7 +114,7 @@ class Dormancy:
         """Open the job's replica if it is dormant, and have it elect a leader."""
         if held.life.role is Role.DORMANT:
             # This changes `held.life.role` at once, so a second call doesn't wake the job again.
-            held.output.advance(Event.WOKEN)
+            held.woken()
             self.hosted.nursery.start_soon(self.hosted.replicas.wake, held.job)
 
     def keep_awake(self, held: HostedJob) -> None:
@@ -134,7 +130,7 @@ class Dormancy:
         now_s = trio.current_time()
         # Forget the checks that are over: the job is gone, sleeps again or has started.
         for job, woken_s in list(self._check_began_s.items()):
-            other = self.hosted.jobs.hosted.get(job)
+            other = self.hosted.jobs.hosted_job(job)
             if other is None or other.life.role is Role.DORMANT or other.life.phase not in WAITING:
                 del self._check_began_s[job]
             elif now_s > woken_s + CHECK_S and _follows_leader(other):
@@ -153,8 +149,8 @@ class Dormancy:
         `run` is this peer's execution of the job as its leader.
         """
         spec = run.spec
-        life = run.output.life
-        is_newly_elected = trio.current_time() < life.since_s + SETTLE_S
+        life = run.life
+        is_newly_elected = trio.current_time() < life.role_since_s + SETTLE_S
         if is_newly_elected or life.phase not in WAITING or spec.options.strict or run.is_ending:
             return
         # This asks the replicas to keep the job's code and inputs, and is True once they do.

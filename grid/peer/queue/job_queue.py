@@ -34,7 +34,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -55,7 +55,7 @@ from grid.protocol.queueing import QueueNote
 from grid.replication.state.events import Noted
 
 if TYPE_CHECKING:
-    from grid.peer.job_registry import HostedJob
+    from grid.peer.hosted_job import HostedJob
     from grid.peer.queue.dormancy import Dormancy
     from grid.peer.queue.placement import Placer
     from grid.peer.wiring import Wiring
@@ -104,7 +104,9 @@ class JobQueue:
     """
 
     def __init__(self, placer: Placer, dormancy: Dormancy) -> None:
-        self.starts = Starts(placer, dormancy, self.request_round)
+        self.starts = Starts(
+            placer, dormancy, dormancy.hosted.jobs, dormancy.hosted.nursery, self.request_round
+        )
         self._placer = placer
         self._offers = placer.offers
         self._dormancy = dormancy
@@ -137,8 +139,7 @@ class JobQueue:
 
     def must_queue(self, run: ReplicatedRun) -> bool:
         """Return True if `admit` would wait for a reservation."""
-        # `next_stage` is nonzero if the job has already submitted tasks.
-        is_exempt = run.replica.job_state.next_stage or self._placer.services.is_local_grid
+        is_exempt = run.replica.job_state.has_calls or self._placer.services.is_local_grid
         return queueing.queues(run.spec) and not is_exempt
 
     async def admit(self, run: ReplicatedRun) -> None:
@@ -154,7 +155,7 @@ class JobQueue:
             # Record on which machine the job starts. Without a reservation, that is this one.
             start = self.starts.under_way.get(run.job)
             machine = (start and start.machine) or self._jobs.me
-            await run.commit([_note(queueing.read_note(notes), Phase.STARTING, machine)])
+            await run.log.commit([_note(queueing.read_note(notes), Phase.STARTING, machine)])
         # Backdate the run's start by the part of `--timeout` that the job has already used up.
         if (note := queueing.read_note(notes)).phase is not None:
             run.began_s = time.time() - note.elapsed_s(time.time())
@@ -178,15 +179,12 @@ class JobQueue:
 
     def _round(self) -> bool:
         """Make one round, and return True if any job waits or starts."""
-        hosted = self._jobs.hosted
         # 1. Among the open replicas and the next dormant ones, find the jobs that wait in this
         # peer's queue, and match them with machines.
         jobs_to_review = dict.fromkeys(
             [*(replica.job for replica in self._replicas.all()), *self._sweep()]
         )
-        queued_here = [
-            hosted[job] for job in jobs_to_review if job in hosted and self._review_job(hosted[job])
-        ]
+        queued_here = list(filter(self._review_job, self._hosted(jobs_to_review)))
         queued_here = [held for held in queued_here if not self._start_if_moved_here(held)]
         if queued_here or self._entries or self._matches:
             self._offers.refresh()
@@ -196,17 +194,19 @@ class JobQueue:
         self._take_grants()
         front = self._request_reservations()
         # 3. Keep the front of the queue awake, and let the other waiting jobs sleep.
-        for job in front:
-            self._dormancy.keep_awake(hosted[job])
-        for run in list(self._jobs.led.values()):
+        for held in self._hosted(front):
+            self._dormancy.keep_awake(held)
+        for run in self._jobs.runs():
             if isinstance(run, ReplicatedRun) and run.job not in front and self._is_idle(run):
                 self._dormancy.put_to_sleep(run)
-        any_job_waits = any(held.life.phase in WAITING for held in hosted.values())
+        any_job_waits = any(held.life.phase in WAITING for held in self._jobs.hosted_jobs())
         return any_job_waits or bool(self.starts.waiters or self.starts.under_way)
+
+    def _hosted(self, jobs: Iterable[JobId]) -> Iterator[HostedJob]:
+        return filter(None, map(self._jobs.hosted_job, jobs))
 
     def _sweep(self) -> list[JobId]:
         """Return the dormant jobs that are due for a look."""
-        hosted = self._jobs.hosted
         if trio.current_time() < self._next_sweep_s:
             return []
         self._next_sweep_s = next_tick_s(limits.HEARTBEAT_S)
@@ -214,8 +214,9 @@ class JobQueue:
         # The sweep then begins again, so that those jobs enter the queue in their proper order.
         if not self._unswept or self._sweep_began_s <= self._offers.resized_s:
             self._sweep_began_s = trio.current_time()
-            self._unswept = [job for job, held in hosted.items() if held.dormant is not None]
-            self._unswept.sort(key=lambda job: queueing.rank_of(hosted[job].spec), reverse=True)
+            dormant = [held for held in self._jobs.hosted_jobs() if held.dormant is not None]
+            dormant.sort(key=lambda held: queueing.rank_of(held.spec), reverse=True)
+            self._unswept = [held.job for held in dormant]
         return [self._unswept.pop() for _ in range(min(SWEPT_MAX, len(self._unswept)))]
 
     def _review_job(self, held: HostedJob) -> bool:
@@ -339,8 +340,7 @@ class JobQueue:
         The job must then not be placed again yet. That machine's offer will show whether it still
         has the job's reservation, and is awaited for up to `LEASE_S`.
         """
-        # `since_s` is the time at which this peer got its present role in the job.
-        if held.life.phase not in BEGUN or trio.current_time() > held.life.since_s + LEASE_S:
+        if held.life.phase not in BEGUN or trio.current_time() > held.life.role_since_s + LEASE_S:
             return False
         machine = PeerId(queueing.read_note(held.notes).machine)
         return self._offers.takes_reservations(machine) and machine not in self._offers.latest
@@ -365,26 +365,25 @@ class JobQueue:
     def _take_grants(self) -> None:
         """Start each job that has a reservation, on the best machine that has granted one."""
         offers = self._offers.latest
-        hosted = self._jobs.hosted
-        for job in [JobId(job) for offer in offers.values() for job in offer.granted]:
-            if job not in self._entries or job not in hosted or self.starts.budget <= 0:
+        granted = [JobId(job) for offer in offers.values() for job in offer.granted]
+        for held in self._hosted(granted):
+            job, replica = held.job, held.replica
+            if job not in self._entries or self.starts.budget <= 0:
                 continue
-            # A dormant job has no open replica, so this may be None.
-            replica = hosted[job].replica
             # If the replica still hears another leader, which may only just have gone, `Starts`
             # would give the start up at once. The grant is left for a later round.
             if replica and replica.leader != self._jobs.me and replica.loop.hears_leader():
                 continue
             # The entry may be old, and the machine may have lost its right to the job since.
             self._matches.pop(job, None)
-            self._place_in_queue(hosted[job])
+            self._place_in_queue(held)
             machines = self._entries[job].machines if job in self._entries else ()
             granting = [peer for peer in machines if peer in offers and job in offers[peer].granted]
             if granting:
                 self._remove(job)
                 # A job that has just moved here must not move on.
                 machine = self._jobs.me if self._jobs.me in granting else granting[0]
-                self.starts.begin(self._jobs.hosted[job], machine)
+                self.starts.begin(held, machine)
 
     def _request_reservations(self) -> list[JobId]:
         """Ask the machines for reservations, and return the jobs at the front of the queue.
@@ -404,9 +403,9 @@ class JobQueue:
             [*(entry.job for entry in queue[:NEAR_JOBS]), *requested]
         )
         # An awake job that the plan could not place has to wait, which its log must record.
-        for job in self.starts.waiters:
-            if job in self._entries and job not in plan.placed:
-                self._record_wait(self._jobs.hosted[job], Phase.QUEUED)
+        for held in self._hosted(self.starts.waiters):
+            if held.job in self._entries and held.job not in plan.placed:
+                self._record_wait(held, Phase.QUEUED)
         return [entry.job for entry in queue[:AWAKE_JOBS]]
 
     def _entries_to_plan(self) -> list[Entry]:
@@ -422,7 +421,7 @@ class JobQueue:
         if is_running_out or now_s >= self._full_plan_s + PLAN_S_PER_JOB * len(self._entries):
             self._full_plan_s, jobs = now_s, dict.fromkeys([*self._entries, *self._matches])
         for job in jobs:
-            if job not in self._jobs.hosted:
+            if not self._jobs.hosts(job):
                 self._remove(job)
         return [self._entries[job] for job in jobs if job in self._entries]
 
@@ -441,13 +440,13 @@ class JobQueue:
         is_overdue = 0 < timeout_s <= note.elapsed_s(time.time())
         if (waiter := self.starts.waiters.get(held.job)) is None:
             # We can't write to the job's log, so only this peer's own view gets the new phase.
-            held.output.advance(queueing.EVENTS[phase])
+            held.queued(phase)
             # Without a time limit, the note can wait until the job wakes for another reason.
             if held.dormant is not None and timeout_s and (is_overdue or note.phase is not phase):
                 self._dormancy.check(held, is_urgent=True)
             return
         run = waiter.run
-        run.advance(queueing.EVENTS[phase])
+        run.queued(phase)
         machine = self._sole_machine(run, note)
         if is_overdue:
             run.time_out()
@@ -473,11 +472,10 @@ class JobQueue:
 
     def _is_idle(self, run: ReplicatedRun) -> bool:
         """Return True if the job's leader has nothing to do but wait."""
-        held = self._jobs.hosted.get(run.job)
+        held = self._jobs.hosted_job(run.job)
         if held is None or run.job in self.starts.detaching or run.job in self.starts.under_way:
             return False
         if held.life.phase is Phase.AWAITING_DEPENDENCIES:
-            # `held_up` is a reason why the run can't reach its dependencies or their files, or "".
             return not (run.held_up or self._dormancy.has_news_of_dependencies(held))
         # The log must have the job's current phase before the group is closed.
         is_noted = queueing.read_note(held.notes).phase is held.life.phase

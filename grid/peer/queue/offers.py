@@ -77,7 +77,6 @@ class Offers:
     def heard(self, peer: PeerId, offer: Offer) -> None:
         """Record a machine's offer, if this peer has asked for it."""
         if peer in self._asked and (old := self.latest.get(peer)) != offer:
-            # `total` is all of the machine's resources, and `shares` the folders that it shares.
             if old is None or (old.total, old.shares) != (offer.total, offer.shares):
                 self.resized_s = trio.current_time()
             self.latest[peer] = offer
@@ -128,9 +127,8 @@ class Offers:
     def request(self, requests: Mapping[PeerId, Sequence[JobId]]) -> None:
         """Ask each machine for these reservations, and give up all others."""
         now_s = trio.current_time()
-        hosted = self.jobs.hosted
         for peer, asked in list(self._asked.items()):
-            jobs = tuple(job for job in requests.get(peer, ()) if job in hosted)
+            jobs = tuple(filter(self.jobs.hosts, requests.get(peer, ())))
             if {*jobs} == {*asked.message.jobs} and not self._is_due(peer, asked, now_s):
                 continue
             offer = self.latest.get(peer, Offer())
@@ -140,7 +138,8 @@ class Offers:
             known_to_peer = {*offer.pending, *offer.granted, *offer.used}.intersection(
                 asked.message.jobs
             )
-            specs = tuple(hosted[job].signed for job in jobs if job not in known_to_peer)
+            hosted = filter(None, map(self.jobs.hosted_job, jobs))
+            specs = tuple(held.signed for held in hosted if held.job not in known_to_peer)
             self._ask(peer, _Asked(Reserve(jobs, specs), asked.first_s, now_s))
 
     def _is_due(self, peer: PeerId, asked: _Asked, now_s: float) -> bool:
@@ -171,7 +170,6 @@ class Offers:
         occupancy = await self.inventory.occupancy(peer)
         if occupancy is None or peer not in self._asked:
             return
-        # `rests_because` is set if the machine starts no tasks, for example while it is paused.
         free_slots = 0 if occupancy.rests_because else max(1, occupancy.slots - occupancy.busy)
         granted = self._asked[peer].message.jobs[:free_slots]
         offer = Offer(

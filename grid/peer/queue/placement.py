@@ -78,8 +78,6 @@ class Placer:
         # Wait for up-to-date offers.
         await self.offers.survey()
         if kind_of(spec) is JobKind.COMMANDS:
-            # `distrusts_leaders` means `--verify` or `--replicas 1`, which show that the user
-            # doesn't trust every machine to lead the job.
             must_stay_here = spec.options.distrusts_leaders or script_on == "here"
             # A spec that is returned unchanged has no placement.
             return spec if must_stay_here else replace(spec, placement=Placement())
@@ -124,8 +122,6 @@ class Placer:
 
     def fitting(self, spec: JobSpec) -> list[PeerId]:
         """Return the machines that could hold the job's reservation, now or once they are free."""
-        # `needs` has the resources of one task. An offer's `slots` and `total` include what is in
-        # use.
         needs = queueing.needs_of(spec)
         offers = self.offers.latest
         # A machine that only runs tasks or commands need not be fit to host a script.

@@ -38,7 +38,7 @@ from grid.protocol.lifecycle import BEGUN, Phase
 from grid.scheduler.obstacles import in_words
 
 if TYPE_CHECKING:
-    from grid.peer.job_registry import HostedJob
+    from grid.peer.hosted_job import HostedJob
     from grid.peer.jobs.queries import JobQueries
 
 START_S: Final = 5.0
@@ -63,7 +63,6 @@ class Report(NamedTuple):
 
 async def report(held: HostedJob, script_on: str, placer: Placer, queries: JobQueries) -> Report:
     """Wait briefly until a new job has started or has found its place, and describe it."""
-    # `park` returns at the job's next change.
     with trio.move_on_after(START_S):
         while held.life.phase is Phase.STARTING:
             await held.output.updated.park()
@@ -80,8 +79,8 @@ async def report(held: HostedJob, script_on: str, placer: Placer, queries: JobQu
 
 
 def _status(held: HostedJob, placer: Placer) -> str:
-    if held.output.outcome is not None:
-        return _ending(held, held.output.outcome)
+    if held.life.outcome is not None:
+        return _ending(held, held.life.outcome)
     match held.life.phase:
         case Phase.AWAITING_DEPENDENCIES:
             dependencies = held.pending_dependencies() or held.spec.after

@@ -90,10 +90,8 @@ class Reserving:
         """Replace a peer's request. Raises as `open_spec` does."""
         slots = self.services.slots
         reservations = slots.reservations.by_job
-        # `message.jobs` lists all wanted jobs, and `message.specs` describes those that may be new
-        # to this machine.
         for job, spec in [self.open_spec(signed) for signed in message.specs]:
-            is_refused = self.services.refusal(spec) or job in self.profile.jobs.archived
+            is_refused = self.services.refusal(spec) or self.profile.jobs.is_archived(job)
             if not is_refused and job not in reservations and len(reservations) < RESERVATIONS_MAX:
                 # `within` caps the cores at this machine's number of slots. `Party` identifies the
                 # job and its owner, among whom the slots are shared. The rank orders one owner's

@@ -37,17 +37,19 @@ import trio
 
 from dht.core.backoff import Backoff
 from dht.core.identity import PeerId
+from dht.supervision import Nursery
 from grid.peer.asking import try_request
 from grid.peer.takeover.readiness import PREPARING, READY, trial_key
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.successors import ANSWER_S, PAUSE_S_MIN, RECRUIT_S, SILENT_S
 from grid.protocol import limits, queueing
 from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, kind_of
-from grid.protocol.lifecycle import BEGUN, Event, Phase
+from grid.protocol.lifecycle import BEGUN, Phase
 from grid.protocol.messages import Prepare, Prepared
 
 if TYPE_CHECKING:
-    from grid.peer.job_registry import HostedJob
+    from grid.peer.hosted_job import HostedJob
+    from grid.peer.job_registry import JobRegistry
     from grid.peer.queue.dormancy import Dormancy
     from grid.peer.queue.placement import Placer
 
@@ -92,9 +94,8 @@ class Starts:
     placer: Placer
     """Knows the machines' offers of resources, and which machines suit a job."""
     dormancy: Dormancy
-    """Wakes dormant jobs. Its attribute `hosted` is not one job, but manages all `HostedJob`s. It
-    has the nursery, and the tables `jobs.hosted` and `jobs.led` (the runs) by job id.
-    """
+    jobs: JobRegistry
+    nursery: Nursery
     on_change: Callable[[], None]
     """Tells the queue that a start has ended."""
     waiters: dict[JobId, Waiter] = field(default_factory=dict, init=False)
@@ -119,7 +120,7 @@ class Starts:
     def begin(self, hosted: HostedJob, machine: PeerId | None) -> None:
         """Start a job for which `machine` has granted a reservation."""
         start = self.under_way[hosted.job] = Start(hosted, machine, trio.current_time())
-        self.dormancy.hosted.nursery.start_soon(self._start, start)
+        self.nursery.start_soon(self._start, start)
 
     def begin_unreserved(self, hosted: HostedJob) -> None:
         """Start a job here, after all machines with enough resources have failed to prepare it.
@@ -154,8 +155,7 @@ class Starts:
             if (waiter := await self._become_leader(hosted)) is None:
                 return
             run = waiter.run
-            # Record in the job's life cycle (`hosted.life`) that it has left the queue.
-            run.advance(Event.ADMITTED)
+            run.queued(Phase.STARTING)
             # Steps 2 and 3: have the machine prepare, and move the job there if it must be led
             # there. A job without a reservation skips both, and its user may get a warning.
             if machine is None:
@@ -163,10 +163,8 @@ class Starts:
                 # failed too, or is still being tried (`is_in_doubt`).
                 if kind_of(run.spec) is JobKind.SCRIPT and not run.readiness.is_in_doubt(run.job):
                     text = UNRESERVED.format(self.placer.services.name)
-                    # This is a log entry that adds the text to the job's stderr, or nothing if the
-                    # log has that warning already.
-                    if notice := run.notice("unreserved", [text]):
-                        await run.commit(notice)
+                    if notice := run.log.notice("unreserved", [text]):
+                        await run.log.commit(notice)
             elif not await self._prepare(run, machine):
                 return
             elif self.moves_to(machine, run.spec):
@@ -204,7 +202,7 @@ class Starts:
 
     def _is_pending(self, hosted: HostedJob) -> bool:
         """Return True if this peer still has the job, and it has neither begun nor ended."""
-        is_hosted = self.dormancy.hosted.jobs.hosted.get(hosted.job) is hosted
+        is_hosted = self.jobs.hosted_job(hosted.job) is hosted
         return is_hosted and hosted.life.phase not in (*BEGUN, Phase.ENDED)
 
     def _is_led_and_reserved(self, run: ReplicatedRun, machine: PeerId) -> bool:
@@ -254,7 +252,7 @@ class Starts:
         # 1. Wait until `grid submit -d` is done with the job, and other replicas have its files.
         while run.job in self.detaching and self._is_led_and_reserved(run, machine):
             await pause()
-        await run.await_copies()
+        await run.log.await_copies()
         # 2. Transfer the leadership. Success sets `run.abandoned`, which ends the loop.
         deadline_s = trio.current_time() + RECRUIT_S
         pause = _pauses()
@@ -263,7 +261,7 @@ class Starts:
                 self.placer.note_unable(machine, run.spec)
                 break
             if machine in replica.voters:
-                await run.hand_over([machine])
+                await run.log.hand_over([machine])
             else:
                 # Only a voter can lead. Name the machine as the group's next member, and wake the
                 # background task that adds members.
@@ -294,13 +292,11 @@ class Starts:
         """
         pause = _pauses()
         is_script = kind_of(run.spec) is not JobKind.COMMANDS
-        # `run.search` is set while the job, having failed to start, looks for another leader.
-        while run.search is None and not _has_slot(run):
+        while not run.awaits_machine and not _has_slot(run):
             # After an election, a new run on this peer may have adopted the same process.
-            next_run = self.dormancy.hosted.jobs.led.get(run.job)
+            next_run = self.jobs.run_of(run.job)
             if isinstance(next_run, ReplicatedRun) and run.script and next_run.script is run.script:
                 run = next_run
-            # `run.script` stands for the script's process, and is None until that is started.
             if is_script and (script := run.script) and script.is_independent:
                 # If another peer wins an election, this reservation makes it move the job back
                 # here, even if the script has exited. The reservation ends in three cases:
@@ -309,15 +305,15 @@ class Starts:
                 # - The job has an outcome.
                 # - The script's folder and processes (its `tenancy`) are closing.
                 is_withheld = run.is_concluding and run.replica.job_state.provisional is not None
-                if is_withheld or run.output.outcome or not script.tenancy.is_open:
+                if is_withheld or run.life.outcome or not script.tenancy.is_open:
                     return
             elif _is_over(run) or (
                 machine is not None and not self._is_led_and_reserved(run, machine)
             ):
                 return
-            # A script that has submitted tasks (`next_stage` > 0) frees its reservation. Otherwise
+            # A script that has submitted tasks frees its reservation. Otherwise
             # two scripts could deadlock, each holding the machine that the other's tasks need.
-            if is_script and run.replica.job_state.next_stage:
+            if is_script and run.replica.job_state.has_calls:
                 return
             # The machine has reported that it can't run the job's tasks.
             if run.helpers is not None and machine in run.helpers.reasons:
@@ -338,7 +334,7 @@ def _pauses() -> Callable[[], Awaitable[None]]:
 
 def _is_over(run: ReplicatedRun) -> bool:
     """Return True if the run has lost its leadership, or the job is ending or has ended."""
-    return run.abandoned or run.is_concluding or run.output.outcome is not None
+    return run.abandoned or run.is_concluding or run.life.outcome is not None
 
 
 def _has_slot(run: ReplicatedRun) -> bool:

@@ -85,7 +85,6 @@ class RestController:
         The arguments are the steps of `grid leave`, which a borrowed machine takes by itself. They
         hand over its files in `grid://`, hand over its jobs, and stop the peer.
         """
-        # `look` finds out whether the machine is in use or on battery.
         await self._reasons.look()
         self.apply()
         self._supervisor.keep(self._watch)
@@ -143,10 +142,9 @@ class RestController:
         rests = bool(reason.text) or (self._slots.was_resized and not self._slots.total)
         self._profile.is_draining = bool(self._reasons.departure.text)
         self.neighbours.announce(Resting(rests, self._profile.is_draining))
-        # Each `run` is a job that is led here. Its blobs on departing machines are copied to
-        # others. A job with replicas also learns who rests. If this machine does, it offers the
-        # job to one of those replicas.
-        for run in self._jobs.led.values():
+        # The blobs that a job has on departing machines are copied to others. A job with replicas
+        # also learns who rests. If this machine does, it offers the job to one of those replicas.
+        for run in self._jobs.runs():
             run.copies.set_departing(self.neighbours.departing)
             if isinstance(run, ReplicatedRun):
                 self._tell_who_rests(run)

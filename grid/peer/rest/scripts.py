@@ -88,12 +88,14 @@ class Scripts:
         neighbours = self.neighbours
         candidates = replace(run.candidates, may_run=partial(self._is_better, run))
         search = Search(candidates, run.replica)
-        while not (run.abandoned or run.is_ending or run.output.outcome):
+        while not (run.abandoned or run.is_ending or run.life.outcome):
             await search.ask()
             works_again = while_resting and not neighbours.profile.slots.rests_because
             if search.is_exhausted or works_again:
                 return
             ready = {peer: neighbours.reluctance(peer, run.spec) for peer in search.ready_voters}
             if ready and not run.is_ending:
-                await run.hand_over([peer for peer in ready if ready[peer] == min(ready.values())])
+                await run.log.hand_over(
+                    [peer for peer in ready if ready[peer] == min(ready.values())]
+                )
             await search.pause()

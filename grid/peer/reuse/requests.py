@@ -112,7 +112,7 @@ class ReuseRequests:
         """Return the encoded answer for a machine of the job's owner. Raises ControlError."""
         # `get` finds a job that is led, archived or replicated here, and `hosted` only the last.
         known_job = self.jobs.get(job)
-        hosted_job = self.jobs.hosted.get(job)
+        hosted_job = self.jobs.hosted_job(job)
         if known_job is None or self.queries.mesh.owner_of(asker) != known_job.spec.owner:
             raise _not_owner_error(job)
         hello = self.queries.mesh.hello(asker)
@@ -121,7 +121,7 @@ class ReuseRequests:
         if hello and features.OUTPUTS in set(known_job.describe().needs) - set(hello.features):
             text = "reusing this job needs a later release of peergrid: update your machine"
             raise ControlError("refused", text)
-        folder = self.jobs.folder / job.hex()
+        folder = self.jobs.folders.of(job)
         if hosted_job is not None and hosted_job.replica is not None:
             # The job may have ended so recently that its record for reuse is not written yet.
             keeping.keep(hosted_job.replica, folder, self.membership.identity, self.store)

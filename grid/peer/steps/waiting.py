@@ -10,7 +10,7 @@ job's input files, and the blobs that hold them.
 
 - The job fails as soon as a dependency that must succeed has failed or was cancelled, or if a
   dependency has been removed. It never fails because a machine can't be reached. It then waits, and
-  says for what in `run.held_up`, which users see.
+  says for what in `_Wait.obstacle`, which users see.
 - A dependency that has failed in a minority partition may still be running on the other side (see
   `grid.replication.minority`). The job then keeps waiting, unless it is in a minority partition
   too. In that case it may fail, because its own failure can be withdrawn in the same way.
@@ -38,7 +38,7 @@ import stat
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -57,7 +57,6 @@ from grid.peer.steps.inheritance import SHOWN_MAX, Ended, Inheritance
 from grid.protocol import codec, features, limits, listing, queueing
 from grid.protocol.errors import PeerError, RefusedError, cause_of
 from grid.protocol.job import FAILED, FINAL, FINISHED, BlobRef, JobId, Outcome, Step, Stored
-from grid.protocol.lifecycle import Event
 from grid.protocol.messages import Inherited, InheritedWanted
 from grid.replication import minority
 from grid.replication.state.events import Noted
@@ -115,13 +114,14 @@ class Dependencies:
     queries: JobQueries
     holdings: Holdings
     job_list: JobList
+    _waits: dict[JobId, _Wait] = field(default_factory=dict, init=False)
 
     def declare(self, wiring: Wiring) -> None:
         """Tell helpers which files a job has inherited."""
         wiring.request(InheritedWanted, self._answer)
 
     def _answer(self, peer: PeerId, request: InheritedWanted) -> Inherited:
-        run = self.holdings.jobs.led.get(JobId(request.job))
+        run = self.holdings.jobs.run_of(JobId(request.job))
         if run is None or run.inherited is None:
             raise RefusedError("this peer doesn't know yet which files the job inherits")
         return run.inherited
@@ -130,23 +130,17 @@ class Dependencies:
         """Return when the job may start. If it never may, end it, which cancels this call."""
         if not run.spec.after:
             return
+        wait = self._waits[run.job] = _Wait(run, self)
         try:
-            await _Wait(run, self).run()
-        except DependencyFailed as error:
-            run.end(FAILED, None, f"the job did not start, because {error}", error.code)
-            await trio.sleep_forever()
-        except (OSError, StoreFull) as error:
-            # Show the reason for a while, and then give up the lead, because another machine may
-            # have room for the lists of files.
-            run.held_up = (
-                f"the earlier jobs' files can't be listed on this machine: {error}. "
-                "The job will try again. Check the disk of its leader with: grid doctor"
-            )
-            await trio.sleep(limits.JOB_FORGET_S)
-            run.replica.resign()
-            await trio.sleep_forever()
-        run.held_up = ""
-        run.advance(Event.DEPENDENCIES_ENDED)
+            await wait.run()
+        finally:
+            del self._waits[run.job]
+        run.dependencies_ended()
+
+    def obstacle(self, job: JobId) -> str:
+        """Return why a job's dependencies or their files are unreachable, or ""."""
+        wait = self._waits.get(job)
+        return wait.obstacle if wait else ""
 
 
 class _Wait:
@@ -164,8 +158,27 @@ class _Wait:
         self._job_list = dependencies.job_list
         self._has_missed_files = False
         """True once some file of a dependency could not be found on any machine."""
+        self.obstacle = ""
 
     async def run(self) -> None:
+        """Do the work of `Dependencies.wait`."""
+        try:
+            await self._wait_and_log()
+        except DependencyFailed as error:
+            self._run.end(FAILED, None, f"the job did not start, because {error}", error.code)
+            await trio.sleep_forever()
+        except (OSError, StoreFull) as error:
+            # Show the reason for a while, and then give up the lead, because another machine may
+            # have room for the lists of files.
+            self.obstacle = (
+                f"the earlier jobs' files can't be listed on this machine: {error}. "
+                "The job will try again. Check the disk of its leader with: grid doctor"
+            )
+            await trio.sleep(limits.JOB_FORGET_S)
+            self._run.replica.resign()
+            await trio.sleep_forever()
+
+    async def _wait_and_log(self) -> None:
         """Wait for the dependencies and log the result, unless an earlier leader has done so.
 
         Raises DependencyFailed, or OSError or StoreFull if this machine's disk fails.
@@ -180,7 +193,7 @@ class _Wait:
                     nursery.cancel_scope.cancel()
             except ExceptionGroup as failures:
                 raise cause_of(failures) from None
-            await run.commit([Noted(NOTE, codec.encode(result))])
+            await run.log.commit([Noted(NOTE, codec.encode(result))])
         elif result.inherited is not None:
             await self._copy_inherited_blobs(result.inherited, is_first=False)
         # The job's `--timeout` counts from `began_s`, so the wait doesn't use it up.
@@ -197,13 +210,12 @@ class _Wait:
     async def _watch_for_removals(self) -> None:
         """Raise DependencyFailed once a dependency is removed, even if its outcome is known."""
         run = self._run
-        archive = self._holdings.jobs.archived
         while True:
             await next_tick(AGAIN_S)
             for dependency in run.spec.after:
                 # Missing files may be the only sign of a removal that this peer hasn't heard of.
                 # `show` is called just for its error, which says whether the job was removed.
-                if self._has_missed_files or archive.was_removed(JobId(dependency.job)):
+                if self._has_missed_files or self._holdings.jobs.was_removed(JobId(dependency.job)):
                     try:
                         await self._queries.show(JobId(dependency.job))
                     except ControlError as error:
@@ -216,8 +228,7 @@ class _Wait:
         except (KeyError, codec.CodecError):
             return None
         for ref in (result.inherited.inputs, result.inherited.layout) if result.inherited else ():
-            # `Stored` is (blob, blob's size, offset, length). Asking for one byte downloads the
-            # whole blob, if any peer has it.
+            # Asking for one byte downloads the whole blob, if any peer has it.
             if await self._copies.fetch(Stored(ref.id, ref.size, 0, 1)) is None:
                 return None
         return result
@@ -228,8 +239,8 @@ class _Wait:
         """Return the dependencies in order, once all have ended. Raises DependencyFailed."""
         run = self._run
         outcomes = dict[Step, tuple[Description, Outcome]]()
-        # `hosted` has this peer's entry for each job, from which it answers `grid status`.
-        hosted_job = self._holdings.jobs.hosted[run.job]
+        hosted_job = self._holdings.jobs.hosted_job(run.job)
+        assert hosted_job is not None
         # Users see the start of this list in the job's status, with the latest dependency first.
         hosted_job.waits_for = list(reversed(run.spec.after))
 
@@ -244,12 +255,11 @@ class _Wait:
 
     async def _outcome(self, dependency: Step) -> tuple[Description, Outcome]:
         """Wait for one dependency's final outcome. Raises DependencyFailed."""
-        run = self._run
         job = JobId(dependency.job)
         while True:
             # There is no need to ask while the dependency's leader still announces it as running.
             # The board has each job's latest gossip, and `park` sleeps until more arrives.
-            while recently_live(self._holdings.jobs.board.get(job)):
+            while recently_live(self._holdings.jobs.announced(job)):
                 with trio.move_on_after(AGAIN_S):
                     await self._queries.announced.park()
             try:
@@ -257,7 +267,7 @@ class _Wait:
                     return result
             except (ControlError, codec.CodecError) as error:
                 _fail_if_removed(dependency, error)
-                run.held_up = (
+                self.obstacle = (
                     f"can't get the state of {dependency.label}: {error}. "
                     "The job keeps asking: switch on a machine that has that job"
                 )
@@ -272,16 +282,15 @@ class _Wait:
         run = self._run
         job = JobId(dependency.job)
         is_over = (await self._queries.show(job)).state in FINAL
-        run.held_up = ""
+        self.obstacle = ""
         if not is_over:
             return None
         description, data = await self._queries.ask(job, "outcome", {})
         outcome = codec.decode(data, Outcome)
-        # `alone_in` is set for a failure in a minority partition, which may be withdrawn.
-        is_final = outcome.alone_in is None
+        is_final = not outcome.is_minority_failure
         if dependency.must_succeed and outcome.state != FINISHED:
-            # `unmet` is nonempty if this job is in a minority partition itself. Its own failure can
-            # then be withdrawn too, so it need not wait until the dependency's failure is final.
+            # If this job is in a minority partition itself, its own failure can be withdrawn too.
+            # It then need not wait until the dependency's failure is final.
             if is_final or minority.unmet(run.replica, run.replica.voters):
                 how = "has failed" if outcome.state == FAILED else "was cancelled"
                 raise DependencyFailed(
@@ -289,7 +298,7 @@ class _Wait:
                 )
         elif is_final:
             return description, outcome
-        run.held_up = (
+        self.obstacle = (
             f"{dependency.label} has failed without most of its machines, and may still be "
             "running on those: switch them on"
         )
@@ -298,7 +307,7 @@ class _Wait:
     # ---- the dependencies' files ----
 
     async def _inherit(self, dependencies: Sequence[_EndedDependency]) -> Inherited:
-        """Store the lists of the job's files and folders. Raises as `run` does."""
+        """Store the lists of the job's files and folders. Raises as `_wait_and_log` does."""
         spec = self._run.spec
         in_thread = trio.to_thread.run_sync
         own_inputs = await self._path(spec.inputs) if spec.inputs else None
@@ -322,8 +331,8 @@ class _Wait:
         rerun_warnings = await self._partial_rerun_warnings(dependencies, merged)
         # `notice` makes the event that adds the warnings to the job's stderr. It makes none if an
         # earlier leader has logged them.
-        if notice := self._run.notice(NOTE, [*merged.warnings(), *rerun_warnings]):
-            await self._run.commit(notice)
+        if notice := self._run.log.notice(NOTE, [*merged.warnings(), *rerun_warnings]):
+            await self._run.log.commit(notice)
         return Inherited(inputs, await self._store(merged.layout()))
 
     async def _partial_rerun_warnings(
@@ -407,7 +416,7 @@ class _Wait:
 
     def _report_missing_files(self) -> None:
         self._has_missed_files = True
-        self._run.held_up = LOST_FILES
+        self.obstacle = LOST_FILES
 
     async def _path(self, ref: BlobRef) -> Path:
         """Return a blob's local path. Reading its first byte makes this peer download it."""

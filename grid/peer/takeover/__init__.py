@@ -4,8 +4,10 @@ The leader is the machine that runs the job's script. Other machines store repli
 log, and one of them is elected if the leader dies. But storing a replica doesn't prove that a
 machine can run the job. The machine may lack the job's Python version, for example.
 
-- `replicated_run.py` runs a job on its leader, and hands the job over if it can't start there. Read
-  this file first.
+- `replicated_run.py` runs a job on its leader. Read this file first.
+- `leader_log.py` writes to the job's log while no script runs, and passes the leadership on.
+- `machine_wait.py` holds a job that can't start on its leader, and hands it over.
+- `minority_failures.py` decides whether a failure without most replicas is final.
 - `successors.py` searches for another machine that can start the job.
 - `readiness.py` finds out whether this machine can start a job, by trying.
 - `kept_scripts.py` keeps a script without calls running through an election.

@@ -38,9 +38,9 @@ async def until_durable(jobs: JobRegistry, job: JobId, report_missing: Report) -
     the user otherwise. `report_missing` is called periodically with the number of bytes that remain
     to be sent.
     """
-    hosted_job = jobs.hosted.get(job)
-    run = jobs.led.get(job)
-    if hosted_job is None or hosted_job.output.outcome is not None:
+    hosted_job = jobs.hosted_job(job)
+    run = jobs.run_of(job)
+    if hosted_job is None or hosted_job.life.outcome is not None:
         return ""
     if run is None or run.replica is None:
         return (
@@ -49,14 +49,14 @@ async def until_durable(jobs: JobRegistry, job: JobId, report_missing: Report) -
         )
     replica = run.replica
     copies = run.copies
-    output = hosted_job.output
+    life = hosted_job.life
     wanted_copies = min(FILE_COPIES, len(replica.voters) - 1)
     if not wanted_copies:
         return LEAVE_ON + "no other machine has a copy of the job"
 
     async def until_over() -> None:
-        while output.outcome is None:
-            await output.updated.park()
+        while life.outcome is None:
+            await life.output.updated.park()
         nursery.cancel_scope.cancel()
 
     async def until_deposed() -> None:
@@ -88,7 +88,7 @@ async def until_durable(jobs: JobRegistry, job: JobId, report_missing: Report) -
         nursery.start_soon(keep_reporting)
         fewest_copies = await _copy(replica, copies, jobs.me)
         nursery.cancel_scope.cancel()
-    if output.outcome is not None:
+    if life.outcome is not None:
         return ""
     if fewest_copies is None:
         return LEAVE_ON + "the job's files have not been copied to enough other machines yet"

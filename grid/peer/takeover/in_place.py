@@ -117,7 +117,7 @@ async def take_folder(
         # Warn the user, unless the folder's records will keep finished commands from running again.
         if features.RECORDS not in replica.spec.needs:
             recorder.tell(f"restarted {replica.term}", RESTARTED)
-        recorder.again(Restarted())
+        recorder.record(Restarted())
     # The run's name must follow `Restarted` in the log. After a crash between the two, a matching
     # name would otherwise make the next leader trust the old results.
     recorder.note(LAST_RUN, run_name, is_urgent=True)

@@ -11,33 +11,59 @@ nothing.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 import trio
 
-from dht.core.callbacks import ListPeers
+from dht.core.identity import PeerId
 from grid.ipc.ranges import RangeSet
+from grid.protocol.features import QUEUE
 from grid.protocol.limits import HEARTBEAT_S, LEASE_S
 
 if TYPE_CHECKING:
+    from grid.replication.replica import Replica
     from grid.replication.state.records import StageRecord
     from grid.scheduler.helpers.helpers import Helpers
+    from grid.scheduler.scheduler import Scheduler
     from grid.scheduler.tasks.claims import ClaimTable
+    from grid.transport.mesh import Mesh
 
 LONG_US: Final = 1_000_000
 """A stage of *pure* tasks, which have no side effects, is not worth the wait if its first result
 took less than this.
 """
+CLAIMS_S: Final = 5.0
+"""The time that a previous leader which is still connected gets to report its running tasks, if
+they must not run twice. It may have been deposed only because it is slow.
+"""
 
 
-async def await_claims(
-    stages: Iterable[StageRecord], helpers: Helpers, machines: ListPeers
-) -> None:
-    """Wait for the claims of `machines`, at most for as long as any helper may be silent."""
-    long_stages = list(filter(_is_worth_waiting, stages))
+async def await_previous_leader(replica: Replica, scheduler: Scheduler, mesh: Mesh) -> None:
+    """Give the previous leader time to report running tasks that must not run twice."""
+    # The tasks of a pure stage may safely run twice.
+    if all(stage.opened.options.pure for stage in replica.job_state.stages.values()):
+        return
+    peer = _previous_leader(scheduler)
+    with trio.move_on_after(CLAIMS_S):
+        # The wait also ends if the peer disconnects. Earlier releases send no such claims.
+        while peer and mesh.supports(peer, QUEUE) and peer not in scheduler.claims.holders():  # noqa: ASYNC110
+            await trio.sleep(HEARTBEAT_S / 10)
+
+
+def _previous_leader(scheduler: Scheduler) -> PeerId | None:
+    return next((PeerId(peer) for peer, _ in reversed(scheduler.granted.leaders)), None)
+
+
+async def await_claims(replica: Replica, helpers: Helpers, mesh: Mesh) -> None:
+    """Wait for the connected voters' claims, at most for as long as any helper may be silent."""
+    long_stages = list(filter(_is_worth_waiting, replica.job_state.stages.values()))
+    # The previous leader is probably gone.
+    unawaited = helpers.scheduler.me, _previous_leader(helpers.scheduler)
     with trio.move_on_after(LEASE_S):
-        while not all(map(helpers.has_heard, machines())):
+        while not all(
+            peer in unawaited or helpers.has_heard(peer)
+            for peer in filter(mesh.hello, replica.voters)
+        ):
             if all(_is_claimed(stage, helpers.scheduler.claims) for stage in long_stages):
                 return
             await trio.sleep(HEARTBEAT_S / 10)

@@ -115,9 +115,7 @@ class Readiness:
     def __post_init__(self) -> None:
         self._records = BoundedTable[JobId, _StartAttempts](limits.JOBS_KNOWN_MAX, _cancel_trial)
         self._valid_until_s = BoundedTable[Hashable, float](limits.JOBS_KNOWN_MAX)
-        # `board` has an entry for each job that this peer knows from announcements. An entry is
-        # `live` until its job is known to have ended.
-        self.jobs.board.listeners.append(self._forget_if_over)
+        self.jobs.watch_announcements(self._forget_if_over)
 
     def declare(self, wiring: Wiring) -> None:
         """Answer the leaders' requests to prepare a job."""
@@ -129,7 +127,7 @@ class Readiness:
         Raises RefusedError unless that peer leads the job or has submitted it.
         """
         job = JobId(request.job)
-        entry = self.jobs.board.get(job)
+        entry = self.jobs.announced(job)
         if entry is None or not entry.live or peer not in (entry.leader, first_leader(entry.spec)):
             raise RefusedError(
                 "only a running job's leader or submitter may ask a peer to prepare the job"
@@ -195,7 +193,7 @@ class Readiness:
         return job in self._records and self._records[job].interruptions >= INTERRUPTIONS_MAX
 
     def _forget_if_over(self, job: JobId) -> None:
-        entry = self.jobs.board.get(job)
+        entry = self.jobs.announced(job)
         if job in self._records and (entry is None or not entry.live):
             _cancel_trial(job, self._records.pop(job))
 
@@ -217,7 +215,7 @@ class Readiness:
         require_room(services.store)
 
         async def holders(blob: bytes) -> list[PeerId]:
-            entry = self.jobs.board.get(job)
+            entry = self.jobs.announced(job)
             listed_holders: Sequence[PeerId] = (
                 entry.holders[: limits.HOLDERS_MAX] if entry is not None else ()
             )

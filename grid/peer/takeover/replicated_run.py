@@ -1,228 +1,152 @@
-"""Runs a submitted job on its leader, and hands the job over if this machine can't run it.
+"""Takes a submitted job from its admission to its outcome, on the peer that leads its log.
 
-Raft elects a job's leader by the state of its log, and knows nothing about Python versions,
-packages or policies. Excluding unsuitable replicas from elections would not work, because a replica
-never votes for a candidate whose log is behind its own. If an unsuitable replica had the longest
-log, the group might be unable to elect anyone.
+`_run` has the whole path:
 
-Any replica may therefore become the leader. If the leader can't start the job, or its policy
-forbids the job, the leader *waits*. It leads the log, answers questions, obeys `grid cancel` and
-`--timeout`, and searches for a successor (see `grid.peer.takeover.successors`). It normally resigns
-only after another machine has shown that it is ready. A long wait therefore causes no elections. If
-this machine becomes able to start the job, it stops waiting and starts the job.
+1. The job waits for its dependencies and for its turn in the queue (`grid.peer.queue.admission`).
+2. `_attempt` opens the job's workspace, connects it, and runs the script.
+3. If this machine fails to do that, the job waits for one that can (`machine_wait.py`), and then
+   goes back to step 1.
 
-Waiting makes sense only if some machine has been able to start the job. A job whose packages can't
-be installed anywhere would otherwise wait forever. The first successful start is therefore recorded
-in the log, as the note `STARTABLE`. Without that note, the job fails as soon as all reachable
-machines have failed to start it, unless most of its replicas are missing.
-
-A machine can also fail while the script runs, because its disk fills up or breaks, or because its
-workers stop starting. The run then stops the script and waits in the same way. A job may cause this
-itself on every machine, so each machine gives it up after a few tries. The job fails when its
-leader has given it up, all replicas are reachable, and no other machine can start it.
-
-For example, a laptop starts a job and is then switched off. A server without the job's Python wins
-the election and waits. When the laptop is back and reports that it is ready, the server resigns in
-its favour.
-
-These terms recur below:
-
-- A *note* is a key and a value in the job's log.
-- A run is *abandoned* when this peer loses the leadership. That cancels whatever it is awaiting.
-- A *helper* is another peer that runs the job's tasks. Its heartbeats *claim* the tasks it holds.
-- A machine's *readiness* says whether it can start the job. It finds that out by a trial start.
-- A job with `--in-place` works directly in a folder on a shared file system. Machines recognize
-  that folder by the job's *marker* in it, which is removed when the job ends.
-- Replicas that are cut off from the majority may continue the job in a *branch* (or history), which
-  is their own fork of the log. The original history's branch has an empty name.
-- If C continues without A and B, the old Raft group {A, B, C} is *unmet* until A or B joins C's
-  branch. `minority.unmet(replica, replica.voters)` returns the groups that are unmet now, so it
-  means "this is a minority partition". `minority.unmet(replica, ())` also includes the groups whose
-  return the log has not recorded yet, so it means "this is one, or was until a moment ago".
+A run is *abandoned* when this peer loses the leadership. That cancels whatever it is awaiting.
+Processes that have done long work may outlive it (`kept_scripts.py`).
 """
 
 from __future__ import annotations
 
 import errno
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Description, Reason
 from grid.peer.takeover import in_place, kept_scripts, late_claims, minimum_version
-from grid.peer.takeover.detach_wait import DURABLE_S
 from grid.peer.takeover.kept_scripts import KeptScripts
-from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX, Readiness
-from grid.peer.takeover.successors import Candidates, Search
+from grid.peer.takeover.leader_log import NO, STARTABLE, YES, LeaderLog, note_startable
+from grid.peer.takeover.machine_wait import FailedAttempts, MachineWait
+from grid.peer.takeover.minority_failures import MinorityFailures
+from grid.peer.takeover.readiness import REASON_CHARS_MAX, Readiness
+from grid.peer.takeover.successors import Candidates
 from grid.protocol import codec, queueing
-from grid.protocol.errors import NotLeadingError, PeerError, cause_of
-from grid.protocol.features import QUEUE
+from grid.protocol.errors import PeerError, cause_of
 from grid.protocol.job import (
     CANCELLED,
     FAILED,
     RUNNING,
-    JobKind,
-    JobSpec,
+    JobId,
     Outcome,
-    first_leader,
-    kind_of,
 )
-from grid.protocol.lifecycle import Event
-from grid.protocol.limits import HEARTBEAT_S
-from grid.protocol.messages import Claims, Completed, Message, Prepared
+from grid.protocol.lifecycle import Event, Phase
+from grid.protocol.messages import Claims, Completed, Message
 from grid.replication import minority
-from grid.replication.state.events import JobEvent, Noted, Told
-from grid.replication.stop_reason import StopReason
-from grid.scheduler.job_run import Execution, JobRun, reason_for
-from grid.scheduler.script import Script
+from grid.replication.state.events import Noted
+from grid.scheduler.job_run import JobRun, Links, reason_for
 from grid.scheduler.summary import logged_progress
 from grid.scheduler.waiting import PEERS_MAX, leaderless
-from grid.storage.blobs.blob import BlobId, StoreFull
+from grid.storage.blobs.blob import StoreFull
 from grid.storage.disk_health import DiskError, blame_disk, has_room
 from grid.worker.in_place import marker
 from grid.worker.processes.fork_server import WorkerStartError
-from grid.worker.stealing.helper import Helper, Term
-from grid.worker.tenancy import Tenancy
+from grid.worker.stealing.helper import Term
 
 if TYPE_CHECKING:
-    from grid.protocol.branches import Branch
     from grid.replication.replica import Replica
-    from grid.scheduler.helpers.helpers import Helpers
-    from grid.scheduler.recorder import EventRecorder
-    from grid.scheduler.scheduler import Scheduler
-    from grid.storage.job_output import JobOutput
+    from grid.scheduler.job_life import JobLife
     from grid.worker.workspace import Services, Workspace
 
-STARTABLE: Final = "startable"
-"""The key of a note in the log, whose value is `YES` once a machine was able to start the job."""
-FAILING: Final = "failing"
-"""The key of a note that a leader commits before it fails the job. Nothing reads the note. Its
-commit only proves that the leader still has its voters (see `_weigh_failure`).
-"""
-YES: Final = b"yes"
-NO: Final = b""
 DELAY_S: Final = 5.0
 """The longest time that a script waits for a planned handover before it starts here. A script that
 has started runs again on the next leader, and repeats its side effects.
 """
-CLAIMS_S: Final = 5.0
-"""The time that a previous leader which is still connected gets to report its running tasks, if
-they must not run twice. It may have been deposed only because it is slow.
-"""
-REJOIN_S: Final = 20.0
-"""Before a job fails in a minority partition, the former voters that are connected again get this
-long to rejoin its group. A peer that has refused to join is asked again after ten seconds.
-"""
-FAILED_ALONE: Final = (
-    "the job has failed here without most of the machines that keep it. If it is still running on "
-    "those, it will go on when they are back. Reconnect them and see grid jobs before you "
-    "submit it again"
-)
-FAILED_IN_DOUBT: Final = (
-    "the job has failed after a time without most of its machines. Some are back, so the script "
-    "starts again, and its failed tasks run once more. No action is needed"
-)
 
 
-def note_startable(replica: Replica) -> None:
-    """Record in the log, if this peer leads it, that some machine can start the job."""
-    if replica.job_state.notes.get(STARTABLE) != YES:
-        with suppress(NotLeadingError):
-            # Nobody waits for a `patient` event, so it may be batched with later ones.
-            replica.propose([Noted(STARTABLE, YES)], patient=True)
+class Admitter(Protocol):
+    """The part of `grid.peer.queue.admission.Admission` that a run uses."""
 
+    async def await_turn(self, run: ReplicatedRun) -> None:
+        """Wait for the job's dependencies and its queue. The job may be passed on meanwhile."""
 
-def is_placed_script(spec: JobSpec) -> bool:
-    """Return True if the job is a script for which the queue chooses a machine."""
-    return spec.placement is not None and kind_of(spec) is JobKind.SCRIPT
+    def obstacle(self, job: JobId) -> str:
+        """Return why the job's dependencies or their files are unreachable, or ""."""
 
 
 class ReplicatedRun(JobRun):
-    """The run of a job during one epoch (Raft term) in which this peer leads the job's log.
-
-    `JobRun` runs the script, and this class overrides its hooks. Start reading at `_run`, which
-    calls `_attempt` to run the job here, and `_wait` while this machine can't. During an attempt,
-    `JobRun` calls the hooks in this order:
-
-    1. `_workspace` supplies the job's folder, packages and processes. The open workspace is called
-       `place`. Its owner is a `Tenancy`, which can keep it open beyond this run.
-    2. `_before_start` commits what must be in the log before the script starts.
-    3. `_drive` runs the script. Its process is `_execution.driver`, which is None until then.
-    4. `_weigh_failure` decides whether a failure of the job is final.
-    5. `_bequeath` passes running processes on, if the run was abandoned.
-    """
+    """The run of a job during one epoch (Raft term) in which this peer leads the job's log."""
 
     replica: Replica
-    search: Search | None = None
-    """The search for a successor while the job waits, and None otherwise."""
-    held_up = ""
-    """The reason why the job's dependencies, their files or its folder are unreachable, or ""."""
-    _own_readiness: Prepared | None = None
-    """This machine's readiness while the job waits, or None if its policy refuses the job."""
-    _was_running = False
-    """True if, before this run began, an earlier leader had announced the job as running."""
-    _has_timer = False
-    """True once `_start_timer` has started to enforce `--timeout`."""
-    _may_start: trio.Event | None = None
-    """The event that `delayed_start` sets at its end, or None if no delay was requested."""
-    _error_code = ""
-    """The error code of the outcome if the job fails for lack of a machine."""
-    _exit_code: int | None = None
-    """The exit status of the script, if it has failed here for lack of disk space."""
-    _has_attempted = False
-    """True if a failed attempt in this epoch has written to the log and handed out tasks."""
 
     def __init__(
         self,
         replica: Replica,
         epoch: int,
-        output: JobOutput,
+        life: JobLife,
         services: Services,
-        connect: Callable[[JobRun, Workspace, trio.Nursery], Helpers],
+        links: Links,
         readiness: Readiness,
         candidates: Candidates,
-        await_turn: Callable[[ReplicatedRun], Awaitable[None]],
-        helper: Helper,
+        admission: Admitter,
         kept: KeptScripts,
     ) -> None:
-        """`await_turn` waits for the job's dependencies and its queue, and may pass the job on."""
-        super().__init__(replica.job, replica.spec, services, connect, epoch, replica, output)
+        self.log = LeaderLog(replica, links.copies, epoch)
+        weigh_failure = MinorityFailures(self.log, candidates.mesh).weigh
+        super().__init__(
+            replica.job, replica.spec, services, links, epoch, replica, life, weigh_failure
+        )
         self.readiness = readiness
         self.candidates = candidates
-        """This peer's jobs, connections (`mesh`) and access rules, for finding a successor."""
-        self._await_turn = await_turn
-        self._helper = helper
-        """The part of this peer that runs tasks for other leaders."""
+        self._admission = admission
         self._kept = kept
-        """The scripts that are still running here although this peer has lost their leadership."""
-        self.term = Term(services.me, replica.branch.name, epoch)
+        self._wait: MachineWait | None = None
+        self._failed = FailedAttempts()
+        self._was_running = life.state == RUNNING
+        """True if an earlier leader had announced the job as running."""
+        self._has_timer = False
+        self._awaits_folder = False
+        self._may_start: trio.Event | None = None
+        """The event that `delayed_start` sets at its end, or None if no delay was requested."""
 
-    def advance(self, event: Event) -> None:
+    @property
+    def awaits_machine(self) -> bool:
+        """True while the job has failed to start here, and waits for a machine that can run it."""
+        return self._wait is not None
+
+    @property
+    def held_up(self) -> str:
+        """The reason why the job's dependencies, their files or its folder are unreachable."""
+        return in_place.OTHER_LEADER if self._awaits_folder else self._admission.obstacle(self.job)
+
+    def dependencies_ended(self) -> None:
+        """Record that the jobs of `--after` have ended."""
+        self._advance(Event.DEPENDENCIES_ENDED)
+
+    def queued(self, phase: Phase) -> None:
+        """Record the queue's decision, which is one of the phases in `queueing.EVENTS`."""
+        self._advance(queueing.EVENTS[phase])
+
+    def _advance(self, event: Event) -> None:
         """Apply an event to the job's life cycle, and announce the state if that changes."""
-        old_state = self.output.state
-        self.output.advance(event)
-        if self.output.state != old_state:
+        old_state = self.life.state
+        self.life.advance(event)
+        if self.life.state != old_state:
             self.announce()
 
     async def _run(self) -> Outcome:
         """Wait for the job's turn, then alternate attempts and waits until it has an outcome."""
-        self._was_running = self.output.state == RUNNING
         if self.replica.is_cancelled:
             self.end(CANCELLED, None, "")
             # `end` has cancelled this call, which takes effect at the checkpoint.
             await trio.lowlevel.checkpoint()
-        await self._await_turn(self)
+        await self._admission.await_turn(self)
         async with trio.open_nursery() as nursery:
             outcome = None
             while outcome is None:
                 # The job must wait if this machine's policy forbids it. It must also wait if its
                 # last start here has failed, or its trial start is unfinished (`is_in_doubt`). A
-                # failed `_attempt` thus leads to `_wait` in the next iteration.
+                # failed `_attempt` thus leads to a wait in the next iteration.
                 is_refused = self._services.refusal(self.spec)
                 must_wait = is_refused or self.readiness.is_in_doubt(self.job)
                 # The queue's note records how much of `--timeout` the job has already used up.
@@ -234,26 +158,41 @@ class ReplicatedRun(JobRun):
                 if must_wait:
                     # A script from this peer's earlier leadership may still be running.
                     await self._kept.kill(self.job)
-                    outcome = await self._wait()
+                    outcome = await self._await_machine()
                     if outcome is None:
                         # A waiting job gives up its place on this machine, so it queues again.
-                        await self._await_turn(self)
+                        await self._admission.await_turn(self)
                 outcome = outcome or await self._attempt()
             nursery.cancel_scope.cancel()
         return outcome
 
+    async def _await_machine(self) -> Outcome | None:
+        """Return None once this machine can start the job, or a failure if no machine can."""
+        self._wait = MachineWait(
+            self.log,
+            self._services,
+            self.readiness,
+            self.candidates,
+            self._failed,
+            self._is_startable,
+        )
+        self._advance(Event.START_FAILED)
+        if (failure := await self._wait.run()) is None:
+            self._wait = None
+            self._advance(Event.ADMITTED)
+        return failure
+
     def _start_timer(self, nursery: trio.Nursery) -> None:
         """Start enforcing `--timeout` at once, so that it also applies while the job waits.
 
-        `JobRun` starts the timer only after the script has started.
+        Otherwise it is started together with the script.
         """
         if (timeout_s := self.spec.options.timeout_s) and not self._has_timer:
             self._has_timer = True
             nursery.start_soon(self._time_out, timeout_s, time.time() - self.began_s)
 
-    @property
     def _is_startable(self) -> bool:
-        """True if some machine is known to have started the job."""
+        """Return True if some machine is known to have started the job."""
         state = self.replica.job_state
         # A leader of an older release doesn't write the note. If the note is missing, an earlier
         # announcement that the job was running therefore counts as proof. So does an entry in
@@ -277,11 +216,112 @@ class ReplicatedRun(JobRun):
     @property
     def is_concluding(self) -> bool:
         """True once the script has exited or the job was ended, so that moving it gains nothing."""
-        driver = self._execution.driver
-        return self.is_ending or (driver is not None and driver.exited.is_set())
+        script = self.script
+        return self.is_ending or (script is not None and script.driver.exited.is_set())
 
     async def _attempt(self) -> Outcome | None:
-        """Run the job and return its outcome, or return None if this machine failed to run it.
+        """Run the job and return its outcome, or return None if this machine failed to run it."""
+        was_startable = self._is_startable()
+        try:
+            await self._await_folder()
+            surviving_script = partial(self._kept.adopt, self.job)
+            async with self.execution.opened(surviving_script, inherited=self.inherited) as tenancy:
+                try:
+                    place = await tenancy.opened()
+                    await self._prepare_log()
+                    self._connect(place, self._exceeded, self._replicas_have)
+                    async with self._keeping_files(place):
+                        await self._await_earlier_work(place)
+                        outcome = await self._run_script(place)
+                    await self.conclusion.write_if_room(outcome, self.execution)
+                    return outcome
+                finally:
+                    if self.abandoned:
+                        self._kept.bequeath(self, self.replica)
+        except Exception as error:
+            is_over = self.is_ending or self.life.outcome is not None
+            if is_over or not self._is_machines_fault(error):
+                raise
+            reason = reason_for(self.job, error)
+            cause = cause_of(error)
+        await self._give_up_attempt(reason, cause, was_startable)
+        return None
+
+    async def _await_folder(self) -> None:
+        """In a minority partition, wait while another leader uses the folder of `--in-place`."""
+        folder_marker = self._services.marker(self.job, self.spec)
+        if folder_marker is not None and minority.unmet(self.replica, self.replica.voters):
+            self._awaits_folder = True
+            try:
+                await in_place.await_other_leaders(folder_marker, self._services.me)
+            finally:
+                self._awaits_folder = False
+
+    async def _prepare_log(self) -> None:
+        """Remove replicas that are too old, and record in which term a queued script starts."""
+        lines = await minimum_version.enforce(self.replica, self.copies, self.candidates)
+        events = self.log.notice(key="floor", lines=lines)
+        if queueing.is_placed_script(self.spec) and self.script is None:
+            term = Term(self._services.me, self.replica.branch.name, self.epoch)
+            events.append(Noted(kept_scripts.NOTE, codec.encode(term)))
+        if events:
+            await self.log.commit(events)
+
+    def _replicas_have(self, feature: str) -> bool:
+        """Return True if every connected replica supports this feature of the protocol."""
+        hellos = map(self.candidates.mesh.hello, self.replica.members)
+        return all(feature in hello.features for hello in hellos if hello is not None)
+
+    async def _await_earlier_work(self, place: Workspace) -> None:
+        """Wait for a planned handover, and for the tasks that an earlier leader has left
+        running.
+        """
+        replica, helpers, mesh = self.replica, self.helpers, self.candidates.mesh
+        assert helpers is not None
+        note_startable(replica)
+        if self._may_start is not None:
+            with trio.move_on_after(DELAY_S):
+                await self._may_start.wait()
+        # Tasks of an earlier leader may still be running. Their machines get time to *claim*
+        # (report) them, so that they are not started again. A job with `--in-place` has a lease on
+        # a shared folder, and checks the other machines' leases there instead of waiting for late
+        # claims.
+        await late_claims.await_previous_leader(replica, helpers.scheduler, mesh)
+        if place.lease is not None:
+            nursery = self.execution.nursery
+            await in_place.take_folder(replica, helpers.scheduler, place.lease, nursery)
+        else:
+            await late_claims.await_claims(replica, helpers, mesh)
+
+    async def _run_script(self, place: Workspace) -> Outcome:
+        """Run the script. Raises DiskError if it or a task has failed because of this disk."""
+        execution = self.execution
+        if timeout_s := self.spec.options.timeout_s:
+            # The time under earlier leaders counts too.
+            elapsed_s = max(0.0, time.time() - self.began_s) if self.epoch > 1 else 0.0
+            execution.nursery.start_soon(self._time_out, timeout_s, elapsed_s)
+        if not self._can_move:
+            return await execution.run_script(place, self.conclusion.postpone)
+        # A full or broken disk looks like an ordinary error of a task or the script. `blame` takes
+        # the error's text, examines the disk, and returns a DiskError if the disk explains it.
+        # Raising that error fails only this attempt, so the job can move to another machine.
+        blame = partial(blame_disk, place.folder, self._services.store)
+        place.blame_machine_with(blame)
+        outcome = await execution.run_script(place, self.conclusion.postpone)
+        if outcome.state == FAILED and (written := execution.script_output) is not None:
+            failure = f"{outcome.error}\n{written.last_stderr.decode(errors='replace')}"
+            if error := blame(failure):
+                execution.files.discard(outcome.files)
+                self._failed = self._failed._replace(exit_code=outcome.exit_code)
+                raise error
+        return outcome
+
+    # ---- failures of this machine ----
+
+    async def _give_up_attempt(
+        self, reason: str, cause: BaseException, was_startable: bool
+    ) -> None:
+        """Record that this machine has failed to run the job, and discard the attempt.
 
         The kind of failure decides whether the attempt has proved the job to be startable, and
         whether it counts towards the few tries after which this machine gives the job up:
@@ -292,21 +332,8 @@ class ReplicatedRun(JobRun):
             the workers can't start               no                     yes
             the disk, while the script runs       yes                    unless it stays full
         """
-        was_startable = self._is_startable
-        try:
-            await self._await_folder()
-            return await super()._run()
-        except Exception as error:
-            if (
-                self.is_ending
-                or self.output.outcome is not None
-                or not self._is_machines_fault(error)
-            ):
-                raise
-            reason = reason_for(self.job, error)
-            cause = cause_of(error)
         self.readiness.failed(self.job, reason)
-        had_script = self._execution.driver is not None
+        had_script = self.script is not None
         if isinstance(cause, marker.Interruption):
             # The folder of a job with `--in-place` is unavailable for now, which is not the job's
             # fault.
@@ -327,40 +354,14 @@ class ReplicatedRun(JobRun):
             if has_room(self._services.store):
                 self.readiness.interrupted(self.job)
             await self._undo_start(is_startable=True)
-            self._error_code = DiskError.code
+            self._failed = self._failed._replace(error_code=DiskError.code)
             self._tell_stopped(reason)
-        self._execution = Execution()
-        return None
-
-    async def _before_start(self) -> None:
-        """Remove replicas that are too old, and record in which term a queued script starts."""
-        lines = await minimum_version.enforce(self.replica, self.copies, self.candidates)
-        # "floor" is the key under which the log remembers that the user has been told.
-        events = self.notice("floor", lines)
-        if is_placed_script(self.spec) and self.script is None:
-            events.append(Noted(kept_scripts.NOTE, codec.encode(self.term)))
-        if events:
-            await self.commit(events)
-
-    def _replicas_have(self, feature: str) -> bool:
-        """Return True if every connected replica supports this feature of the protocol."""
-        hellos = map(self.candidates.mesh.hello, self.replica.members)
-        return all(feature in hello.features for hello in hellos if hello is not None)
-
-    async def _await_folder(self) -> None:
-        """In a minority partition, wait while another leader uses the folder of `--in-place`."""
-        folder_marker = self._services.marker(self.job, self.spec)
-        if folder_marker is not None and minority.unmet(self.replica, self.replica.voters):
-            self.held_up = in_place.OTHER_LEADER
-            try:
-                await in_place.await_other_leaders(folder_marker, self._services.me)
-            finally:
-                self.held_up = ""
+        self._discard_execution()
 
     def _is_machines_fault(self, error: Exception) -> bool:
         """Return True if the job might avoid this error on another machine."""
         cause = cause_of(error)
-        if self._execution.driver is None or isinstance(cause, WorkerStartError):
+        if self.script is None or isinstance(cause, WorkerStartError):
             return True
         return self._can_move and (
             isinstance(cause, DiskError | StoreFull | OSError)
@@ -373,90 +374,20 @@ class ReplicatedRun(JobRun):
             f"the script was stopped on {self._services.name}: {reason}. "
             "It starts again on a machine that can run it (see: grid explain)"
         )
-        with suppress(NotLeadingError):
-            self.replica.propose(self.notice(f"stopped:{self._services.me.hex()}", [text]))
-
-    def notice(self, key: str, lines: Iterable[str]) -> list[JobEvent]:
-        """Return the event that adds lines to the job's stderr while no script runs.
-
-        There is none if the log already has a notice with this `key`.
-        """
-        state = self.replica.job_state
-        data = "".join(f"grid: {line}\n" for line in lines).encode(errors="backslashreplace")
-        # `output_length[2]` is the length of stderr so far, where the lines are appended.
-        return [Told(key, state.output_length[2], data)] if data and key not in state.told else []
+        self.log.propose(self.log.notice(f"stopped:{self._services.me.hex()}", [text]))
 
     async def _undo_start(self, *, is_startable: bool) -> None:
         """Undo a failed attempt if it has opened the workspace, and set the note `STARTABLE`."""
         if self.place is None:
             return
-        if self._recorder is not None:
-            # The recorder writes the attempt's results and output to the log. Stop it.
-            self._recorder.lose()
-        self._has_attempted = True
-        self._execution = Execution()
+        if recorder := self.execution.recorder:
+            recorder.lose()
+        self._failed = self._failed._replace(has_used_log=True)
+        self._discard_execution()
         # Once this note is committed, all earlier events are committed too. We must wait for that,
         # because the job's outcome records the length of the script's output. That length is read
         # from the committed part of the log.
-        await self.commit([Noted(STARTABLE, YES if is_startable else NO)])
-
-    async def _drive(
-        self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery
-    ) -> Outcome:
-        """Run the script. Raises DiskError if it or a task has failed because of this disk."""
-        note_startable(self.replica)
-        if self._may_start is not None:
-            with trio.move_on_after(DELAY_S):
-                await self._may_start.wait()
-        # Tasks of an earlier leader may still be running. Their machines get time to *claim*
-        # (report) them, so that they are not started again. A job with `--in-place` has a lease on
-        # a shared folder, and checks the other machines' leases there instead of waiting for late
-        # claims.
-        await self._await_previous_leader(scheduler)
-        if place.lease is not None:
-            await in_place.take_folder(self.replica, scheduler, place.lease, nursery)
-        elif self.helpers is not None:
-            stages = self.replica.job_state.stages
-            voters = partial(self._other_voters, scheduler)
-            await late_claims.await_claims(stages.values(), self.helpers, voters)
-        if not self._can_move:
-            return await super()._drive(place, scheduler, nursery)
-        # A full or broken disk looks like an ordinary error of a task or the script. `blame` takes
-        # the error's text, examines the disk, and returns a DiskError if the disk explains it.
-        # Raising that error fails only this attempt, so the job can move to another machine.
-        blame = partial(blame_disk, place.folder, self._services.store)
-        place.runner.supervisor.blame_machine = blame
-        outcome = await super()._drive(place, scheduler, nursery)
-        if outcome.state == FAILED and (written := self._execution.written) is not None:
-            failure = f"{outcome.error}\n{written.last_stderr.decode(errors='replace')}"
-            if error := blame(failure):
-                self._discard_files(outcome.files)
-                self._exit_code = outcome.exit_code
-                raise error
-        return outcome
-
-    def _other_voters(self, scheduler: Scheduler) -> list[PeerId]:
-        """Return the connected voters, apart from the previous leader, which is probably gone."""
-        # `granted.leaders` lists the job's earlier leaders as (peer, epoch), the latest last.
-        previous = [peer for peer, _ in scheduler.granted.leaders[-1:]]
-        # `mesh.hello` is None for a peer that is not connected.
-        connected = filter(self.candidates.mesh.hello, self.replica.voters)
-        return [peer for peer in connected if peer not in (scheduler.me, *previous)]
-
-    async def _await_previous_leader(self, scheduler: Scheduler) -> None:
-        """Give the previous leader time to report running tasks that must not run twice."""
-        # The tasks of a pure stage may safely run twice.
-        if all(stage.opened.options.pure for stage in self.replica.job_state.stages.values()):
-            return
-        with trio.move_on_after(CLAIMS_S):
-            # This loop runs once for the previous leader, or not at all if there was none. The wait
-            # ends when that peer's claims arrive. It also ends if the peer disconnects, and is
-            # skipped if its release predates the feature `QUEUE`.
-            for peer in (PeerId(peer) for peer, _ in scheduler.granted.leaders[-1:]):
-                mesh = self.candidates.mesh
-                claims = scheduler.claims
-                while mesh.supports(peer, QUEUE) and peer not in claims.holders():  # noqa: ASYNC110
-                    await trio.sleep(HEARTBEAT_S / 10)
+        await self.log.commit([Noted(STARTABLE, YES if is_startable else NO)])
 
     @property
     def _can_move(self) -> bool:
@@ -478,267 +409,13 @@ class ReplicatedRun(JobRun):
 
     def _exceeded(self, error: PeerError) -> None:
         """Handle an exceeded resource limit, by failing either this attempt or the whole job."""
-        is_machines_fault = self._execution.driver is None or (
-            isinstance(error, DiskError) and self._can_move
-        )
+        is_machines_fault = self.script is None or (isinstance(error, DiskError) and self._can_move)
         if is_machines_fault and self.place is not None:
             # This machine's limits are too tight even to start the job, or its disk is too small,
             # so another machine should try.
             self.place.runner.fail(error)
         else:
-            super()._exceeded(error)
-
-    # ---- processes that outlive a run ----
-
-    def _workspace(self, scheduler: Scheduler) -> Tenancy:
-        """Reuse the workspace of a script that has survived an election, or make a new one."""
-        if (kept := self._kept.by_job.pop(self.job, None)) is None:
-            return super()._workspace(scheduler)
-        self._execution.script = kept.script
-        kept.script.tenancy.place.runner.scheduler = scheduler
-        return kept.script.tenancy
-
-    def _bequeath(self, tenancy: Tenancy) -> None:
-        """Keep useful processes running when this peer loses the leadership.
-
-        A script that has submitted no tasks may continue (see `kept_scripts.py`). Any other script
-        is killed, but this peer finishes its running tasks as a helper of the next leader.
-        """
-        scheduler = self.scheduler
-        script = self.script
-        is_over = self.is_ending or self.output.outcome or self._services.refusal(self.spec)
-        if is_over or script is None or scheduler is None or tenancy.place.runner.closed:
-            return
-        # This run is ending, so it can no longer handle an exceeded resource limit.
-        tenancy.place.processes.on_exceeded = tenancy.place.runner.fail
-        # `next_stage` is 0 until the script opens its first stage.
-        if not scheduler.ledger.next_stage:
-            if self._may_keep(script):
-                self._kept.keep(self.replica, script, self.began_s)
-        elif scheduler.own_work and not in_place.always_starts_afresh(self.spec):
-            # `own_work` holds the tasks that run on this machine. They pass to `remote`, the
-            # helper's side of the job, which offers their results to the next leader.
-            remote = self._helper.inherit(self.spec, self.term, tenancy)
-            scheduler.own_work.pass_to(remote, scheduler.results_outlast_term)
-            script.driver.kill("ended")
-
-    def _may_keep(self, script: Script) -> bool:
-        """Return True if the script's process may keep running after this leadership ends.
-
-        With `--strict` it never may, because the majority could start it elsewhere meanwhile.
-        """
-        replica = self.replica
-        # A leader that has resigned in this epoch has given the job up on purpose.
-        if self.spec.options.strict or replica.resigned_term == self.epoch:
-            return False
-        # The replica has failed, or its disk is refusing writes.
-        if replica.stuck or replica.stop_reason in (StopReason.FAILED, StopReason.BROKEN):
-            return False
-        # A script that has failed without the majority is not kept, because its exit status must
-        # not become the outcome of another history. `status` is None while the script runs.
-        has_failed_alone = script.driver.status and minority.unmet(replica, ())
-        # Only a script that the queue has placed has a reservation that brings the job back here.
-        # It is independent until it asks the scheduler for something, such as running a task.
-        return is_placed_script(self.spec) and script.is_independent and not has_failed_alone
-
-    # ---- failing without the majority ----
-
-    async def _weigh_failure(self, recorder: EventRecorder) -> Branch | None:
-        """Return the branch if the job has failed in a minority partition, and otherwise None.
-
-        A machine that is cut off often lacks the rest of the network too, so its failure may say
-        nothing about the job (see `grid.replication.minority`). There are three cases:
-
-        - The job had its majority all along. The failure is final, and None is returned.
-        - The majority is still missing. The branch is returned, so that the failure can yield to a
-          history that is still running.
-        - Machines have come back since tasks failed without them. The script starts again, and this
-          call is cancelled.
-        """
-        replica = self.replica
-        # Remember whether we were in a minority at the time of the failure, and with which voters
-        # (`present`). Machines may return during the waits.
-        was_alone = bool(minority.unmet(replica, ()))
-        present_before = minority.present(replica)
-        # Raft's leader lease says only that the voters were there a moment ago. A commit shows that
-        # they have outlasted the failure, and brings all failed tasks into `job_state`.
-        await recorder.drain()
-        await self.commit([Noted(FAILING, YES)])
-        # A new branch may not end the job until it is confirmed (see `grid.replication.recovery`).
-        while replica.job_state.provisional is not None:
-            await replica.progress.park()
-        await self._await_missing_voters()
-        if replica.is_cancelled:
-            return None
-        unmet_groups = minority.unmet(replica, replica.voters)
-        has_regained = was_alone and minority.has_regained(replica, unmet_groups, present_before)
-        if has_regained or replica.job_state.notes.get(minority.IN_DOUBT):
-            # Machines have returned, just now or since some tasks failed. Reopen the failed tasks,
-            # and force an election, because a script starts only once in each epoch.
-            recorder.tell("in-doubt", FAILED_IN_DOUBT)
-            await recorder.drain()
-            await self.commit(minority.second_attempt(replica))
-            replica.resign()
-            await trio.sleep_forever()
-        if not unmet_groups:
-            return None
-        if replica.branch.name:
-            recorder.tell("alone", FAILED_ALONE)
-        # This is `replica.branch` in the form in which other peers are told of it.
-        return replica.standing_branch
-
-    async def commit(self, events: Sequence[JobEvent]) -> None:
-        """Wait until `events` are committed. If the leadership ends first, the run is abandoned."""
-        with suppress(NotLeadingError):
-            await self.replica.committed(self.replica.propose(events))
-
-    async def _await_missing_voters(self) -> None:
-        """Wait for a while if a voter that this history has left behind is connected.
-
-        It may just have given up its own history for this one.
-        """
-        replica = self.replica
-        mesh = self.candidates.mesh
-        with trio.move_on_after(REJOIN_S):
-            while not replica.is_cancelled:
-                left_behind = {
-                    peer for group in minority.unmet(replica, replica.voters) for peer in group
-                }
-                if left_behind.difference(replica.voters).isdisjoint(mesh.connected()):
-                    return
-                # Nothing wakes this loop when a connection ends.
-                with trio.move_on_after(HEARTBEAT_S):
-                    await replica.progress.park()
-
-    # ---- waiting ----
-
-    async def _wait(self) -> Outcome | None:
-        """Return None once this machine can start the job, or a failed outcome if no machine can.
-
-        If another machine takes over, the run is abandoned, which cancels this call. Each round
-        checks this machine and asks the others. It then prefers, in this order: to start here, to
-        hand over to a ready voter, and to try a voter that can't be asked.
-        """
-        replica = self.replica
-        search = self.search = Search(self.candidates, replica)
-        self.advance(Event.START_FAILED)
-        while True:
-            readiness = self.readiness.check(self.job, self.spec, self.key)
-            self._own_readiness = None if self._services.refusal(self.spec) else readiness
-            if readiness == READY and not self._has_attempted:
-                # `recruit` is a peer that the search has asked to add as a voter.
-                self.search = replica.recruit = None
-                self.advance(Event.ADMITTED)
-                return None
-            await search.ask()
-            if search.ready_voters:
-                await self.hand_over(search.ready_voters)
-            elif readiness == READY:
-                # The script has already started once in this epoch. The log and the peers that run
-                # tasks expect only one start per epoch, so we force a new election. The winner
-                # either starts the job or hands it back to this machine.
-                replica.resign([self._services.me])
-            # `is_exhausted` means that all eligible peers were asked, and none is ready or
-            # preparing.
-            elif readiness != PREPARING and search.is_exhausted:
-                if search.untested_voters:
-                    # Untested voters run an older release, so they can't be asked whether they are
-                    # ready. If such a voter becomes the leader and can't start the job, the job
-                    # fails. These voters are therefore the last resort.
-                    await self.hand_over(search.untested_voters)
-                elif self._should_fail and (reasons := search.explain(self._own_readiness)):
-                    return Outcome(
-                        FAILED,
-                        self._exit_code,
-                        self._failure(search, reasons),
-                        code=self._error_code,
-                    )
-                else:
-                    # Connect to more members of the grid, to ask them in the next round.
-                    await search.widen()
-            await search.pause()
-
-    @property
-    def _should_fail(self) -> bool:
-        """True if the job should fail rather than wait, given that no machine can start it now.
-
-        The first case that applies decides:
-
-        1. The file server of `--in-place` doesn't answer: wait.
-        2. A queued job has never started, and its absent submitter may have the only copy of its
-           files: wait.
-        3. No machine has ever started the job, or its marker is gone: fail, unless this is a
-           minority partition.
-        4. The job has run before: fail only if this machine has given it up, and no replica is
-           absent.
-        """
-        me = self._services.me
-        mesh = self.candidates.mesh
-        answers = [self._own_readiness, *(self.search.answers.values() if self.search else ())]
-        reasons = [answer.reason for answer in answers if answer]
-        # Case 1. The file server may come back.
-        if any(map(marker.reports_timeout, reasons)):
-            return False
-        # Case 2. A queued job may lose its submitter before it has either started or been copied.
-        submitter = first_leader(self.spec)
-        store = self._services.store
-        is_submitter_away = submitter != me and mesh.hello(submitter) is None
-        has_files = all(store.has(BlobId(blob)) for blob, _ in self.replica.info.blobs)
-        if (
-            queueing.queues(self.spec)
-            and is_submitter_away
-            and not (has_files or self._is_startable)
-        ):
-            return False
-        if not self._is_startable or any(map(marker.reports_removal, reasons)):
-            # Case 3. The machines that are missing may be the only ones with the job's files. They
-            # may also have finished the job, which removes its marker.
-            return not minority.unmet(self.replica, self.replica.voters)
-        # Case 4. `mesh.hello` is None for a peer that is not connected.
-        return self.readiness.has_given_up(self.job) and all(
-            peer == me or mesh.hello(peer) for peer in self.replica.members
-        )
-
-    async def await_copies(self) -> None:
-        """On the job's first leader, wait until other replicas have the job's files.
-
-        `grid submit -d` waits for those copies too, and only this leader learns of them.
-        """
-        if self.epoch == 1 and not self.replica.branch.name:
-            blobs = dict(self.replica.info.blobs)
-            voters = self.replica.voters
-            await self.copies.durable(blobs, self.copies.willing(voters, blobs), DURABLE_S)
-
-    async def hand_over(self, voters: list[PeerId]) -> None:
-        """Resign in favour of those `voters` that have the whole log. There may be none.
-
-        Voters are the members of the job's Raft group that can be elected.
-        """
-        replica = self.replica
-        raft = self.replica.raft
-        await self.await_copies()
-        caught_up_peers = {
-            node.peer
-            for node, progress in raft.progress.items()
-            if progress.match == raft.log.last_index
-        }
-        if successors := [peer for peer in voters if peer in caught_up_peers]:
-            replica.resign(successors)
-
-    def _failure(self, search: Search, reasons: list[Reason]) -> str:
-        """Return the error message for a job that no machine could start.
-
-        If all machines gave the same reason, the message states it only once. A full disk is
-        always named with its machine.
-        """
-        # `_error_code` is set only after a failure of the disk.
-        if (
-            self._own_readiness is not None
-            and not self._error_code
-            and all(answer in (None, self._own_readiness) for answer in search.answers.values())
-        ):
-            return self._own_readiness.reason
-        return "; ".join(reason.text for reason in reasons)
+            self._fail_for_limit(error)
 
     # ---- helpers (the peers that run the job's tasks) ----
 
@@ -748,7 +425,7 @@ class ReplicatedRun(JobRun):
         """
         # A helper's heartbeats (`Claims`) and results (`Completed`) are dropped while the job
         # waits. Helpers keep resending them, so they would pile up in the queue.
-        if self.search is None or not isinstance(message, Claims | Completed):
+        if self._wait is None or not isinstance(message, Claims | Completed):
             super().hold(peer, message)
 
     # ---- reporting ----
@@ -760,24 +437,20 @@ class ReplicatedRun(JobRun):
             return leaderless(why, self.replica.job_state)
         if self.is_ending:
             return []
-        if self.search is None:
-            return [Reason("dependency", self.held_up)] if self.held_up else []
-        if self._own_readiness is not None and marker.reports_removal(self._own_readiness.reason):
-            return leaderless(in_place.ENDED_ELSEWHERE, None)
-        return leaderless(
-            "the job waits for a machine that can run it", self.replica.job_state
-        ) + self.search.explain(self._own_readiness)
+        if self._wait is not None:
+            return self._wait.reasons()
+        return [Reason("dependency", self.held_up)] if self.held_up else []
 
     def describe(self, stages_max: int | None = None) -> Description:
         """Return the job's description. While no script runs, its progress is read from its log."""
         description = super().describe(stages_max)
-        if self.search is not None or self.scheduler is None:
+        if self.awaits_machine or self.scheduler is None:
             logged = logged_progress(self.replica.job_state)
             description.stages, description.peers = logged.stages, logged.peers
         if self.spec.in_place and self.helpers is not None and self.helpers.reasons:
             unfit = list(self.helpers.reasons.items())[:PEERS_MAX]
             description.left_out = {peer.hex(): why[:REASON_CHARS_MAX] for peer, why in unfit}
-        hosted_job = self.candidates.jobs.hosted.get(self.job)
+        hosted_job = self.candidates.jobs.hosted_job(self.job)
         if (
             hosted_job
             and not self.is_ending

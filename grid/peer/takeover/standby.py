@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from grid.peer.takeover.replicated_run import ReplicatedRun, note_startable
+from grid.peer.takeover.leader_log import note_startable
+from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.successors import Candidates, Search
 from grid.protocol.job import RUNNING, JobId
 from grid.protocol.lifecycle import WAITING
@@ -38,26 +39,25 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
     The wait also ends if no voter can become ready, if the job ends, or after `STANDBY_S`. Return a
     warning and the lines that explain it. The warning is "" if this machine may be switched off.
     """
-    hosted = candidates.jobs.hosted.get(job)
+    hosted = candidates.jobs.hosted_job(job)
     if hosted is None or (replica := hosted.replica) is None:
         return "", []
     search = Search(candidates, replica)
     with trio.move_on_after(STANDBY_S):
-        while hosted.output.outcome is None:
+        while hosted.life.outcome is None:
             await search.ask()
             if search.ready_voters:
                 note_startable(replica)
                 return _warning_if_all_borrowed(candidates, replica), []
             # Even if no candidate is left, wait until the job has started on this machine. If the
             # start fails, the user then sees the error. A queued job may not start for days.
-            # A leader has a `search` of its own only if it could not start the job.
-            run = candidates.jobs.led.get(job)
-            cannot_start_here = isinstance(run, ReplicatedRun) and run.search is not None
+            run = candidates.jobs.run_of(job)
+            cannot_start_here = isinstance(run, ReplicatedRun) and run.awaits_machine
             is_waiting = hosted.life.phase in WAITING and not cannot_start_here
-            if search.is_exhausted and (hosted.state == RUNNING or is_waiting):
+            if search.is_exhausted and (hosted.life.state == RUNNING or is_waiting):
                 break
             await search.pause()
-    if hosted.output.outcome is not None:
+    if hosted.life.outcome is not None:
         return "", []
     reasons = [reason.text for reason in search.explain()]
     return "leave this machine on: no other machine has shown that it can run the job", reasons

@@ -138,6 +138,10 @@ class Search:
             # The replica adds `recruit` to its group. The ready peers take turns, `RECRUIT_S` each.
             self._replica.recruit = ready[int(self._age_s / RECRUIT_S) % len(ready)]
 
+    def stop_recruiting(self) -> None:
+        """Withdraw the request to add a ready outsider to the job's group."""
+        self._replica.recruit = None
+
     async def pause(self) -> None:
         """Wait until the next round is due."""
         await trio.sleep(min(max(self._age_s / 4, PAUSE_S_MIN), PAUSE_S_MAX))

@@ -110,7 +110,7 @@ class Polls:
         new_or_ended = []
         active = []
         # The board has the latest announcement from each job's leader.
-        for job, entry in self.jobs.board.entries():
+        for job, entry in self.jobs.announcements():
             position = positions.get(job.hex())
             is_announced = recently_live(entry)
             # If a live job's announcements have stopped, its leader may be gone. This peer then
@@ -129,7 +129,7 @@ class Polls:
     async def _rows(self, peer: PeerId, jobs: list[JobId]) -> Iterable[JobRow]:
         """Ask a peer for the rows of some jobs. Raises ControlError."""
         if peer == self.jobs.me:
-            local_rows = self.jobs.rows(jobs)
+            local_rows = self.job_list.local.rows(jobs)
             # Add to each waiting job's row why it waits, and its position in the queue.
             await self.queries.local.reasons.add(local_rows)
             return local_rows.values()

@@ -101,8 +101,8 @@ class Stacks:
             stacks=fitting,
             omitted=len(stacks) - len(fitting),
             helpers=helpers,
-            # A `caller` is the user's own process, which runs the script with `grid.connect`.
-            is_attached=run is not None and run.caller is not None,
+            # Only a job of `grid.connect` has no log.
+            is_attached=run is not None and run.replica is None,
         )
 
     async def command(self, call: Call) -> Stacked:
@@ -150,7 +150,7 @@ class Stacks:
 
     async def _describe(self, job: JobId) -> Description:
         """Return a description with at least the job's name, state, leader and peers."""
-        entry = self.jobs.board.get(job)
+        entry = self.jobs.announced(job)
         if entry is None:
             return await self.queries.show(job)
         with trio.move_on_after(DESCRIBE_S):

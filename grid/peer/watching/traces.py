@@ -149,13 +149,10 @@ class Traces:
         """Keep the traces of this peer's jobs up to date, until cancelled."""
         while True:
             await next_tick(PULL_S)
-            # `hosted` has the jobs of which this peer has a replica, and `led` those that it leads.
-            # A `dormant` replica is closed.
-            awake_jobs = [
-                job for job, hosted in self._jobs.hosted.items() if hosted.dormant is None
-            ]
+            led_jobs = [run.job for run in self._jobs.runs()]
+            awake_jobs = [each.job for each in self._jobs.hosted_jobs() if each.dormant is None]
             for job in filter(
-                self._is_active, dict.fromkeys((*self._jobs.led, *awake_jobs, *self._ending))
+                self._is_active, dict.fromkeys((*led_jobs, *awake_jobs, *self._ending))
             ):
                 loaded = self._load(job)
                 age_s = trio.current_time() - loaded.since_s
@@ -189,7 +186,8 @@ class Traces:
             return sources._replace(helpers={*sources.helpers, *helpers})
         # A follower of an unfinished job reads its log, whose `tallies` name the peers that have
         # run tasks.
-        if local_job.output.outcome is None and (replica := self._jobs.hosted[job].replica):
+        hosted = self._jobs.hosted_job(job)
+        if local_job.life.outcome is None and hosted and (replica := hosted.replica):
             return _Sources(
                 replica.leader,
                 replica.voters,
@@ -296,7 +294,7 @@ class Traces:
             loaded = _Loaded(Trace())
             # A damaged trace counts as missing. The other replicas may still have theirs.
             with suppress(OSError, CodecError):
-                data = folders.read(self._jobs.folder / job.hex() / folders.TRACE)
+                data = folders.read(self._jobs.folders.of(job) / folders.TRACE)
                 loaded.trace = Trace(codec.decode(data, StoredTrace))
             inactive_jobs = [
                 other_job for other_job in self._loaded if not self._is_active(other_job)
@@ -309,7 +307,7 @@ class Traces:
 
     def _is_active(self, job: JobId) -> bool:
         """Return True if a job needs routine pulls: it is under way, or has only just ended."""
-        hosted = self._jobs.hosted.get(job)
+        hosted = self._jobs.hosted_job(job)
         # In these phases the job waits for its dependencies, its queue or a machine.
         is_waiting = hosted is not None and hosted.life.phase in WAITING
         return job in self._ending or (self._jobs.is_open(job) and not is_waiting)
@@ -318,16 +316,16 @@ class Traces:
         if trace.lanes and self._jobs.get(job) is not None:
             # The job goes on without its trace if the disk is full.
             with suppress(OSError):
-                path = self._jobs.folder / job.hex() / folders.TRACE
+                path = self._jobs.folders.of(job) / folders.TRACE
                 await trio.to_thread.run_sync(write_file, path, codec.encode(trace))
-            self._jobs.archived.refresh(job)
+            self._jobs.folder_changed(job)
 
     # ---- answering ----
 
     async def answer(self, peer: PeerId, wanted: TraceWanted) -> TracePart:
         """Return as many of the lanes that another peer lacks as fit into a message."""
         job = JobId(wanted.job)
-        if self._jobs.archived.was_removed(job):
+        if self._jobs.was_removed(job):
             return TracePart(self._wall_s(), [], has_more=False, is_final=False)
         sources = self._sources(job) if wanted.fresh else None
         if sources is not None and sources.leader == self._jobs.me:
@@ -335,7 +333,7 @@ class Traces:
         # Without `of_all`, the asker wants only this machine's lane, so start from an empty trace.
         trace = self._load(job).trace if wanted.of_all else Trace()
         # A leader packs its lane once for each of its own pulls, and not once for each replica.
-        if job not in self._jobs.led or not wanted.of_all:
+        if not self._jobs.leads(job) or not wanted.of_all:
             self._add_own_lane(job, trace)
         lanes = trace.newer_than(dict(wanted.known))
         room_bytes = PACKED_BYTES_MAX

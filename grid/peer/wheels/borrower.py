@@ -245,7 +245,7 @@ class Borrower:
         """
         # The board is this peer's table of the jobs that it has heard of. An entry names the job's
         # present leader and the `holders` of its log. `first_leader` is the submitter.
-        entry = self.jobs.board.get(self.job)
+        entry = self.jobs.announced(self.job)
         connected = sorted(self.mesh.connected())
         replicas = entry.holders if entry is not None else self.spec.replicas
         self.rng.shuffle(connected)
@@ -260,7 +260,7 @@ class Borrower:
 
     def _may_vouch(self, peer: PeerId) -> bool:
         """Return whether a member may supply code for this job that no lock vouches for."""
-        entry = self.jobs.board.get(self.job)
+        entry = self.jobs.announced(self.job)
         return (
             peer == first_leader(self.spec)
             or (entry is not None and peer == entry.leader)

@@ -173,10 +173,10 @@ class Supplier:
 
     def _known(self, job: JobId) -> tuple[JobSpec, bool] | None:
         """Return a job's verified spec and whether the job is live, or None if it is unknown."""
-        if entry := self._jobs.board.get(job):
+        if entry := self._jobs.announced(job):
             return entry.spec, entry.live
         local_job = self._jobs.get(job)
-        return None if local_job is None else (local_job.spec, local_job.output.outcome is None)
+        return None if local_job is None else (local_job.spec, local_job.life.outcome is None)
 
     async def _locked(self, job: JobId, spec: JobSpec, peer: PeerId) -> dict[str, Wanted]:
         """Return the packages in a job's lock by key, and sqlglot, peergrid's SQL parser.

@@ -196,6 +196,11 @@ class JobState:
             **dict.fromkeys(get_args(events.ActorEvent), self._actor),
         }
 
+    @property
+    def has_calls(self) -> bool:
+        """True once the script has submitted tasks."""
+        return self.next_stage > 0
+
     def apply(self, event: JobEvent) -> None:
         """Apply the next committed event."""
         self._apply[type(event)](event)

@@ -182,7 +182,7 @@ class Helpers:
         """The peers that *rest*: they run no tasks for now, as when their owner has paused them. A
         peer is removed when it asks for tasks again.
         """
-        self.handlers: dict[type, MessageHandler] = {}
+        self._handlers: dict[type, MessageHandler] = {}
         """The handlers of the further messages that the job's extensions declare, by type."""
         self._policy = policy
         self._data = data
@@ -572,7 +572,7 @@ class Helpers:
                 self._calls.relays.take(peer, message)
             case RelayClosed(token=token):
                 self._calls.forget(peer, token)
-            case _ if handler := self.handlers.get(type(message)):
+            case _ if handler := self._handlers.get(type(message)):
                 handler(peer, message, partial(self._outgoing.post, peer))
             case _:
                 raise RefusedError(f"a leader does not accept {type(message).__name__} messages")
@@ -778,6 +778,10 @@ class Helpers:
         self.installing.pop(peer, None)
         self.resting.pop(peer, None)
         self._calls.lose(peer)
+
+    def add_handlers(self, handlers: Mapping[type, MessageHandler]) -> None:
+        """Pass further types of message to an extension."""
+        self._handlers |= handlers
 
     async def run(self) -> None:
         """Do the background work, such as finding lost and late tasks, until cancelled."""

@@ -157,7 +157,7 @@ class RecordedFiles:
             event = FilesAnswered(*key, paths, is_change, zlib.compress(answer.encode(), 1))
             self._recorded_bytes += _size(event)
             # Despite its name, `again` logs any event that the caller has built.
-            self._recorder.again(event)
+            self._recorder.record(event)
         if is_change:
             await self._recorder.flushed()
         return answer

@@ -165,7 +165,7 @@ class Replayer:
         self._grace_limit_s = trio.current_time() + GRACE_MAX_S
         self.record = recorded.matcher.record
         """The recorded stages, with their segments and outcomes."""
-        self._restorer = Restorer(recorded.matcher, recorder.again)
+        self._restorer = Restorer(recorded.matcher, recorder.record)
         self.files = ChangedFiles(recorded.first_mixed, recorder, require_fingerprints)
         """Rejects the recorded results that depend on a file which differs in this run."""
         self._causes = Causes(self.record.first_parts)
@@ -363,7 +363,7 @@ class Replayer:
         self._log_segments(stage.index, differing, table, data)
         for reuse, is_unchanged in reuses:
             if not is_unchanged:
-                self._recorder.again(reuse.event)
+                self._recorder.record(reuse.event)
         # 3. Settle tasks, and start the fetches and comparisons. Only the remaining tasks must run.
         for reuse, _ in reuses:
             self._reuse_outcome(stage, reuse)
@@ -386,7 +386,7 @@ class Replayer:
             self._restorer.restore(*work)
             # `bare` finds the tasks that the log lists as done, but whose values it has not kept.
             for redo_lo, redo_hi in self._replay.bare(*work):
-                self._recorder.again(Redo(stage.index, redo_lo, redo_hi))
+                self._recorder.record(Redo(stage.index, redo_lo, redo_hi))
                 self._causes.not_kept += redo_hi - redo_lo
         if self._after_grace is None:
             return [part for work in runnable for part in self._unclaimed(stage, work)]
@@ -529,7 +529,7 @@ class Replayer:
         for _, blob in offsets_and_blobs:
             self._stored_blobs.withdraw(blob.blob)
         self._restorer.restore(*work)
-        self._recorder.again(Redo(*work))
+        self._recorder.record(Redo(*work))
         self._scheduler.run_again(work)
 
     # ---- comparing ----
@@ -593,7 +593,7 @@ class Replayer:
         for reuse in self._replay.compared(
             comparison.stage.index, comparison.work.lo, comparison.work.size, equal
         ):
-            self._recorder.again(reuse.event)
+            self._recorder.record(reuse.event)
             self._reuse_outcome(comparison.stage, reuse)
         self._deliver(self.order.ready())
         for work in self._to_run(comparison.stage, comparison.work.lo, comparison.work.hi):

@@ -399,17 +399,17 @@ class Reuser:
             return
         # A reused task doesn't run, so it opens none of its nested stages. Later stages would then
         # get lower indexes than before, and thus other seeds. Empty stages use up those indexes.
-        # They exist only in the log, to which `recorder.again` appends an event as it is.
+        # They exist only in the log.
         for task, name in match.among(book_stage.nested):
             index = scheduler.ledger.next_stage
             parent = (stage.index, task)
             scheduler.ledger.next_stage += 1
-            scheduler.recorder.again(
+            scheduler.recorder.record(
                 StageOpened(
                     index, bytes(32), 0, name, ordered=True, options=stage.options, parent=parent
                 )
             )
-            scheduler.recorder.again(StageClosed(index, 0))
+            scheduler.recorder.record(StageClosed(index, 0))
         # The blobs that the earlier tasks stored now count as stored by the new ones.
         for task, part in match.among(book_stage.blobs):
             self.counts.add(part.blob, (stage.index, task))

@@ -13,7 +13,7 @@ For example, a trusted peer's result is used unchecked, so the log gets the grou
 later caught, the job fails. If the only group with A had been (A, B), B's run would still confirm
 those results, and the job would go on.
 
-The findings are logged as *notes*, which are named values. `recorder.again` appends such a note to
+The findings are logged as *notes*, which are named values. `recorder.record` appends such a note to
 the log, and `recorder.tell` writes a notice to the script's stderr, once per key and job.
 """
 
@@ -142,7 +142,7 @@ class Findings:
                     self._report_difference(
                         function, task, vote.peer, cause, vouchers, decision.basis
                     )
-        self._recorder.again(Noted(COUNTS, codec.encode(dict(self.counts))))
+        self._recorder.record(Noted(COUNTS, codec.encode(dict(self.counts))))
         if any(decided.decision.dissent for decided in decisions):
             self.save()
         return not self.failed
@@ -153,7 +153,7 @@ class Findings:
             group = group[:1]
         if group not in self._vouching_groups:
             self._vouching_groups[group] = None
-            self._recorder.again(
+            self._recorder.record(
                 Noted(f"{RELIED}{len(self._vouching_groups)}", codec.encode(group))
             )
 
@@ -174,7 +174,7 @@ class Findings:
         raw_error = ": ".join(filter(None, [failure.type_name, failure.message[:ERROR_BYTES_MAX]]))
         data = "".join(char if char.isprintable() else " " for char in raw_error).encode()
         error = self._errors[key] = data[:ERROR_BYTES_MAX].decode(errors="ignore")
-        self._recorder.again(Noted(key, error.encode()))
+        self._recorder.record(Noted(key, error.encode()))
         self._recorder.tell(
             key,
             f"task {task} of {function} failed on {name} but not on {self._names(used)}: {error}. "
@@ -249,7 +249,7 @@ class Findings:
         """Log any change in which peers are trusted. Fail the job if it has relied on liars."""
         if (data := msgspec.msgpack.encode(self.trust)) != self._logged_trust:
             self._logged_trust = data
-            self._recorder.again(Noted(TRUST, data))
+            self._recorder.record(Noted(TRUST, data))
         liars = {*self.trust.quarantined}
         if liars and (group := next(filter(liars.issuperset, self._vouching_groups), None)):
             what = (

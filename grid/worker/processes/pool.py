@@ -315,7 +315,7 @@ class JobProcesses:
         self.on_exceeded: Callable[[LimitError], None] = lambda error: None
         """Called when the job is killed for exceeding a limit. No process starts after that.
 
-        `open_workspace` assigns it, and the leader's `JobRun` replaces it.
+        `open_workspace` assigns it, and `Workspace.lead` replaces it.
         """
         self.relieve: Callable[[int], bool] = lambda size: False
         """A callback that frees this many bytes of the job's memory (see `Throttle.relieve`).

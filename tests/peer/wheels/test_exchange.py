@@ -99,14 +99,13 @@ class Group:
         self.submitter = Member(self, "laptop", material.LEADER.id)
         self.spec: JobSpec = replace(material.spec(), python=python_minor())
         self.lock, self.live, self.leader = "", True, self.submitter.id
-        self.board = self
 
     async def submit(self, lock: str) -> None:
         for member in self.members.values():
             blob = await member.store.put(lock.encode())
         self.lock, self.spec = lock, replace(self.spec, lock=BlobRef(blob, len(lock)))
 
-    def get(self, job: JobId) -> Any:
+    def announced(self, job: JobId) -> Any:
         return SimpleNamespace(spec=self.spec, live=self.live, leader=self.leader, holders=())
 
     def names(self, peers: list[PeerId]) -> str:

@@ -58,7 +58,7 @@ async def test_repeated_maps_are_counted_and_never_used_again(tmp_path):
         scheduler.recorder = recorder
         replayer = Replayer(Recorded(state, record), scheduler, recorder, None, nursery)
         scheduler.start_replay(replayer)
-        before = scheduler.ledger.dropped[1]
+        before = scheduler.ledger.dropped.done
         producer = Producer(scheduler, world.driver.post, nested=False, replayer=replayer)
         producer.handle(wire.Define(0, "f", F), b"function")
         for number in range(3):
@@ -78,5 +78,8 @@ async def test_repeated_maps_are_counted_and_never_used_again(tmp_path):
             producer.handle(wire.Repeated(2, 0, 1), b"")
         producer.handle(wire.Repeated(2, 0, 2), b"")
         assert replayer._replay.unused() == 0
-        assert (scheduler.ledger.dropped[1], scheduler.tallies[P].done) == (before + 2, before + 3)
+        assert (scheduler.ledger.dropped.done, scheduler.tallies[P].done) == (
+            before + 2,
+            before + 3,
+        )
         nursery.cancel_scope.cancel()

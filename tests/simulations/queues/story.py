@@ -17,7 +17,7 @@ class Story(queue_world.QueueWorld):
             await self.enqueue(number)
 
     def held(self, host, number):
-        return host.peer.jobs.hosted.get(JobId(bytes.fromhex(self.by_number[number].id)))
+        return host.peer.jobs.hosted_job(JobId(bytes.fromhex(self.by_number[number].id)))
 
     def sleeps(self, host, number):
         held = self.held(host, number)

@@ -96,7 +96,7 @@ def test_submitter_that_was_away_starts_only_the_job_that_its_user_insists_on(ab
         await world.reach(started_on_laptop)
         await trio.sleep(20)
         world.network.heal()
-        await world.reach(lambda: not laptop.peer.jobs.hosted, 120)
+        await world.reach(lambda: not laptop.peer.jobs.hosted_jobs(), 120)
         assert started_on_laptop() == {3}
 
     jobs = [SCRIPT, SCRIPT, COMMAND, SCRIPT, COMMAND]

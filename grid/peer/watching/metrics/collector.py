@@ -81,17 +81,19 @@ class PeerCollector(Collector):
         jobs = self.jobs
         states = (PENDING, RUNNING, *ENDED_STATES)
         for name, text, counts in (
-            ("jobs_led", "Jobs led here.", Counter(run.output.state for run in jobs.led.values())),
+            ("jobs_led", "Jobs led here.", Counter(run.life.state for run in jobs.runs())),
             (
                 "jobs_replicated",
                 "Jobs whose log has a replica here.",
-                Counter(hosted.state for hosted in jobs.hosted.values()),
+                Counter(hosted.life.state for hosted in jobs.hosted_jobs()),
             ),
         ):
             yield _gauge(name, text, {state: counts[state] for state in states}, "state")
         ended = {state: jobs.ended_here[state] for state in ENDED_STATES}
         yield _counter("jobs_ended", "Jobs that ended while they were led here.", ended, "state")
-        yield _gauge("jobs_archived", "Ended jobs that this machine keeps.", len(jobs.archived))
+        yield _gauge(
+            "jobs_archived", "Ended jobs that this machine keeps.", len(jobs.archive_entries())
+        )
 
     def _network(self) -> Iterator[Metric]:
         traffic = self.mesh.traffic()

@@ -1,0 +1,50 @@
+"""Has the steps that a job takes between the election of its leader and its start."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from grid.peer.queue.job_queue import JobQueue
+    from grid.peer.rest.scripts import Scripts
+    from grid.peer.steps.waiting import Dependencies
+    from grid.peer.takeover.kept_scripts import KeptScripts
+    from grid.peer.takeover.replicated_run import ReplicatedRun
+    from grid.protocol.job import JobId
+
+
+@dataclass(frozen=True)
+class Admission:
+    """Admits the jobs that this peer leads."""
+
+    dependencies: Dependencies
+    kept: KeptScripts
+    scripts: Scripts
+    queue: JobQueue
+
+    async def await_turn(self, run: ReplicatedRun) -> None:
+        """Wait until a job that this peer has been elected to lead may start its script here.
+
+        1. Wait for the jobs of `--after` to end.
+        2. If another voter is better suited, for example because this machine is paused, try
+           briefly to hand it the leadership.
+        3. Wait until the queue admits the job.
+
+        The call is cancelled if the job moves to another leader meanwhile.
+        """
+        await self.dependencies.wait(run)
+        if running_script := await self.kept.check(run.replica):
+            # The script's process from an earlier term is still running here and has kept its
+            # reservation, so the job doesn't queue again. `--timeout` counts from that start.
+            run.began_s = running_script.began_s
+            return
+        # Skip step 2 if the queue is about to choose the script's machine anyway. It may do that
+        # only for a job that has a `placement`.
+        if run.spec.placement is None or not self.queue.must_queue(run):
+            await self.scripts.elected(run)
+        await self.queue.admit(run)
+
+    def obstacle(self, job: JobId) -> str:
+        """Return why the job's dependencies or their files are unreachable, or ""."""
+        return self.dependencies.obstacle(job)
