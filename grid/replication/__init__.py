@@ -5,7 +5,11 @@ copy, called a replica, form a group and agree on the log with the Raft algorith
 leader runs the job's script. The catalogue of file names in `grid.filesystem` is replicated with
 parts of this package too. Start with `replicas.py` and `replica.py`.
 
-- `replicas.py` manages all replicas on this peer, and `store.py` finds their folders on disk.
+- `replicas.py` manages all replicas on this peer, and routes messages to them. It has three parts:
+  `supervision.py` loads, runs and removes replicas, `dormancy.py` closes and wakes them, and
+  `founding.py` creates new ones.
+- `environment.py` defines the disk, clocks and admission checks that the peer gives to the manager.
+- `store.py` finds the replicas' folders on disk.
 - `stop_reason.py` names the reasons for which a replica stops.
 - `returning.py` prevents a submitter that has been offline from rerunning its queued jobs.
 - `dormant.py` is the record that stands in for the closed replica of a queued job.

@@ -178,6 +178,10 @@ class ReplicaClient:
         hello = self._links.hello(peer)
         return hello.features if hello is not None else None
 
+    def is_connected(self, peer: PeerId) -> bool:
+        """Return whether this peer has a connection to another one."""
+        return self.features_of(peer) is not None
+
     def has_left(self, peer: PeerId) -> bool:
         """Return whether `peer` has announced that it is leaving, and has disconnected."""
         return self._has_left(peer) and peer not in self._links.connected()

@@ -2,8 +2,8 @@
 
 A job's log is a sequence of events, such as "these tasks are done". Several peers hold a replica
 and agree on the log with Raft. The replicas are the members of one Raft group. One replica is the
-Raft leader. Its peer leads the job and proposes new events. `replicas.py` creates and runs replicas
-in the peer, and `Hooks` reports to the rest of it what happens to them.
+Raft leader. Its peer leads the job and proposes new events. `supervision.py` creates and runs
+replicas in the peer, and `Hooks` reports to the rest of it what happens to them.
 
 - Every member applies the events in log order. An event is applied a second time only after a
   restart, or after a snapshot has replaced the state.

@@ -2,7 +2,7 @@
 
 A replica is this peer's copy of a job's log, and its files are called its journal. Each job has a
 folder, with one subfolder for each branch (separate history) of the job. Most jobs have only the
-original history, whose subfolder is `raft-root`. `ReplicaManager` uses this module.
+original history, whose subfolder is `raft-root`. `supervision.py` uses this module.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ class ReplicaStore:
     disk: Disk
     at: FaultHook = no_fault
 
-    def place(self, job: bytes, branch: bytes) -> Path:
+    def place(self, info: ReplicaInfo) -> Path:
         """Return the folder of one replica."""
-        return self.folder / job.hex() / f"raft-{branch.hex() or 'root'}"
+        return self.folder / info.job.hex() / f"raft-{info.branch.name.hex() or 'root'}"
 
     def places(self) -> list[Path]:
         """Return the folders of all replicas, including incomplete ones."""
@@ -59,7 +59,7 @@ class ReplicaStore:
         The folder may still hold an old journal that could not be opened. The old journal is moved
         aside rather than overwritten.
         """
-        place = self.place(info.job, info.branch.name)
+        place = self.place(info)
         if self.holds_data(place):
             aside.move(
                 self.folder.parent,
@@ -89,7 +89,7 @@ class ReplicaStore:
     async def open(self, place: Path) -> Journal:
         """Open the journal in the folder `place`. Raises the same errors as `Journal.open`."""
         journal = await Journal.open(place, self.disk, self.at)
-        if self.place(journal.info.job, journal.info.branch.name) != place:
+        if self.place(journal.info) != place:
             await journal.close()
             raise JournalDamaged(f"the journal in {place} belongs to a different job or branch")
         return journal
