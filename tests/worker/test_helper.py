@@ -30,8 +30,9 @@ from grid.scheduler.waiting import explain
 from grid.storage.blobs.store import BlobStore
 from grid.worker.processes.environment import python_minor
 from grid.worker.slots import Slots
-from grid.worker.stealing import helper as helping_module
-from grid.worker.stealing.helper import Helper, Term, Unfit
+from grid.worker.stealing import workspaces
+from grid.worker.stealing.helper import Helper, Term
+from grid.worker.stealing.workspaces import Unfit
 from tests.doubles.fakes import JOB, FakeQueue, Place, result_bytes, settle
 from tests.doubles.material import LEADER, OTHER, THIEF, announcement, signed_spec, spec
 from tests.doubles.team import Team
@@ -160,7 +161,7 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     (tmp_path / "leader").mkdir()
     async with trio.open_nursery() as nursery:
         made = World(nursery, tmp_path)
-        monkeypatch.setattr(helping_module, "open_workspace", made.open_workspace)
+        monkeypatch.setattr(workspaces, "open_workspace", made.open_workspace)
         yield made
         nursery.cancel_scope.cancel()
 
@@ -191,7 +192,7 @@ async def test_helper_that_still_fetches_the_jobs_files_gives_its_tasks_back(
         async with world.open_workspace(*arguments, **options) as place:
             yield place
 
-    monkeypatch.setattr(helping_module, "open_workspace", open_slowly)
+    monkeypatch.setattr(workspaces, "open_workspace", open_slowly)
     await world.begin()
     assert world.team.runner.queue.total == 5
     await trio.sleep(1.1)
@@ -280,7 +281,7 @@ async def test_handing_over_while_the_place_is_being_opened(
         await trio.sleep(5.0)
         yield None
 
-    monkeypatch.setattr(helping_module, "open_workspace", slow)
+    monkeypatch.setattr(workspaces, "open_workspace", slow)
     await world.begin()
     with trio.fail_after(1.0):
         await world.helper.hand_over(JOB, OWN_TERM)
@@ -316,7 +317,7 @@ async def test_leader_knows_who_installs_its_packages(
             team.helpers.handle(THIEF.id, message)
 
     team = world.team
-    monkeypatch.setattr(helping_module, "open_workspace", installing)
+    monkeypatch.setattr(workspaces, "open_workspace", installing)
     await world.begin()
     await trio.sleep(limits.LEASE_S + 1)
     await deliver()
@@ -405,7 +406,7 @@ async def test_job_that_could_not_run_here_is_tried_again(
         async with world.open_workspace(*arguments, **options) as place:
             yield place
 
-    monkeypatch.setattr(helping_module, "open_workspace", failing)
+    monkeypatch.setattr(workspaces, "open_workspace", failing)
     world.nursery.start_soon(world.helper.run)
     world.slots.total = 1
     version = 1

@@ -6,8 +6,8 @@ for tasks is the thief, and the peer that it asks is the victim. The victim answ
 signed list of tasks. The essay in `helper.py` explains stealing, and the one in `grants.py`
 explains how tasks change hands without getting lost.
 
-- `helper.py` asks for work while this peer has spare capacity, and keeps the folder, packages and
-  processes of each job that it helps with.
+- `helper.py` asks for work while this peer has spare capacity.
+- `workspaces.py` keeps the folder, packages and processes of each job that this peer helps with.
 - `steal_policy.py` decides when to ask, and whom.
 - `grants.py` is the victim's side of a grant. Both leaders and helpers use it.
 - `intake.py` is the thief's side. It checks a grant and stores its contents.
