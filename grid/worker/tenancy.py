@@ -34,9 +34,8 @@ Opener = Callable[[JobData, trio.Nursery], AbstractAsyncContextManager["Workspac
 class Tenancy:
     """One workspace, which begins to open at once. Its first tenant must `enter` it.
 
-    `_keep_open` is the trio task that owns the workspace, and `_scope` cancels it. `_opened`,
-    `_closing` and `closed` mark the workspace's progress. `_tenant_scope` and `_tenant_left` belong
-    to the current tenant's block, and each `enter` replaces them.
+    `_tenant_scope` and `_tenant_left` belong to the current tenant's block, so each `enter`
+    replaces them.
     """
 
     place: Workspace
@@ -50,7 +49,7 @@ class Tenancy:
         self.closed = trio.Event()
         self._opened = trio.Event()
         self._closing = trio.Event()
-        self._scope = trio.CancelScope()
+        self._owner_scope = trio.CancelScope()
         self._tenant_scope = trio.CancelScope()
         self._tenant_left = trio.Event()
         self._is_passed_on = False
@@ -62,7 +61,7 @@ class Tenancy:
             lambda blob: self.find(blob),
             services.count_slots,
         )
-        services.nursery.start_soon(self._keep_open, opener, data)
+        services.nursery.start_soon(self._own_workspace, opener, data)
 
     @property
     def is_open(self) -> bool:
@@ -103,13 +102,13 @@ class Tenancy:
         """Kill the processes and remove the folder, even if the caller is cancelled."""
         self._closing.set()
         if not self._opened.is_set():
-            self._scope.cancel()
+            self._owner_scope.cancel()
         with trio.CancelScope(shield=True):
             await self.closed.wait()
 
-    async def _keep_open(self, opener: Opener, data: JobData) -> None:
+    async def _own_workspace(self, opener: Opener, data: JobData) -> None:
         try:
-            with self._scope:
+            with self._owner_scope:
                 async with trio.open_nursery() as self.nursery:
                     async with opener(data, self.nursery) as self.place:
                         self._opened.set()
@@ -117,7 +116,7 @@ class Tenancy:
                             await self._closing.wait()
                         finally:
                             await self._cancel_tenant()
-                    self._scope.cancel()
+                    self._owner_scope.cancel()
         except Exception as error:
             self._error = error
         finally:

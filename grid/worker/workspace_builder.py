@@ -160,9 +160,8 @@ async def open_workspace(
             builder.lease = FolderLease(marker, services.me, leads)
             await builder.lease.take(services.folder_leases_of(job))
             nursery.start_soon(builder.lease.keep, processes.expire_after)
-        # `family` lists the job's open workspaces on this machine, and `services.open` has the
-        # newest of them. A trial is registered in neither.
-        family = [] if is_trial else services.workspaces_of(job)
+        # A trial is not registered among the job's workspaces, nor as the newest of them.
+        open_workspaces = [] if is_trial else services.workspaces_of(job)
         runner = builder.start_runner(processes, scheduler, nursery)
         workspace = Workspace(
             job,
@@ -174,9 +173,9 @@ async def open_workspace(
             setup,
             builder.stubs,
             builder.lease,
-            family,
+            open_workspaces,
         )
-        family.append(workspace)
+        open_workspaces.append(workspace)
         if not is_trial:
             services.open[job] = workspace
         yield workspace
@@ -223,8 +222,7 @@ class _Builder:
         )
         self._code = folder / "code"
         self._models = model_cache.folder_in(folder) if features.MODELS in spec.needs else None
-        # The spool has the folders `held/` and `spool/`. The second is its `exchange`, whose files
-        # the peer must not trust if they come from a sandbox (`hostile`).
+        # The peer must not trust the files in `spool/` if they come from a sandbox.
         self.spool = payloads.Spool(
             folder / "held", folder / "spool", hostile=sandbox_spec is not None
         )
@@ -232,9 +230,8 @@ class _Builder:
             subfolder.mkdir(parents=True, exist_ok=True)
         data.exchange = self.spool.exchange
         data.quota = Quota(services.name, services.limits.scratch_bytes)
-        # The lane is this machine's part of the job's trace. `--reuse` needs the exposure to judge
-        # whether a result may depend on something outside the job.
         data.lane = services.lane(job)
+        # `--reuse` needs this to judge whether a result may depend on something outside the job.
         data.exposure |= _exposure(spec, sandbox_spec)
 
     async def place_files(self, leads: bool, inherited: Inherited | None) -> None:
@@ -321,14 +318,13 @@ class _Builder:
             script = str(below(self._code, spec.script))
         workdir = spec.in_place.path if spec.in_place else str(below(self._code, spec.cwd))
         # This file lists what the submitter did not upload, so that errors can name the cause.
-        # `expose` returns a path at which the job's processes can read it, even in a sandbox.
+        # The job's processes must be able to read it, even in a sandbox.
         unsent = ""
         if spec.unsent:
             unsent = str(await data.expose(await data.path(spec.unsent.id, spec.unsent.size)))
-        # `foreign_ports` are the ports on which other programs listen before the job starts.
-        ports = None
+        ports_of_other_programs = None
         if self._sandbox_spec is None and self._kind is JobKind.SCRIPT and not spec.options.network:
-            ports = await trio.to_thread.run_sync(resources.listening_ports)
+            ports_of_other_programs = await trio.to_thread.run_sync(resources.listening_ports)
         return wire.Setup(
             role="worker",
             job=self._job.hex(),
@@ -370,7 +366,7 @@ class _Builder:
             kind=self._kind,
             keeps_records=features.RECORDS in spec.needs,
             stdin_path=spec.stdin_path,
-            foreign_ports=ports,
+            foreign_ports=ports_of_other_programs,
         )
 
     def _copy_bytes(self) -> int:
@@ -438,8 +434,6 @@ class _Builder:
         runner.is_exclusive = spec.in_place is not None
         runner.runs_commands = self._kind is JobKind.COMMANDS
         runner.separates_gpu_tasks = not self._all_see_gpus
-        # The processes call `relieve` to have some of the job's memory freed, and `on_exceeded`
-        # when the job is killed for exceeding a limit.
         processes.relieve = runner.throttle.relieve
         processes.on_exceeded = lambda error: nursery.start_soon(_close_with, error)
         if self.stubs is not None:
@@ -599,9 +593,8 @@ async def _prepare_environment(
         return environment.Environment.bare()
     lock = (await data.read(spec.lock)).decode() if spec.lock is not None else ""
     may_build = services.allows_network or services.trusts(spec)
-    # This fetches packages from other members if the package index fails. It may be None.
-    package_peers = services.members(data.job, spec)
-    installer = Installer(services.sandbox, services.limits, may_build, package_peers)
+    fallback_peers = services.members(data.job, spec)
+    installer = Installer(services.sandbox, services.limits, may_build, fallback_peers)
     wheels = [
         Wheel(each.name, partial(data.copy, each.blob), each.blob.id.hex()) for each in spec.wheels
     ]
@@ -619,11 +612,11 @@ async def _prepare_environment(
         has_own_package = spec.python == environment.python_minor() or (
             await trio.Path(job_env.sites[0], OWN_PACKAGE).exists()
         )
-        if has_own_package or package_peers is None:
+        if has_own_package or fallback_peers is None:
             return job_env
         # A copy from another member must stay out of the environment, which other jobs share.
         site = folder / "site-packages"
-        await package_peers.unpack_own_package(os.readlink(job_env.python), site)
+        await fallback_peers.unpack_own_package(os.readlink(job_env.python), site)
         return replace(job_env, sites=(*job_env.sites, str(site)))
     finally:
         data.lane.end(trace.INSTALL)

@@ -19,7 +19,7 @@ grant to `GrantIntake.accept` before it queues the tasks.
 from __future__ import annotations
 
 from collections import deque
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -64,6 +64,11 @@ class RegroupedError(RefusedError):
     """
 
 
+class _SegmentId(NamedTuple):
+    stage: int
+    first_task: int
+
+
 class GrantIntake:
     """The receiving side of one job's grants, with the declarations received so far."""
 
@@ -100,8 +105,7 @@ class GrantIntake:
         self._epoch = epoch
         self.accepting = 0
         """The number of calls of `accept` that are in progress."""
-        self._inherited: set[tuple[int, int]] = set()
-        """The (stage, first task) of each segment that was received under a previous leader."""
+        self._from_earlier_epochs: set[_SegmentId] = set()
 
     def follow(self, leader: PeerId, epoch: int) -> None:
         """Switch to a new epoch, whose leader may be the same peer as before."""
@@ -109,8 +113,8 @@ class GrantIntake:
         self._epoch = epoch
         self.leaders.append((leader, epoch))
         self.declarations.clear()
-        self._inherited = {
-            (stage.index, first)
+        self._from_earlier_epochs = {
+            _SegmentId(stage.index, first)
             for stage in self._runner.store.stages.values()
             for first in stage.held
         }
@@ -174,17 +178,15 @@ class GrantIntake:
                 )
             await self._declare(granter, signed, declaration, pickled_function)
         grant, works = check_grant(give.grant, granter, self._me, self._job, self._epoch)
-        # Each `ref` in `grant.segments` gives a segment's tasks and its hash (`blob`). The matching
-        # entry of `give.inline` has the segment's bytes, or is empty if they must be downloaded.
         if len(give.inline) != len(grant.segments):
             raise RefusedError(
                 f"the grant lists {len(grant.segments)} segments, "
                 f"but came with data for {len(give.inline)}"
             )
-        for ref, inline in zip(grant.segments, give.inline, strict=True):
+        for ref, inline_bytes in zip(grant.segments, give.inline, strict=True):
             if ref.stage not in self.declarations:
                 raise RefusedError(f"stage {ref.stage} was never declared")
-            if inline and payloads.hash_of(inline) != ref.blob:
+            if inline_bytes and payloads.hash_of(inline_bytes) != ref.blob:
                 raise RefusedError(f"a segment of stage {ref.stage} does not match its signed hash")
         links = [*open_chain(give.chain, self._job), Link(granter, grant, give.grant)]
         if granter != self._leader:
@@ -192,12 +194,11 @@ class GrantIntake:
         await self._drop_conflicts(grant.segments)
         self.chains.add(links)
         store = self._runner.store
-        for ref, inline in zip(grant.segments, give.inline, strict=True):
-            # `ref.refs` are further blobs that the arguments refer to. A segment without bytes will
-            # be downloaded from the granter or the leader.
+        for ref, inline_bytes in zip(grant.segments, give.inline, strict=True):
+            # A segment without bytes will be downloaded from the granter or the leader.
             segment = Segment(ref.first, ref.count, ref.size, ref.refs)
-            store.hold(ref.stage, segment, inline or None, ref.blob, (granter, self._leader))
-            self._inherited.discard((ref.stage, ref.first))
+            store.hold(ref.stage, segment, inline_bytes or None, ref.blob, (granter, self._leader))
+            self._from_earlier_epochs.discard(_SegmentId(ref.stage, ref.first))
         stages = store.stages
         # Copy what the granter knows about the tasks, first the attempt numbers of retried ones.
         for stage, task, attempt in grant.attempts:
@@ -208,10 +209,9 @@ class GrantIntake:
             if stage in stages and lo < hi:
                 probed = stages[stage].probed = stages[stage].probed or RangeSet()
                 probed.add(lo, hi)
-        # The granter has measured this time per task.
-        for stage, pace_us in grant.pace_us:
+        for stage, measured_us_per_task in grant.pace_us:
             if stage in stages:
-                stages[stage].pace.hint(pace_us / 1e6)
+                stages[stage].pace.hint(measured_us_per_task / 1e6)
         # Tasks that came here because this machine has their data may not be stolen for a while.
         for work in works if grant.stay_ms else ():
             if work.stage in stages:
@@ -269,7 +269,7 @@ class GrantIntake:
                 same_bounds = (existing.first, existing.count) == (ref.first, ref.count)
                 if same_bounds and held_stage.held[existing.first].blob == ref.blob:
                     continue
-                if (ref.stage, existing.first) not in self._inherited:
+                if _SegmentId(ref.stage, existing.first) not in self._from_earlier_epochs:
                     raise RefusedError(f"a segment of stage {ref.stage} overlaps another segment")
                 if (
                     not same_bounds
