@@ -216,8 +216,8 @@ class Watch:
             peer.jobs.on_archived.append(partial(self._archived, peer))
             for job in peer.archive.newest(len(self._specs)):
                 self._archived(peer, job)
-        self._peak("most open replicas", len(peer.replicas._held))
-        self._peak("most dormant", len(peer.replicas._dormant))
+        self._peak("most open replicas", len(peer.replicas._replicas.held))
+        self._peak("most dormant", len(peer.replicas._dormancy.records))
 
     def _archived(self, peer: Peer, job: JobId) -> None:
         if ended := peer.jobs.archived_job(job):

@@ -255,7 +255,7 @@ def test_expiry_stops_a_replica_but_deletes_no_other_machines_results(play):
 def test_only_the_owners_signed_order_removes_a_job(play):
     async def plot(story, laptop, desk, stranger):
         await story.finish(laptop)
-        answers = desk.peer.replicas._hooks.queries.local
+        answers = desk.peer.replicas._replicas.hooks.queries.local
         real = order_of(laptop, story.id)
         forged = order_of(stranger, story.id)
         other_job = order_of(laptop, JobId(bytes(32)))

@@ -207,7 +207,7 @@ def test_earlier_release_is_not_told_of_a_minority_failure(monkeypatch):
         story.reconnect(laptop)
         await story.ends_everywhere("finished")
         for host in (desk, member):
-            laptop.peer.replicas._hooks.led.gossip.send(host.identity.id, failure)
+            laptop.peer.replicas._replicas.hooks.led.gossip.send(host.identity.id, failure)
         await trio.sleep(1)
         assert story.meter.kinds[desk.name, "LoneFailure"]
         assert not story.meter.kinds[member.name, "LoneFailure"]

@@ -285,7 +285,7 @@ def test_machine_that_cannot_run_the_job_is_never_said_to_have_its_tasks(monkeyp
         async with open_workspace(*arguments, **options) as workspace:
             yield workspace
 
-    monkeypatch.setattr("grid.worker.stealing.helper.open_workspace", slowly)
+    monkeypatch.setattr("grid.worker.stealing.workspaces.open_workspace", slowly)
 
     async def plot(story, leader, helper):
         helper.fails_at = "workspace"

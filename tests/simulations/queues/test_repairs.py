@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from grid.peer.policy.quarantine import Quarantine
 from grid.peer.queue import dormancy
-from grid.replication.replicas import ReplicaManager
+from grid.replication.supervision import ReplicaSupervisor
 from grid.worker.sandbox.probe import Probe
 from simulations.host import Host
 from simulations.scenario import Size
@@ -37,19 +37,19 @@ async def sleeps_on(world, *hosts, job=0):
     ids=["one arrives", "one leaves", "one replaces another"],
 )
 def test_change_while_the_group_closes(monkeypatch, staying, leaving, arriving):
-    closing, may_close, leave = trio.Event(), trio.Event(), ReplicaManager._leave
+    closing, may_close, leave = trio.Event(), trio.Event(), ReplicaSupervisor._leave
 
     async def plot(world, *hosts):
-        async def leave_late(manager, replica):
-            if any(manager.me == hosts[each].identity.id for each in staying):
+        async def leave_late(supervisor, replica):
+            if any(supervisor.identity.id == hosts[each].identity.id for each in staying):
                 closing.set()
                 await may_close.wait()
-            await leave(manager, replica)
+            await leave(supervisor, replica)
 
         for each in arriving:
             await hosts[each].kill()
         with monkeypatch.context() as patch, trio.fail_after(60):
-            patch.setattr(ReplicaManager, "_leave", leave_late)
+            patch.setattr(ReplicaSupervisor, "_leave", leave_late)
             await world.submit()
             await closing.wait()
             for each in leaving:
