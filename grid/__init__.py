@@ -174,7 +174,11 @@ def _imported(module: Any) -> None:
     # is adapted unless it is already loaded.
     as_is: Any = sys.modules.get("grid.api.as_is")
     if module.__name__ in getattr(as_is, "MODULES", ()):
-        as_is.adapt(module)
+        as_is.adapt(module, _install_joblib_as_is)
+
+
+def _install_joblib_as_is() -> None:
+    importlib.import_module("grid.data.joblib_as_is").install()
 
 
 atexit.register(_finish)

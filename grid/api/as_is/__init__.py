@@ -10,13 +10,16 @@ after all, and they have the very state that they would have had without the gri
 - `pickled_call.py` pickles a call as the standard pool does.
 - `in_workers.py` has the functions that run in the grid's workers and in the pool's processes.
 - `pools.py` connects the router to `multiprocessing`, `multiprocess` and `concurrent.futures`.
-  `grid.data.joblib_as_is` does that for joblib.
+
+Our backend for joblib is in a higher layer, so the import hook in `grid/__init__.py` passes in the
+function that installs it.
 """
 
 from __future__ import annotations
 
 import importlib
 import os
+from collections.abc import Callable
 from types import ModuleType
 
 from grid.api import pool_hints
@@ -32,21 +35,21 @@ def is_active() -> bool:
     return os.getpid() == script_pid
 
 
-def adapt(module: ModuleType) -> None:
+def adapt(module: ModuleType, install_joblib_backend: Callable[[], None]) -> None:
     """Divert the pools of a module that has just been imported, if the job asks for that."""
     is_joblib = module.__name__ == "joblib"
     if is_active() and is_joblib:
-        _adapt_joblib(module)
+        _adapt_joblib(module, install_joblib_backend)
     elif is_active():
         importlib.import_module("grid.api.as_is.pools").patch(module)
     elif is_joblib and pool_hints.script_pid:
         pool_hints.watch_joblib(pool_hints.pool_is_local)
 
 
-def _adapt_joblib(joblib: ModuleType) -> None:
+def _adapt_joblib(joblib: ModuleType, install_backend: Callable[[], None]) -> None:
     """Divert joblib's default backend, or leave it local if this joblib lacks what ours needs."""
     try:
-        importlib.import_module("grid.data.joblib_as_is").install()
+        install_backend()
     # We use joblib's private names, and any error here would fail the script's `import joblib`.
     except Exception:
         from grid.api.as_is.router import say_local

@@ -1,6 +1,6 @@
 """The operations on `grid://`, the filesystem that all machines of a grid share.
 
-Commands, scripts and tasks use these functions, and `grid.data.filesystem` wraps them for fsspec.
+Commands, scripts and tasks use these functions, and `grid.data` wraps them for fsspec.
 Each operation is a request to the peer (see `fs_link.py`). A replicated catalogue maps each path to
 the blob with the file's content, or to a part of a pack (see `packs.py`).
 

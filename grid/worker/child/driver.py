@@ -22,6 +22,7 @@ import threading
 import types
 from typing import Any
 
+import grid
 from grid.api import as_is, pool_hints
 from grid.api.errors import tell
 from grid.api.folders import folder, unsent_messages
@@ -55,10 +56,10 @@ def main(sock: socket.socket) -> int:
         as_is.script_pid = os.getpid()
     else:
         pool_hints.script_pid = os.getpid()
-    # `adapt` patches a module's pools when it is imported. Some such modules may have been imported
-    # before this process was forked, so they are patched now.
+    # The import hook patches a module's pools when it is imported. Some such modules may have been
+    # imported before this process was forked, so they are patched now.
     for name in sorted(sys.modules.keys() & as_is.MODULES):
-        as_is.adapt(sys.modules[name])
+        grid._imported(sys.modules[name])
     # A fork may be the start of a pool. `bootstrap.py` reports processes that start in other ways.
     os.register_at_fork(before=pool_hints.process_starts)
     # Seed the global random generators, and those imported later, so that a rerun of the script
