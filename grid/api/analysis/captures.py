@@ -28,11 +28,10 @@ from itertools import repeat
 from operator import attrgetter, is_
 from typing import Any
 
-from cloudpickle import cloudpickle
-
 from grid.api.analysis import purity
 from grid.api.errors import warn
 from grid.api.pickling import own_variables
+from grid.api.pickling.cloudpickle_private import extract_code_globals, get_cell_contents
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.fingerprint import Policy, by_address, dump
 from grid.api.pickling.foreign import FIELD
@@ -184,7 +183,7 @@ class Captures:
             copyreg._slotnames(definition)  # type: ignore[attr-defined]
         else:
             self.codes.append(definition.__code__)
-            for name in cloudpickle._extract_code_globals(definition.__code__):
+            for name in extract_code_globals(definition.__code__):
                 value = definition.__globals__.get(name, _MISSING)
                 self._recorded_values(definition.__globals__)[name] = value
                 # `is_own` is true if `grid.setup` assigned this global, and it is unchanged since.
@@ -198,7 +197,7 @@ class Captures:
             for name, cell in zip(
                 definition.__code__.co_freevars, definition.__closure__ or (), strict=True
             ):
-                value = cloudpickle._get_cell_contents(cell)
+                value = get_cell_contents(cell)
                 self._cells.append((cell, value))
                 # The standard library keeps bookkeeping in closures, such as the set of dataclass
                 # instances that are being printed. That is not user data.
@@ -241,7 +240,7 @@ class Captures:
             if _replaced(function, code_and_defaults):
                 return True
         for cell, value in self._cells:
-            if cloudpickle._get_cell_contents(cell) is not value:
+            if get_cell_contents(cell) is not value:
                 return True
         for module, name, value in self._setup_globals:
             # A global that has changed since `grid.setup` must be sent from now on. `is_own` finds

@@ -42,14 +42,13 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias
 
-from cloudpickle import cloudpickle
-
 from grid.api.analysis import kinds
 from grid.api.analysis.budget import Budget
 from grid.api.analysis.snapshots import snapshot
 from grid.api.analysis.stored import attributes_of
 from grid.api.analysis.uses import is_own
 from grid.api.analysis.visible_changes import Original, View
+from grid.api.pickling.cloudpickle_private import get_cell_contents
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.lazy_imports import LazyImport
 from grid.api.pickling.module_origin import is_user_code
@@ -176,7 +175,7 @@ class Walker:
         parameters = reversed(code.co_varnames[: code.co_argcount])
         defaults = dict(zip(parameters, reversed(function.__defaults__ or ()), strict=False))
         closure = {
-            name: cloudpickle._get_cell_contents(cell)
+            name: get_cell_contents(cell)
             for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True)
             if not shares(self._code, code, name)
         }

@@ -58,8 +58,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
-from cloudpickle import cloudpickle
-
 from grid.api.analysis import loop_source
 from grid.api.analysis.bytecode import mentioned
 from grid.api.analysis.kinds import is_cache, is_service
@@ -79,6 +77,7 @@ from grid.api.analysis.loop_objects import (
 from grid.api.analysis.loop_source import LoopSource, Path, Use, named, uses, words
 from grid.api.analysis.stored import attributes_of
 from grid.api.analysis.uses import is_own
+from grid.api.pickling.cloudpickle_private import extract_code_globals
 from grid.api.pickling.definitions import CODE_TYPES, SCALARS
 from grid.api.pickling.lazy_imports import LazyImport, peek
 from grid.api.pickling.module_origin import is_user_code
@@ -495,7 +494,7 @@ class _Scope:
             code = part.__code__
             namespace = part.__globals__
             self._reached_names.update(mentioned([code]))
-            for name in cloudpickle._extract_code_globals(code):
+            for name in extract_code_globals(code):
                 yield _Variable(name, namespace, name)
             for name in code.co_freevars:
                 # Is this closure variable a local variable of the loop's function?

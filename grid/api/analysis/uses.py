@@ -39,11 +39,10 @@ from functools import partial
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from cloudpickle import cloudpickle
-
 from grid.api.analysis import unknown
 from grid.api.analysis.bytecode import operands
 from grid.api.call_types import Args, Kwargs
+from grid.api.pickling.cloudpickle_private import get_cell_contents
 from grid.api.pickling.definitions import SCALARS, nested
 from grid.api.pickling.lazy_imports import LazyImport, peek
 from grid.api.pickling.module_origin import is_library_function, is_user_code
@@ -260,7 +259,7 @@ class _Search:
         for name, cell in zip(
             function.__code__.co_freevars, function.__closure__ or (), strict=True
         ):
-            self._add_variable((name,), partial(cloudpickle._get_cell_contents, cell))
+            self._add_variable((name,), partial(get_cell_contents, cell))
         # `LazyImport` is None before Python 3.15, which introduced lazy imports.
         read: Callable[..., Any] = self._peek_global if LazyImport else dict.get
         # `nested` yields the function's code, and that of its inner functions and lambdas.

@@ -34,12 +34,12 @@ from pickle import PickleBuffer
 from typing import Any, Final, TypeAlias
 
 import cloudpickle
-from cloudpickle.cloudpickle import _extract_code_globals
 
 from grid.api.analysis.hidden_state import _writes_through
 from grid.api.cache_names import is_cache_name
 from grid.api.errors import type_name, warn
 from grid.api.pickling import fingerprint, paths, reducers
+from grid.api.pickling.cloudpickle_private import extract_code_globals
 from grid.api.pickling.definitions import mentioned
 from grid.api.pickling.lazy_imports import LazyImport, peek
 from grid.api.pickling.module_origin import is_library_function, is_user_code
@@ -238,7 +238,7 @@ def _variables(definition: Any, loaded: Container[str]) -> Iterator[tuple[str, s
     # `peek` replaces a `LazyImport` with its target, if that comes from a module in `loaded`.
     used_globals = {
         name: peek(namespace[name], loaded)
-        for name in _extract_code_globals(definition.__code__)
+        for name in extract_code_globals(definition.__code__)
         if name in namespace
     }
     yield from (

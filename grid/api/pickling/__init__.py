@@ -16,6 +16,7 @@ These files produce the bytes that are sent:
 - `class_table.py` stores each class of the script once per segment.
 - `functions.py` pickles the function that the tasks call, and `repeated.py` reuses that pickle.
 - `pickler.py` extends cloudpickle so that a value gives the same bytes on every machine.
+- `cloudpickle_private.py` holds all our uses of cloudpickle's private names.
 
 These files handle particular kinds of objects:
 

@@ -31,10 +31,18 @@ import weakref
 from collections.abc import Mapping
 from typing import Any
 
-from cloudpickle import cloudpickle
-
 from grid.api.call_types import Args
 from grid.api.pickling import foreign, main_module
+from grid.api.pickling.cloudpickle_private import (
+    CLASS_TRACKER_BY_CLASS,
+    CLASS_TRACKER_LOCK,
+    class_setstate,
+    class_tracker_by_id,
+    extract_code_globals,
+    get_or_create_tracker_id,
+    lookup_class_or_track,
+    make_skeleton_class,
+)
 from grid.api.pickling.module_origin import MADE_BY_IMPORTS
 
 _namespace = ""
@@ -66,22 +74,22 @@ def identify(thing: Any) -> str:
     """Return the identifier of a class or type variable that is pickled by value. Assign one if it
     has none yet.
     """
-    if thing not in cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS:
+    if thing not in CLASS_TRACKER_BY_CLASS:
         for key in [key for key, class_ in list(MADE_BY_IMPORTS.items()) if class_ is thing]:
             _adopt(key)
     with _names_lock:
-        with cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
-            identifier: str | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS.get(thing)
+        with CLASS_TRACKER_LOCK:
+            identifier: str | None = CLASS_TRACKER_BY_CLASS.get(thing)
             if identifier is None and _namespace:
                 name = f"{thing.__module__}\0{getattr(thing, '__qualname__', thing.__name__)}"
                 occurrence = _occurrences.get(name, 0)
                 _occurrences[name] = occurrence + 1
                 hash_input = f"{_namespace}\0{name}\0{occurrence}".encode("utf-8", "surrogatepass")
                 identifier = hashlib.blake2b(hash_input, digest_size=16).hexdigest()
-                cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS[thing] = identifier
-                cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID[identifier] = thing
+                CLASS_TRACKER_BY_CLASS[thing] = identifier
+                class_tracker_by_id()[identifier] = thing
                 _own.add(thing)
-        return identifier or str(cloudpickle._get_or_create_tracker_id(thing))
+        return identifier or str(get_or_create_tracker_id(thing))
 
 
 def _adopt(identifier: str) -> None:
@@ -92,9 +100,9 @@ def _adopt(identifier: str) -> None:
         with contextlib.suppress(Exception):
             importlib.import_module(module)
     if (class_ := MADE_BY_IMPORTS.get(identifier)) is not None:
-        with cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
-            cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS[class_] = identifier
-            cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID[identifier] = class_
+        with CLASS_TRACKER_LOCK:
+            CLASS_TRACKER_BY_CLASS[class_] = identifier
+            class_tracker_by_id()[identifier] = class_
             _own.add(class_)
 
 
@@ -137,7 +145,7 @@ def class_at(key: bytes) -> type:
         )
         return cached_class
     identifier, data = loading.classes[key]
-    local_class = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identifier)
+    local_class = class_tracker_by_id().get(identifier)
     if local_class is not None and local_class in _own and loading.states is None:
         return local_class  # type: ignore[no-any-return]
     class_: type = pickle.loads(data)
@@ -153,7 +161,7 @@ def find_class(identity: str, make: Any, arguments: Args, name: str = "") -> Any
     `name` is the class's name in the `__main__` module, or "" if it has none there.
     """
     _adopt(identity)
-    existing = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identity)
+    existing = class_tracker_by_id().get(identity)
     class_ = _create(make, arguments) if existing is None else existing
     # Bind the name in a worker's `__main__`. The last argument lets `must_keep_state` protect a
     # class that existed before this pickle.
@@ -168,7 +176,7 @@ def _create(make: Any, arguments: Args) -> Any:
     defined the class, and their effects on the script's objects are in the pickle. Here they would
     see a class without attributes or keywords, and would enter it into a registry a second time.
     """
-    if make is not cloudpickle._make_skeleton_class:
+    if make is not make_skeleton_class:
         return make(*arguments)
     metaclass, _, bases = arguments[:3]
     hook_lookups = [(base.__mro__, "__init_subclass__") for base in types.resolve_bases(bases)]
@@ -189,12 +197,10 @@ def _is_done_already(owner: type, hook: Any) -> bool:
     A hook that uses anything imported must run again, because it may register the class there.
     """
     function = getattr(hook, "__func__", hook)
-    is_copy = owner in cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS and owner not in _own
+    is_copy = owner in CLASS_TRACKER_BY_CLASS and owner not in _own
     if not is_copy or not isinstance(function, types.FunctionType):
         return False
-    used_globals = map(
-        function.__globals__.get, cloudpickle._extract_code_globals(function.__code__)
-    )
+    used_globals = map(function.__globals__.get, extract_code_globals(function.__code__))
     return not any(
         isinstance(value, types.ModuleType)
         or (callable(value) and getattr(value, "__module__", None) != function.__module__)
@@ -206,12 +212,8 @@ def find_definition(identity: str, make: Any, arguments: Args) -> Any:
     """Return the type parameter or NewType with this identifier. If there is none, create it with
     `make(*arguments)`.
     """
-    existing = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identity)
-    return (
-        cloudpickle._lookup_class_or_track(identity, make(*arguments))
-        if existing is None
-        else existing
-    )
+    existing = class_tracker_by_id().get(identity)
+    return lookup_class_or_track(identity, make(*arguments)) if existing is None else existing
 
 
 def settle_class(class_: type, state: Any) -> None:
@@ -232,7 +234,7 @@ def settle_class(class_: type, state: Any) -> None:
         # `NAMELESS_TYPES` has the metaclasses of ctypes, whose `_fields_` can be set only once.
         if isinstance(class_, tuple(foreign.NAMELESS_TYPES)) and "_fields_" in vars(class_):
             attributes = {name: part for name, part in attributes.items() if name != "_fields_"}
-        cloudpickle._class_setstate(class_, (attributes, extras))
+        class_setstate(class_, (attributes, extras))
         if "reduce" in extras:
             copyreg.pickle(class_, extras["reduce"])
         members: Any = class_

@@ -30,12 +30,11 @@ from collections.abc import Iterable, Iterator
 from operator import is_
 from typing import Any
 
-from cloudpickle import cloudpickle
-
 from grid.api.bounded_buffer import BoundedBuffer
 from grid.api.call_types import SCALARS as SCALARS
 from grid.api.errors import warn
 from grid.api.pickling import main_module, paths
+from grid.api.pickling.cloudpickle_private import get_cell_contents
 from grid.api.pickling.lazy_imports import LazyImport
 from grid.api.pickling.main_module import Missing, Namespace, Rest, Script
 from grid.api.pickling.main_module import mentioned as mentioned
@@ -362,7 +361,7 @@ def _codes(value: Any, depth: int) -> Iterator[types.CodeType]:
     if isinstance(value, types.FunctionType):
         yield value.__code__
         for cell in value.__closure__ or ():
-            yield from _codes(cloudpickle._get_cell_contents(cell), depth + 1)
+            yield from _codes(get_cell_contents(cell), depth + 1)
     elif isinstance(value, type):
         if value.__module__ == "__main__":
             for part in vars(value).values():

@@ -11,9 +11,13 @@ import re
 import types
 from typing import Any
 
-from cloudpickle import cloudpickle
-
 from grid.api.pickling import lazy_imports, paths
+from grid.api.pickling.cloudpickle_private import (
+    SUBMODULES_KEY,
+    extract_code_globals,
+    find_imported_submodules,
+    get_cell_contents,
+)
 from grid.api.pickling.main_module import (
     LOOKUPS,
     NEEDS_ALL_GLOBALS,
@@ -69,16 +73,16 @@ def make_annotate(annotations: Namespace) -> Any:
 
 
 def state_of(function: types.FunctionType, used: Namespace) -> tuple[Namespace, Namespace]:
-    """Return a function's state in the format of cloudpickle's `_function_setstate`.
+    """Return a function's state in the format of cloudpickle's `function_setstate`.
 
     `used` holds the globals to send with the function. The state is a pair: the function's
     `__dict__`, and its *slots*, which are its special attributes and those globals.
     """
     cells = function.__closure__ or ()
-    captured = [*used.values(), *map(cloudpickle._get_cell_contents, cells)]
+    captured = [*used.values(), *map(get_cell_contents, cells)]
     # Code that uses `concurrent.futures` has only `concurrent` as a global, so the pickle must
     # import the submodule too. Sorting makes the bytes independent of the order of imports.
-    submodules = cloudpickle._find_imported_submodules(function.__code__, captured) if used else []
+    submodules = find_imported_submodules(function.__code__, captured) if used else []
     submodules.sort(key=lambda module: str(module.__name__))
     # `LazyImport` is None before Python 3.15, which introduced lazy imports.
     if lazy_imports.LazyImport:
@@ -95,7 +99,7 @@ def state_of(function: types.FunctionType, used: Namespace) -> tuple[Namespace, 
         "__module__": function.__module__,
         "__doc__": function.__doc__,
         "__closure__": function.__closure__,
-        "_cloudpickle_submodules": submodules,
+        SUBMODULES_KEY: submodules,
         "__globals__": {name: paths.portable(value) for name, value in used.items()},
     }
     if getattr(function, "__type_params__", ()):  # Python 3.12
@@ -116,7 +120,7 @@ def add_looked_up(function: types.FunctionType, slots: Namespace) -> None:
     sent_globals = slots["__globals__"]
     # A helper that lists subclasses is often imported, and so gets no marker of its own.
     helpers = [value for value in sent_globals.values() if type(value) is types.FunctionType]
-    if not LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(function.__code__)) or any(
+    if not LOOKUPS.isdisjoint(extract_code_globals(function.__code__)) or any(
         SUBCLASSES in code.co_names
         for value in (function, *helpers)
         for code in nested(value.__code__)

@@ -42,9 +42,8 @@ from collections.abc import Callable, Iterable, Iterator
 from importlib.machinery import ModuleSpec
 from typing import Any, TypeAlias
 
-from cloudpickle import cloudpickle
-
 from grid.api.call_types import Args, Function, Reduced
+from grid.api.pickling.cloudpickle_private import function_setstate, set_class_tracker_by_id
 from grid.api.pickling.reducers import CACHE, SENTINEL, ImportName, constant_name, is_bare
 
 Namespace: TypeAlias = dict[str, Any]
@@ -312,7 +311,7 @@ def enter(script: Script) -> None:
     # multiprocessing keeps an alias of `__main__` under this name.
     if "__mp_main__" in sys.modules:
         sys.modules["__mp_main__"] = script.module
-    cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID = script.module.classes
+    set_class_tracker_by_id(script.module.classes)
     loaded_classes = script.module.loaded_classes
 
 
@@ -527,4 +526,4 @@ def settle_function(function: types.FunctionType, state: tuple[Namespace, Namesp
         slots["__globals__"] = {
             name: sent_globals[name] for name in sent_globals if name not in values
         }
-    cloudpickle._function_setstate(function, state)
+    function_setstate(function, state)

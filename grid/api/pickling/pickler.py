@@ -60,6 +60,19 @@ from grid.api.pickling import (
     paths,
     reducers,
 )
+from grid.api.pickling.cloudpickle_private import (
+    BUILTIN_TYPE_NAMES,
+    cell_reduce,
+    code_reduce,
+    dynamic_class_reduce,
+    extract_code_globals,
+    function_getnewargs,
+    function_setstate,
+    make_function,
+    make_skeleton_enum,
+    module_reduce,
+    should_pickle_by_reference,
+)
 from grid.api.pickling.module_origin import is_library_function
 
 _NAMELESS = frozenset(
@@ -76,13 +89,11 @@ _NAMELESS = frozenset(
 objects of these types, the pickler doesn't search `__main__` for a name.
 """
 _METHODS = frozenset({types.MethodType, types.BuiltinFunctionType})
-_BUILTIN = frozenset(
-    {*cloudpickle._BUILTIN_TYPE_NAMES, type(None), type(...), type(NotImplemented)}
-)
+_BUILTIN = frozenset({*BUILTIN_TYPE_NAMES, type(None), type(...), type(NotImplemented)})
 _HOOKS = (
     main_module.define,
     main_module.settle_function,
-    cloudpickle._make_function,
+    make_function,
     paths.resolve,
 )
 _BY_NAME = frozenset(map(id, (*_HOOKS, *exceptions.IMPORTABLE)))
@@ -147,7 +158,7 @@ def _file_of(code: types.CodeType) -> Any:
 
 
 def _reduce_code(code: types.CodeType) -> Any:
-    make, parts = cloudpickle._code_reduce(code)
+    make, parts = code_reduce(code)
     # Pickle writes a shared object only once. Two fields may share one tuple in this process. In a
     # process that unpickled the code, the same fields may have separate tuples. Copying the tuples
     # gives the same bytes in both cases.
@@ -162,7 +173,7 @@ def _reduce_code(code: types.CodeType) -> Any:
 
 def _reduce_cell(cell: types.CellType) -> Any:
     """Reduce a closure's variable. If it holds a path in the job's folder, make that portable."""
-    reduced = cloudpickle._cell_reduce(cell)
+    reduced = cell_reduce(cell)
     return reduced[0], tuple(map(paths.portable, reduced[1]))
 
 
@@ -230,7 +241,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def is_importable(self, definition: Any) -> bool:
         """Return True if the receiver can find a function, class or module by its name."""
-        return bool(cloudpickle._should_pickle_by_reference(definition))
+        return bool(should_pickle_by_reference(definition))
 
     def reducer_override(self, obj: Any) -> Any:
         """Choose how to pickle `obj`.
@@ -261,7 +272,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return exceptions.reduce_exception(obj, cloud_dumps)
         # This is an instance of a subclass of ModuleType, such as the mpmath module.
         if isinstance(obj, types.ModuleType):
-            return cloudpickle._module_reduce(obj)
+            return module_reduce(obj)
         if isinstance(obj, foreign.KINDS):
             return foreign.reduce_object(obj)
         if not isinstance(obj, type):
@@ -310,7 +321,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return classes.class_at, (key,)
         self.by_value.append(obj)
         # We add our own entries to `extras`, and `classes.settle_class` reads them.
-        make, arguments, state, _, _, _ = cloudpickle._dynamic_class_reduce(obj)
+        make, arguments, state, _, _, _ = dynamic_class_reduce(obj)
         attributes, extras = state
         # copyreg adds this attribute when the first instance is pickled. Remove it, because the
         # bytes would otherwise depend on what was pickled earlier.
@@ -330,7 +341,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             extras["reduce"] = copyreg.dispatch_table[obj]
         # For an enum, `arguments[3]` holds the members. For any other class, `arguments` begins
         # with the metaclass, the name, the bases and the initial namespace.
-        if make is cloudpickle._make_skeleton_enum:
+        if make is make_skeleton_enum:
             members: Mapping[str, Any] = obj.__members__
             arguments = (
                 *arguments[:3],
@@ -389,7 +400,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         ):
             return main_module.named, (name,)
         if isinstance(obj, types.FunctionType):
-            reduced = self._dynamic_function_reduce(obj)
+            reduced = self._reduce_function(obj)
         elif name:
             # This is a named object other than a function, such as a `TypeVar` or a sentinel.
             reduced = reducers.reduce(obj, self.dispatch_table)
@@ -403,8 +414,8 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         # Wrap the creation in `define`, which also binds the name in the worker's `__main__`.
         return main_module.define, (name, reduced[0], reduced[1]), *reduced[2:]
 
-    def _dynamic_function_reduce(self, func: Any) -> Any:
-        """Reduce a function by value. This overrides cloudpickle's method of the same name."""
+    def _reduce_function(self, func: Any) -> Any:
+        """Reduce a function by value. `reducer_override` never leaves that to cloudpickle."""
         # A dispatcher is the result of `functools.singledispatch`.
         if reducers.is_dispatcher(func):
             return reducers.reduce_dispatcher(func)
@@ -427,16 +438,16 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 name: own_variables.to_send(
                     module_globals.get("__name__"), name, module_globals[name]
                 )
-                for name in cloudpickle._extract_code_globals(func.__code__)
+                for name in extract_code_globals(func.__code__)
                 if name in module_globals
             }
         state = function_state.state_of(func, sent_globals)
         # `base_globals` holds only attributes of the module, such as `__name__` and `__file__`.
-        code, base_globals, *others = self._function_getnewargs(func)
+        code, base_globals, *others = function_getnewargs(self, func)
         for name in ("__file__", "__path__"):
             if name in base_globals:
                 base_globals[name] = _portable(base_globals[name])
-        set_state = cloudpickle._function_setstate
+        set_state = function_setstate
         if is_main:
             # All of the script's functions share this placeholder, which a worker loads as the
             # dictionary of its `__main__`.
@@ -449,7 +460,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             base_globals = self._globals
             set_state = main_module.settle_function
         return (
-            cloudpickle._make_function,
+            make_function,
             (code, base_globals, *others),
             state,
             None,

@@ -33,9 +33,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 
-from cloudpickle import cloudpickle
-
 from grid.api.call_types import Args, Function, Kwargs
+from grid.api.pickling.cloudpickle_private import lookup_module_and_qualname
 from grid.api.pickling.module_origin import is_own_module, is_user_code
 
 Reduced = str | tuple[Any, ...]
@@ -47,7 +46,7 @@ _NamesById: TypeAlias = dict[int, list[ImportName]]
 
 def _is_importable(thing: Any, name: str) -> bool:
     """Return True if other processes can import `thing` from its module under `name`."""
-    return cloudpickle._lookup_module_and_qualname(thing, name=name) is not None
+    return lookup_module_and_qualname(thing, name=name) is not None
 
 
 # ---- functools ----

@@ -17,10 +17,13 @@ import types
 from itertools import chain
 from typing import Any, Final
 
-from cloudpickle import cloudpickle
-
 from grid.api.call_types import Function
 from grid.api.pickling import function_state, main_module, own_variables
+from grid.api.pickling.cloudpickle_private import (
+    extract_code_globals,
+    get_cell_contents,
+    should_pickle_by_reference,
+)
 from grid.api.pickling.definitions import CODE_TYPES, SCALARS, same_objects
 from grid.api.pickling.pickler import cloud_dumps
 
@@ -90,7 +93,7 @@ def _ingredients(function: types.FunctionType) -> list[Any] | None:
 def _is_pickled_by_name(part: Any) -> bool:
     if type(part) is types.BuiltinFunctionType:
         return type(part.__self__) is types.ModuleType
-    return issubclass(type(part), CODE_TYPES) and cloudpickle._should_pickle_by_reference(part)
+    return issubclass(type(part), CODE_TYPES) and should_pickle_by_reference(part)
 
 
 def _parts_of(function: types.FunctionType) -> list[Any]:
@@ -101,7 +104,7 @@ def _parts_of(function: types.FunctionType) -> list[Any]:
     values = function.__globals__
     code = function.__code__
     annotations = function_state.annotations_of(function)
-    names = cloudpickle._extract_code_globals(code)
+    names = extract_code_globals(code)
     used_globals = {name: values[name] for name in names if name in values}
     function_state.add_named_in_text(function, annotations, used_globals)
     tables = used_globals, annotations, vars(function), function.__kwdefaults__ or {}
@@ -114,7 +117,7 @@ def _parts_of(function: types.FunctionType) -> list[Any]:
         function.__defaults__,
         getattr(function, "__type_params__", None),
         values.get(function.__qualname__) is function,
-        *map(cloudpickle._get_cell_contents, function.__closure__ or ()),
+        *map(get_cell_contents, function.__closure__ or ()),
         *map(len, tables),
         *chain(*tables, *map(dict.values, tables)),
     ]

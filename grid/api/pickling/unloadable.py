@@ -28,6 +28,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, ClassVar, Final, NamedTuple
 
 from grid.api.errors import GridError, type_name
+from grid.api.pickling.cloudpickle_private import FUNCTION_SETSTATE_NAME
 from grid.api.pickling.unsendable import ADVICE, DEPTH_MAX, SHARING_ADVICE, add_note, advice
 from grid.ipc.wire import Buffer
 
@@ -169,7 +170,7 @@ class _Tracer(pickle._Unpickler):
 
 def _sets_state(function: Any) -> bool:
     """Return True if our pickler or cloudpickle calls this to fill in a function or class."""
-    names = ("settle_function", "_function_setstate", "settle_class")
+    names = ("settle_function", FUNCTION_SETSTATE_NAME, "settle_class")
     return isinstance(function, types.FunctionType) and function.__name__ in names
 
 

@@ -18,10 +18,9 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from typing import Any, NamedTuple, TypeAlias
 
-from cloudpickle import cloudpickle
-
 from grid.api.errors import type_name
 from grid.api.pickling import own_variables
+from grid.api.pickling.cloudpickle_private import extract_code_globals, get_cell_contents
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.pickler import cloud_dumps
 
@@ -177,7 +176,7 @@ def _parts(value: Any, place: str) -> Iterator[_Step]:
     if isinstance(value, Future):
         return
     if isinstance(value, types.FunctionType):
-        for name in cloudpickle._extract_code_globals(value.__code__):
+        for name in extract_code_globals(value.__code__):
             if name in value.__globals__:
                 # Some globals are sent by name alone. `to_send` gives what is really pickled.
                 part = own_variables.to_send(value.__module__, name, value.__globals__[name])
@@ -186,7 +185,7 @@ def _parts(value: Any, place: str) -> Iterator[_Step]:
         for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
             yield (
                 _Variable(name, f"{name} from the enclosing function"),
-                cloudpickle._get_cell_contents(cell),
+                get_cell_contents(cell),
             )
         for part in value.__defaults__ or ():
             yield "the default of an argument", part

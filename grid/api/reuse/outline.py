@@ -33,6 +33,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from grid.api.call_types import Args
+from grid.api.pickling.cloudpickle_private import (
+    BUILTIN_TYPE_NAME,
+    FUNCTION_SETSTATE_NAME,
+    MAKE_FUNCTION_NAME,
+    SUBIMPORT_NAME,
+)
 from grid.ipc.wire import Buffer
 
 DIGEST_BYTES: Final = 16
@@ -104,9 +110,9 @@ class Outline:
         if (module, name) == ("builtins", "getattr") and len(arguments) == 2:
             self.globals["", str(arguments[1])] = None
         elif module.startswith(("cloudpickle", "grid.api.pickling.")):
-            # cloudpickle makes code with `_builtin_type("CodeType")(*fields)`. Returning a named
-            # symbol lets us recognize the second call.
-            if name == "_builtin_type" and arguments == ("CodeType",):
+            # cloudpickle makes code in two calls: one gets the type, and the next calls that type.
+            # Returning a named symbol lets us recognize the second call.
+            if name == BUILTIN_TYPE_NAME and arguments == ("CodeType",):
                 return _symbol("cloudpickle", "CodeType")
             if name == "resolve":
                 # `paths.resolve` yields a path, which may be a code's file name. A step would stay
@@ -127,14 +133,14 @@ class Outline:
             fields = (*arguments[:_FILE], "", *arguments[_FILE + 1 : _FIRST_LINE], 1, b"")
             arguments = (*fields, *arguments[_LINES + 1 :])
             self.codes.append(arguments)
-        elif name == "subimport":
+        elif name == SUBIMPORT_NAME:
             # This is how cloudpickle refers to a whole module.
             self.globals[arguments[0], ""] = None
         elif name == "_find_constant" or (name == "own_value" and arguments[2]):
             # These import a global, which `find_class` doesn't see because it is named by strings.
             # The arguments are (module, name), and for `own_value` also `is_imported`.
             self.globals[arguments[:2]] = None
-        elif name in ("settle_function", "_function_setstate"):
+        elif name in ("settle_function", FUNCTION_SETSTATE_NAME):
             # These fill in a function's globals. `reach.py` takes any ".py" in an outline for a
             # file that the call may read, but judges `__file__` by the code that uses it. Hashing
             # the value hides the ".py", while a change of the value still counts.
@@ -144,10 +150,10 @@ class Outline:
                 function_globals["__file__"] = digest(
                     repr(function_globals["__file__"]).encode()
                 ).hex()
-        elif name == "_make_function" and type(arguments[1]) is dict:
+        elif name == MAKE_FUNCTION_NAME and type(arguments[1]) is dict:
             arguments[1].pop("__file__", None)
         elif name == "_globals":
-            # Like `_make_function`, this gets a base namespace that has `__file__` even if it is
+            # Like `make_function`, this gets a base namespace that has `__file__` even if it is
             # unused. A function that does use it gets it again with its globals (see above).
             arguments[0].pop("__file__", None)
         elif name == "settle_class":

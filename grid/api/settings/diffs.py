@@ -18,10 +18,13 @@ import types
 from collections.abc import Callable, Container
 from typing import Any, NamedTuple, TypeAlias
 
-from cloudpickle import cloudpickle
-
 from grid.api.call_types import Reduced
 from grid.api.pickling import function_state, reducers
+from grid.api.pickling.cloudpickle_private import (
+    function_getnewargs,
+    function_setstate,
+    make_function,
+)
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.settings import contents
@@ -171,7 +174,7 @@ class _ModulePickler(CloudPickler):
         is_named = ROLES[type(part)] is DEFINITION and self.is_importable(part)
         return None if is_named else self.writer.address_of(part)
 
-    def _dynamic_function_reduce(self, func: Any) -> Any:
+    def _reduce_function(self, func: Any) -> Any:
         """Reduce a function by value. If a module has made it, it uses that module's globals."""
         name = func.__globals__.get("__name__")
         module = sys.modules.get(name)
@@ -181,18 +184,18 @@ class _ModulePickler(CloudPickler):
             or getattr(module, "__dict__", None) is not func.__globals__
             or not (is_user_code(name) and super().is_importable(module))
         ):
-            return super()._dynamic_function_reduce(func)
+            return super()._reduce_function(func)
         self.by_value.append(func)
-        code, _, *others = self._function_getnewargs(func)
+        code, _, *others = function_getnewargs(self, func)
         arguments = code, Call(vars, module), *others
         state = function_state.state_of(func, {})
         return (
-            cloudpickle._make_function,
+            make_function,
             arguments,
             state,
             None,
             None,
-            cloudpickle._function_setstate,
+            function_setstate,
         )
 
 

@@ -16,9 +16,8 @@ import types
 from collections.abc import Iterator
 from typing import Any, Final
 
-from cloudpickle import cloudpickle
-
 from grid.api.pickling import own_variables
+from grid.api.pickling.cloudpickle_private import get_cell_contents
 from grid.api.pickling.main_module import nested
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import contents
@@ -142,7 +141,7 @@ def _may_have_changed(value: Any, seen: set[int]) -> bool:
 
 def _parts_of(value: Any) -> Iterator[Any]:
     if isinstance(value, types.FunctionType):
-        yield from map(cloudpickle._get_cell_contents, value.__closure__ or ())
+        yield from map(get_cell_contents, value.__closure__ or ())
         yield from value.__defaults__ or ()
         yield from (value.__kwdefaults__ or {}).values()
     elif isinstance(value, tuple):
