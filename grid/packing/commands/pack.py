@@ -35,6 +35,7 @@ import shlex
 import shutil
 import stat
 from collections.abc import Callable, Container, Iterable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -66,15 +67,7 @@ from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
 from grid.packing.staging import NOBODY, Recipient
 from grid.packing.submission import TARBALL, Submission, arguments_text, assemble, with_header
-from grid.packing.terms import (
-    FileSpec,
-    InputPaths,
-    JobOptions,
-    Notes,
-    OrderedSet,
-    Sizes,
-    Words,
-)
+from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes, Words
 from grid.protocol import features
 from grid.protocol.job import JobKind
 from grid.worker.processes.conda import home
@@ -93,6 +86,33 @@ LOADS_CONDA: Final = re.compile(
     r"""(?:/conda\.sh|(?:conda|forge)\S*/bin/activate)"?)"""
 )
 """Matches a shell command that loads the user's own installation of conda."""
+
+
+@dataclass
+class _SentFiles:
+    """The user's files that a batch job sends, by the way in which they reach a command.
+
+    Each file ends up in one of `in_tarball`, `linked` and `own.files`.
+    """
+
+    in_tarball: list[str]
+    """The absolute paths of the shared files that are unpacked on every machine."""
+    linked: list[str]
+    """The absolute paths of the shared files that go in packs, and are linked into the job's
+    folder.
+    """
+    copied: list[str]
+    """The paths, from the working folder, of the files that are too large for the tarball in a job
+    without items. They become own files of its single command.
+    """
+    labels: list[str]
+    """Describes what is sent unasked, for a message to the user."""
+    own: _OwnFiles
+    """The files that go in packs, and are copied into place for the commands that name them."""
+
+    def in_packs(self) -> list[str]:
+        """Return the absolute paths of the files that go in packs."""
+        return [*self.linked, *map(os.path.abspath, self.own.files)]
 
 
 def imports_grid(program: Program) -> bool:
@@ -122,143 +142,172 @@ def pack_command(
     3. Build each item's command, find its own files, and write the plan.
     4. Write the tarball, and the list of the files that stay here.
     5. Copy all other inputs into packs.
-
-    Each file that is sent ends up in one of three collections:
-
-        in_tarball        shared, and unpacked on every machine
-        linked            shared, sent in packs, and linked into the job's folder
-        own_files.files   sent in packs, and copied into place for the commands that name it
-
-    The first two hold absolute paths, and the third holds paths from the working folder. The other
-    collections of the user's files only feed these three:
-
-        code_files, project_files   go to `in_tarball`, as far as they fit
-        bulky                       moves from `in_tarball` to `linked`
-        too_large                   goes to `linked`, or without items to `copied`
-        copied                      goes to `own_files.files`
     """
-    # Step 1. `collector` gathers the files that texts mention, and `specs` are those of `--file`.
-    # `code_files` are the program, if it is sent, and its local Python modules.
-    _, collector, script_imports, code_files, specs, submission, has_conda, _ = prepare(
-        command, options, staging, recipient
-    )
-    program = command.program
-    cwd = collector.cwd
-    job_options = submission.options
-    notes = submission.notes
+    prepared = prepare(command, options, staging, recipient)
+    submission = prepared.submission
+    template = Template(command.program.words, command.headings, command.named)
+    _find_shared_files(command, template, prepared, option_names)
 
-    # `template` fills an item's values into the placeholders. Without items, `{}` is ordinary text.
-    # An item is a row of values, and `headings` names its columns. `named` lists paths that the
-    # program may read, although its words don't mention them.
-    has_items = command.items is not None
-    template = Template(program.words, command.headings, command.named)
-    has_placeholder = template.varies if has_items else lambda word: False
-    shell_scripts = _collect_mentions(command, collector, has_placeholder)
-    if command.lines_file:
-        # With `--commands`, each item is itself a line of shell code.
-        shell_scripts += [row[0] for row in command.items or ()]
-    notes += _about_conda("\n".join(shell_scripts), has_conda)
-    if code_files:
-        misplaced = [word for word in program.words if word in option_names]
-        checks.check_misplaced(misplaced, code_files, notes)
+    files = _divide_shared_files(command, template, prepared)
 
-    # Step 2. `sent_labels` describes what is sent unasked, for a message to the user. It begins
-    # with the inputs of a Slurm script (`command.sent`).
-    sent_labels = [*command.sent]
-    in_tarball, too_large = _split_by_size(
-        collector, specs, code_files, sent_labels, notes, template.item_path_templates
-    )
-    # Many commands share one stored copy of a file that is too large for the tarball. A job without
-    # items has a single command, which gets a real copy instead, as one of its own files (step 3).
-    linked, copied = (too_large, []) if has_items else ([], [*map(os.path.relpath, too_large)])
-    sizes = tarball.sizes_of(in_tarball + too_large)
-    # The whole tarball is sent again after any change, so bulk data goes into packs even if it
-    # fits. Such files are linked with or without items: only those in `too_large` are ever copied.
-    bulky = inputs.bulky(sizes, cwd) - {*map(str, code_files)}
-    linked += [path for path in in_tarball if path in bulky]
-    in_tarball = [path for path in in_tarball if path not in bulky]
-    # With `--as-is`, the rest of the user's project is sent too.
-    project_files = add_project(collector, in_tarball, [*too_large, *bulky], submission)
-    in_tarball += project_files
-    checks.check_outside(collector, sizes | project_files, notes)
-
-    # Step 3. A *call* (`plan.Call`) is one entry of the plan. The method `own_files.call` returns
-    # a call with its files and folders filled in. As a side effect, it collects those of all calls
-    # in `own_files.files` and `own_files.folders`, which the later steps read.
-    own_files = _OwnFiles({*in_tarball, *linked}, collector.hidden)
-    calls = [*calls_of(command, lambda call, words: own_files.call(call, [*words, *copied]))]
-    if "after" in job_options:
-        # With `--after`, the earlier jobs may replace or remove any file in the job's folder. All
-        # own files therefore become shared, so that commands see those changes.
-        linked += map(os.path.abspath, own_files.files)
-        own_files.files.clear()
-        calls = [call._replace(files={}) for call in calls]
-        # An earlier job may still have to write the list of items, so these calls may not name
-        # all folders that are needed. Passing the unfilled paths adds those to `own_files.folders`,
-        # such as `out` for `out/{}.txt`. The result is dropped, so any call will do as an argument.
-        own_files.call(calls[0], template.item_path_templates)
-    # An SQLite database with a journal is sent as one consistent copy. Its auxiliary files, such
-    # as NAME-wal, are then `superseded`: they are not sent, so no command may ask for them.
-    database_copies = databases.Copies(
-        [*in_tarball, *linked, *map(os.path.abspath, own_files.files)], staging
-    )
-    if database_copies.superseded:
-        for call in calls:
-            for path in [
-                each for each in call.files if os.path.abspath(each) in database_copies.superseded
-            ]:
-                del call.files[path]
-    if job_options.get("stdin") and (size := os.path.getsize(job_options["stdin"])):
-        sent_labels.append(f"stdin ({format_size(size)})")
+    calls = _find_own_files(command, template, files, submission)
+    database_copies = _copy_databases(files, calls, staging)
+    if (stdin := submission.options.get("stdin")) and (size := os.path.getsize(stdin)):
+        files.labels.append(f"stdin ({format_size(size)})")
     plan_files = write_plan(command, calls, submission, staging)
-    notes += _about_absolute(own_files.absolute, program.words[1:])
+    submission.notes += _about_absolute(files.own.absolute, command.program.words[1:])
 
-    # Step 4. `snapshot` lists the tarball's contents. A database whose copy is too large for it
-    # moves to the packs.
-    snapshot = _tarball_contents(
-        collector, script_imports, own_files, in_tarball, "after" in job_options
-    )
-    linked += database_copies.into_tarball(snapshot)
-    outside_tarball = [*linked, *map(os.path.abspath, own_files.files), *database_copies.superseded]
-    own_folders = map(os.path.abspath, own_files.folders)
-    # The job carries the names of the files that stay here, so that it can tell when it misses one.
-    # `command.logs` matches a Slurm script's logs, which are not reported as missing.
-    scan = unsent.Scan(snapshot, [cwd], outside_tarball, folders=own_folders, logs=command.logs)
-    submission.unsent = scan.write(staging)
-    # Tell the user what is sent. `item_lists` are the files from which the items were read.
-    item_lists = {os.path.abspath(source.file) for source, _ in command.sources}
-    notes += sent_line.describe(sent_labels, scan, collector, submission, item_lists)
-    add_script(snapshot, staging)
-    # With a recipe (see `write_plan`), the plan is rebuilt when the job starts. That plan lists no
-    # folders, so the tarball must create them.
-    if plan.RECIPE in plan_files:
-        snapshot.folders.update(Path(os.path.abspath(path)) for path in own_files.folders)
-    # A program that isn't executable, or has Windows line ends, is replaced by a corrected copy.
-    if program.file in in_tarball and (runnable := runnable_copy(program, staging, notes)):
-        snapshot.substitutes[snapshot.name(collector.script)] = runnable
-    # Let a Python program import the user's code from other folders, as it does here.
-    job_path.add(snapshot, collector, script_imports, staging)
-    if program.is_python:
-        # URLs in the script's header may hold passwords, and every member can read the tarball.
-        snapshot.hide_header_urls(collector.script, staging)
-    snapshot.write(staging / TARBALL)
+    snapshot = _write_tarball(command, prepared, files, database_copies, plan_files, staging)
 
-    # Step 5. `input_paths` maps names in the job's manifest to local paths, for the own files, the
-    # plan and the linked files. A machine places each linked file relative to the folder of the
-    # job's script, which is .grid in the tarball's root. If the working folder is `proj` in that
-    # root, ref.fa is therefore named "../proj/ref.fa". `manifest_name` escapes the "..".
-    input_paths = {plan.input_name(path): os.path.abspath(path) for path in own_files.files}
-    input_paths |= plan_files
-    input_paths |= {
-        patterns.manifest_name(f"../{snapshot.name(Path(path))}"): path for path in linked
-    }
-    submission.cwd = snapshot.name(cwd)
+    input_paths = _pack_contents(files, plan_files, snapshot)
+    submission.cwd = snapshot.name(prepared.collector.cwd)
     # `--file` may also give the URL of a model, for which no file is sent.
-    submission.models = inputs.models(specs)
+    submission.models = inputs.models(prepared.specs)
     # Each machine must put the linked files in place before its first command.
     submission.lay_out = True
     add_inputs(submission, database_copies.among_inputs(input_paths), staging, recipient)
     return submission
+
+
+def _find_shared_files(
+    command: Command, template: Template, prepared: Prepared, option_names: Container[str]
+) -> None:
+    """Give the collector all that the command mentions, and warn of mistakes in the command."""
+    notes = prepared.submission.notes
+    # Without items, `{}` is ordinary text.
+    has_placeholder = template.varies if command.items is not None else lambda word: False
+    shell_scripts = _collect_mentions(command, prepared.collector, has_placeholder)
+    if command.lines_file:
+        # With `--commands`, each item is itself a line of shell code.
+        shell_scripts += [row[0] for row in command.items or ()]
+    notes += _about_conda("\n".join(shell_scripts), prepared.has_conda)
+    if prepared.code:
+        misplaced = [word for word in command.program.words if word in option_names]
+        checks.check_misplaced(misplaced, prepared.code, notes)
+
+
+def _divide_shared_files(command: Command, template: Template, prepared: Prepared) -> _SentFiles:
+    """Divide the shared files between the tarball and the packs. Raises PackError."""
+    collector = prepared.collector
+    labels = [*command.sent]
+    in_tarball, too_large = _split_by_size(prepared, labels, template.item_path_templates)
+    # Many commands share one stored copy of a file that is too large for the tarball. A job without
+    # items has a single command, which gets a real copy instead, as one of its own files.
+    has_items = command.items is not None
+    linked = too_large if has_items else []
+    copied = [] if has_items else [*map(os.path.relpath, too_large)]
+    sizes = tarball.sizes_of(in_tarball + too_large)
+    # The whole tarball is sent again after any change, so bulk data goes into packs even if it
+    # fits. Such files are linked with or without items: only those in `too_large` are ever copied.
+    bulky = inputs.bulky(sizes, collector.cwd) - {*map(str, prepared.code)}
+    linked += [path for path in in_tarball if path in bulky]
+    in_tarball = [path for path in in_tarball if path not in bulky]
+    # With `--as-is`, the rest of the user's project is sent too.
+    project_files = add_project(collector, in_tarball, [*too_large, *bulky], prepared.submission)
+    in_tarball += project_files
+    checks.check_outside(collector, sizes | project_files, prepared.submission.notes)
+    return _SentFiles(
+        in_tarball, linked, copied, labels, own=_OwnFiles({*in_tarball, *linked}, collector.hidden)
+    )
+
+
+def _find_own_files(
+    command: Command, template: Template, files: _SentFiles, submission: Submission
+) -> list[plan.Call]:
+    """Return the plan's entries, and collect their files in `files.own`. Raises PackError."""
+    own = files.own
+    calls = [*calls_of(command, lambda call, words: own.add_to(call, [*words, *files.copied]))]
+    if "after" in submission.options:
+        # With `--after`, the earlier jobs may replace or remove any file in the job's folder. All
+        # own files therefore become shared, so that commands see those changes.
+        files.linked += map(os.path.abspath, own.files)
+        own.files.clear()
+        calls = [call._replace(files={}) for call in calls]
+        # An earlier job may still have to write the list of items, so these calls may not name
+        # all folders that are needed. Passing the unfilled paths adds those to `own.folders`, such
+        # as `out` for `out/{}.txt`. The result is dropped, so any call will do as an argument.
+        own.add_to(calls[0], template.item_path_templates)
+    return calls
+
+
+def _copy_databases(files: _SentFiles, calls: list[plan.Call], staging: Path) -> databases.Copies:
+    """Make one consistent copy of each SQLite database that has a journal. Raises PackError.
+
+    Its auxiliary files, such as NAME-wal, are then not sent, so they are removed from the `calls`.
+    """
+    copies = databases.Copies([*files.in_tarball, *files.in_packs()], staging)
+    if copies.superseded:
+        for call in calls:
+            superseded = [path for path in call.files if os.path.abspath(path) in copies.superseded]
+            for path in superseded:
+                del call.files[path]
+    return copies
+
+
+def _write_tarball(
+    command: Command,
+    prepared: Prepared,
+    files: _SentFiles,
+    database_copies: databases.Copies,
+    plan_files: InputPaths,
+    staging: Path,
+) -> tarball.FolderSnapshot:
+    """Write the tarball and the list of the files that stay here, and tell the user what is sent.
+
+    Return the tarball's contents. A database whose copy is too large for it moves to the packs.
+    """
+    program = command.program
+    collector = prepared.collector
+    submission = prepared.submission
+    snapshot = _tarball_contents(prepared, files)
+    files.linked += database_copies.into_tarball(snapshot)
+
+    outside_tarball = [*files.in_packs(), *database_copies.superseded]
+    own_folders = map(os.path.abspath, files.own.folders)
+    # The job carries the names of the files that stay here, so that it can tell when it misses one.
+    # A Slurm script's logs are not reported as missing.
+    scan = unsent.Scan(
+        snapshot, [collector.cwd], outside_tarball, folders=own_folders, logs=command.logs
+    )
+    submission.unsent = scan.write(staging)
+    item_source_files = {os.path.abspath(source.file) for source, _ in command.sources}
+    submission.notes += sent_line.describe(
+        files.labels, scan, collector, submission, item_source_files
+    )
+
+    add_script(snapshot, staging)
+    # With a recipe (see `write_plan`), the plan is rebuilt when the job starts. That plan lists no
+    # folders, so the tarball must create them.
+    if plan.RECIPE in plan_files:
+        snapshot.folders.update(Path(os.path.abspath(path)) for path in files.own.folders)
+    # A program that isn't executable, or has Windows line ends, is replaced by a corrected copy.
+    if program.file in files.in_tarball and (
+        runnable := runnable_copy(program, staging, submission.notes)
+    ):
+        snapshot.substitutes[snapshot.name(collector.script)] = runnable
+    # Let a Python program import the user's code from other folders, as it does here.
+    job_path.add(snapshot, collector, prepared.found, staging)
+    if program.is_python:
+        # URLs in the script's header may hold passwords, and every member can read the tarball.
+        snapshot.hide_header_urls(collector.script, staging)
+    snapshot.write(staging / TARBALL)
+    return snapshot
+
+
+def _pack_contents(
+    files: _SentFiles, plan_files: InputPaths, snapshot: tarball.FolderSnapshot
+) -> InputPaths:
+    """Return the own files, the plan and the linked files, by their names in the job's manifest.
+
+    A machine places each linked file relative to the folder of the job's script, which is .grid in
+    the tarball's root. If the working folder is `proj` in that root, ref.fa is therefore named
+    "../proj/ref.fa". `manifest_name` escapes the "..".
+    """
+    own = {plan.input_name(path): os.path.abspath(path) for path in files.own.files}
+    linked = {
+        patterns.manifest_name(f"../{snapshot.name(Path(path))}"): path for path in files.linked
+    }
+    return own | plan_files | linked
 
 
 def write_plan(
@@ -282,27 +331,22 @@ def write_plan(
             files[plan.RECIPE] = str(staging / "recipe")
             (staging / "recipe").write_text(json.dumps(recipe))
             (staging / "commands.py").write_text(late.SCRIPT)
-            # `is_needed` means that the rebuilt plan may differ from this one. Only then must a
-            # peer support recipes.
+            # A peer must support recipes only if the rebuilt plan may differ from this one.
             submission.needs += [features.LATE_INPUTS] if recipe.is_needed else []
     if stdin := options.pop("stdin", None):
         files[plan.STDIN] = str(stdin)
     retries = options.get("retries") or 0
     timeout_s = options.get("task-timeout") or 0.0
     settings = plan.Settings(has_items, bool(stdin), retries, timeout_s)
-    # `Pace` holds the values of `--jobs` and `--fail-fast`.
     pace = plan.Pace(command.limit, command.fails_fast) if has_items else plan.Pace()
     lines = [plan.first_line(settings, pace), *map(plan.line_of, calls)]
     # Pad the plan, so that a machine that has a similar one downloads only the parts that differ.
-    # `write_aligned` writes its last argument, and chooses where to pad by hashing one key for each
-    # line, from its second argument. Here, each line is its own key.
-    borders.write_aligned(staging / "plan", lines, lines)
+    borders.write_aligned(staging / "plan", names=lines, rows=lines)
     return files
 
 
 def add_script(snapshot: tarball.FolderSnapshot, staging: Path) -> None:
     """Add the script that runs the plan to the tarball."""
-    # `substitutes` maps a name in the tarball to the local file that is stored under it.
     snapshot.substitutes[SCRIPT] = staging / "commands.py"
 
 
@@ -341,19 +385,14 @@ def calls_of(
         yield command.adjust(call) if command.adjust else call
 
 
-def _tarball_contents(
-    collector: FileCollector,
-    script_imports: imports.Imports,
-    own_files: _OwnFiles,
-    in_tarball: list[str],
-    has_dependencies: bool,
-) -> tarball.FolderSnapshot:
+def _tarball_contents(prepared: Prepared, files: _SentFiles) -> tarball.FolderSnapshot:
     """Return the tarball's contents, under a root that is above every file of any command.
 
     The root lies above all folders in the first argument of `FolderSnapshot`. Files in packs, such
     as an item ../../in/a.fq, need a place below the root too, so `parents` adds their folders.
     """
-    shared_folders = _shared_folders(collector)
+    own_files = files.own
+    shared_folders = _shared_folders(prepared.collector)
     paths_above_cwd = [
         path for path in (*own_files.files, *own_files.folders) if path.startswith("..")
     ]
@@ -361,10 +400,10 @@ def _tarball_contents(
         os.path.dirname(os.path.abspath(path)) for path in (*own_files.shared, *paths_above_cwd)
     }
     return tarball.FolderSnapshot(
-        [collector.cwd, *shared_folders, *script_imports.path, *map(Path, parents)],
-        map(Path, in_tarball),
+        [prepared.collector.cwd, *shared_folders, *prepared.found.path, *map(Path, parents)],
+        map(Path, files.in_tarball),
         shared_folders,
-        has_dependencies,
+        "after" in prepared.submission.options,
     )
 
 
@@ -408,9 +447,11 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
         package_request, staging, peers_index=recipient.peers_index, show=recipient.show
     )
 
-    # In a batch job, `argv` lists the programs that a machine must have. The plan has the commands.
-    argv = _required_by(command)
-    submission = assemble(str(job_options["name"]), SCRIPT, argv, job_options, shipment, staging)
+    # The plan has the commands, so a batch job's `argv` is free to list the required programs.
+    required_programs = _required_by(command)
+    submission = assemble(
+        str(job_options["name"]), SCRIPT, required_programs, job_options, shipment, staging
+    )
     submission.notes += [*script_imports.notes, *_about_environment(program, shipment.lock)]
     submission.kind = JobKind.COMMANDS
     source_words = [
@@ -513,29 +554,25 @@ def _about_absolute(paths: list[str], arguments: Words) -> Notes:
 
 
 def _split_by_size(
-    collector: FileCollector,
-    specs: list[FileSpec],
-    code_files: list[Path],
-    sent_labels: list[str],
-    notes: Notes,
-    item_path_templates: list[str],
+    prepared: Prepared, sent_labels: list[str], item_path_templates: list[str]
 ) -> tuple[list[str], list[str]]:
     """Return the shared files that go into the tarball, and those that are too large for it.
 
-    The files of `specs`, the `code_files`, and files that are arguments are sent at any size.
+    The files of `--file`, the program's code, and files that are arguments are sent at any size.
     A file that a script merely mentions is sent only if it fits. `item_path_templates` are the
     command's paths with placeholders, such as "in/{}.fq". A description of the automatically chosen
     files is appended to `sent_labels`. Raises PackError.
     """
-    explicit_files = inputs.find(specs, collector.cwd, notes)
-    # `placed` leaves out the files that have no path relative to the job's folder.
-    sizes = inputs.placed(explicit_files)
-    if absolute := [path for path in explicit_files.values() if path not in sizes]:
+    collector = prepared.collector
+    notes = prepared.submission.notes
+    explicit_files = inputs.find(prepared.specs, collector.cwd, notes)
+    relative_files = inputs.placed(explicit_files)
+    if absolute := [path for path in explicit_files.values() if path not in relative_files]:
         raise PackError(
             f"a command can't open {absolute[0]} on another machine",
             "give --file a relative path, or share the folder with: grid set --share",
         )
-    sizes |= tarball.sizes_of(code_files)
+    sizes = relative_files | tarball.sizes_of(prepared.code)
     # Fill the tarball with the required files first, then with the mentioned ones, and then with
     # the shared libraries that any of them need. `add_libraries` also extends both lists of groups.
     in_tarball, free_bytes = tarball.fit(sizes, tarball.BYTES_MAX)
@@ -583,8 +620,7 @@ def _shared_folders(collector: FileCollector) -> set[Path]:
     These are the folders that the command names, and the empty folders in the working folder. A
     program may expect to write into those without being told.
     """
-    # The keys of `groups` are paths or patterns. `fixed_prefix` is the part before any wildcard.
-    named = {Path(auto_files.fixed_prefix(path)) for path in collector.groups}
+    named = {Path(auto_files.fixed_prefix(pattern)) for pattern in collector.groups}
     empty = {
         path
         for path in collector.cwd.iterdir()
@@ -642,7 +678,7 @@ class _OwnFiles:
         """The number of own files so far. A file counts each time that a command names it."""
         self._hidden = hidden
 
-    def call(self, call: plan.Call, words: Iterable[str]) -> plan.Call:
+    def add_to(self, call: plan.Call, words: Iterable[str]) -> plan.Call:
         """Return `call` with the files and folders that `words` name, and add them to `self.files`
         and `self.folders`.
 
