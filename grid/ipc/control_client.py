@@ -275,10 +275,10 @@ class Client:
             if (reply := self._probe("release")) is not None:
                 self._version = str(reply.result["version"])
             else:
-                # Two old releases, `FIRST` and then `UNNUMBERED`, lack the method `release`. Only
+                # The early 0.1.0 and then 0.1.0 (`UNNUMBERED`) lack the method `release`. Only
                 # the later one has the method `files`. Calling that without parameters is harmless,
                 # because the peer refuses it as a "bad-request".
-                self._version = release.UNNUMBERED if self._probe("files") else release.FIRST
+                self._version = release.UNNUMBERED if self._probe("files") else release.EARLY_0_1_0
         return self._version
 
     def _probe(self, method: str) -> Reply | None:

@@ -25,9 +25,9 @@ from typing import Final
 import grid
 
 UNNUMBERED: Final = "0.1.0"
-"""The version of the second release. The first one, the early 0.1.0, reports the same version."""
-FIRST: Final = "0.1.0 (19180a6)"
-"""The name that this module uses for the first release. It sorts before every other version."""
+"""The release 0.1.0. The one before it, the early 0.1.0, reports the same version."""
+EARLY_0_1_0: Final = "0.1.0 (19180a6)"
+"""The name that this module uses for the early 0.1.0. It sorts before every other version."""
 RESTART_HINT: Final = "restart the peer: grid set --restart"
 
 MINIMUM_VERSION: Final = "0.10.0"
@@ -44,7 +44,7 @@ SINCE: Final = {
 A key is a method, or "method.parameter". Add an entry for each new parameter that an older peer
 must not ignore. A new method needs no entry, since an older peer refuses it.
 
-A peer below the minimum version would give a job to machines that misread it. The release `FIRST`
+A peer below the minimum version would give a job to machines that misread it. The early 0.1.0
 identifies machines differently than later releases do.
 """
 
@@ -52,7 +52,7 @@ identifies machines differently than later releases do.
 def order(version: str) -> tuple[int, ...]:
     """Return a key that sorts versions from old to new. An invalid version sorts first."""
     match = re.match(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})", version)
-    return tuple(map(int, match.groups())) if match and version != FIRST else ()
+    return tuple(map(int, match.groups())) if match and version != EARLY_0_1_0 else ()
 
 
 def is_older(version: str) -> bool:

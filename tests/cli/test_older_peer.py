@@ -17,8 +17,8 @@ from grid.peer.control import Call, Control
 from grid.peer.home import Home
 from tests.cli.conftest import Grid, error_line
 
-FIRST = ("jobs", "leave", "submit", "trust")
-SECOND = (*FIRST, "files")
+METHODS_OF_EARLY_0_1_0 = ("jobs", "leave", "submit", "trust")
+METHODS_OF_0_1_0 = (*METHODS_OF_EARLY_0_1_0, "files")
 
 
 @pytest.fixture
@@ -61,9 +61,9 @@ def call(home: Path, method: str, **params: Any) -> Any:
 @pytest.mark.parametrize(
     ("methods", "version", "said"),
     [
-        (FIRST, "", "runs peergrid 0.1.0 (19180a6), which is older"),
-        (SECOND, "", "runs peergrid 0.1.0, which is older"),
-        (SECOND, "10.0.0", "runs peergrid 10.0.0, which is newer"),
+        (METHODS_OF_EARLY_0_1_0, "", "runs peergrid 0.1.0 (19180a6), which is older"),
+        (METHODS_OF_0_1_0, "", "runs peergrid 0.1.0, which is older"),
+        (METHODS_OF_0_1_0, "10.0.0", "runs peergrid 10.0.0, which is newer"),
     ],
 )
 async def test_a_command_that_works_adds_one_line_on_stderr(
@@ -81,20 +81,20 @@ async def test_a_command_that_works_adds_one_line_on_stderr(
 async def test_a_job_with_an_overlong_name_is_shown(start, grid: Grid, command):
     row = {"id": "ab" * 32, "name": "n" * 300, "state": "running", "leader": "", "submitted_s": 1.0}
     status = {"grid": "cd", "self": "ef", "peers": [], "jobs": [row]}
-    await start((*FIRST, "status", "show"), jobs=[row], status=status, show=row)
+    await start((*METHODS_OF_EARLY_0_1_0, "status", "show"), jobs=[row], status=status, show=row)
     done = await trio.to_thread.run_sync(grid, command)
     assert done.returncode == 0, done.stderr
     assert "n" * 255 in done.stdout
 
 
 async def test_a_peer_of_this_release_is_not_mentioned(start, tmp_path, capsys):
-    await start(SECOND, package.__version__)
+    await start(METHODS_OF_0_1_0, package.__version__)
     assert await trio.to_thread.run_sync(call, tmp_path / "home", "jobs") == []
     assert capsys.readouterr().err == ""
 
 
 async def test_a_script_is_told_once_and_leaving_is_not_told_at_all(start, tmp_path, capsys):
-    await start(SECOND)
+    await start(METHODS_OF_0_1_0)
     await trio.to_thread.run_sync(call, tmp_path / "home", "leave")
     assert capsys.readouterr().err == ""
     for _ in range(2):
@@ -104,7 +104,7 @@ async def test_a_script_is_told_once_and_leaving_is_not_told_at_all(start, tmp_p
 
 
 async def test_a_command_that_the_peer_does_not_know_says_what_to_type(start, grid: Grid):
-    await start(SECOND)
+    await start(METHODS_OF_0_1_0)
     done = await trio.to_thread.run_sync(grid, "status")
     assert done.returncode == 1
     assert "0.1.0, which is too old for the request 'status'" in error_line(done)
@@ -112,7 +112,7 @@ async def test_a_command_that_the_peer_does_not_know_says_what_to_type(start, gr
 
 
 async def test_a_request_that_the_peer_would_misread_is_not_sent(start, tmp_path, monkeypatch):
-    served = await start(FIRST)
+    served = await start(METHODS_OF_EARLY_0_1_0)
     monkeypatch.setitem(release.SINCE, "jobs.owner", "0.2.0")
     for method, params in (("submit", {}), ("jobs", {"owner": "me"})):
         with pytest.raises(ControlError, match="too old"):
@@ -121,20 +121,20 @@ async def test_a_request_that_the_peer_would_misread_is_not_sent(start, tmp_path
 
 
 async def test_a_peer_below_the_minimum_version_gets_no_job(start, tmp_path):
-    served = await start(SECOND, "0.9.0")
+    served = await start(METHODS_OF_0_1_0, "0.9.0")
     with pytest.raises(ControlError, match="too old for new jobs"):
         await trio.to_thread.run_sync(call, tmp_path / "home", "submit")
     assert served == []
 
 
 async def test_a_peer_at_the_minimum_version_gets_jobs(start, tmp_path):
-    served = await start(SECOND, release.MINIMUM_VERSION)
+    served = await start(METHODS_OF_0_1_0, release.MINIMUM_VERSION)
     await trio.to_thread.run_sync(call, tmp_path / "home", "submit")
     assert served == ["submit"]
 
 
-async def test_the_socket_of_a_deep_home_of_the_first_release_is_found(start, tmp_path):
-    served = await start(FIRST)
+async def test_the_socket_of_a_deep_home_of_the_early_0_1_0_is_found(start, tmp_path):
+    served = await start(METHODS_OF_EARLY_0_1_0)
     (tmp_path / "deep").mkdir()
     (tmp_path / "deep" / POINTER_NAME).write_text(str(tmp_path / "home" / "control.sock"))
     await trio.to_thread.run_sync(call, tmp_path / "deep", "leave")
@@ -142,7 +142,7 @@ async def test_the_socket_of_a_deep_home_of_the_first_release_is_found(start, tm
 
 
 async def test_a_fault_in_an_older_peer_says_to_restart_it(start, tmp_path):
-    await start((*SECOND, "attach"), "0.10.0")
+    await start((*METHODS_OF_0_1_0, "attach"), "0.10.0")
     with pytest.raises(ControlError, match="attach failed inside the peer") as caught:
         await trio.to_thread.run_sync(call, tmp_path / "home", "attach")
     assert "0.10.0, which is older" in caught.value.hint

@@ -19,7 +19,7 @@ from tests.data import kafka_broker as codes
 from tests.data.kafka_broker import Broker, Partition
 from tests.doubles.certificates import self_signed
 from tests.program import ROOT, until
-from tests.upgrade.releases import SECOND, in_history
+from tests.upgrade.releases import COMMITS, V0_1_0, in_history
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +28,7 @@ pytest.importorskip("confluent_kafka")
 
 LOGIN = "?security.protocol=SASL_PLAINTEXT&sasl.mechanism=PLAIN&sasl.username=ada&sasl.password="
 RULES = Rules(10, 10, 0, lambda line: (int(line), "k", int(line)), operator.add, "utf-8")
-CHECKPOINT_OF_871222D = """
+CHECKPOINT_OF_0_1_0 = """
 gAWVcQEAAAAAAACMGGdyaWQuZGF0YS5zdHJlYW1zLnN0cmVhbZSMCV9Qcm9ncmVzc5STlCmBlH2UKIwIcG9zaXRpb26UfZQoSwBL
 AksBSwJLAkr+////dYwEb3BlbpSMG2dyaWQuZGF0YS5zdHJlYW1zLndpbmRvd2luZ5SMC09wZW5XaW5kb3dzlJOUKYGUfZQojAt3
 YXRlcm1hcmtfc5RHQCgAAAAAAACMBGxhdGWUSwCMBl9jZWxsc5R9lEsBfZSMAWuUaAiMBENlbGyUk5QpgZROfZQojAVjb3VudJRL
@@ -268,13 +268,13 @@ def test_batch_has_a_prefix_of_every_partition_however_messages_arrive(arrivals)
         assert partition in behind or position[partition] == len(values)
 
 
-def test_checkpoint_of_871222d_resumes(broker):
+def test_checkpoint_of_0_1_0_resumes(broker):
     broker.partitions.append(Partition())
     broker.partitions[0].write(b"1", b"11", b"13")
     broker.partitions[1].commit(b"2", b"12")
     broker.partitions[1].commit(b"14")
     broker.partitions[2].write(b"15", b"25")
-    progress = pickle.loads(base64.b64decode(CHECKPOINT_OF_871222D))
+    progress = pickle.loads(base64.b64decode(CHECKPOINT_OF_0_1_0))
     stream._advance(
         progress,
         RULES,
@@ -284,10 +284,10 @@ def test_checkpoint_of_871222d_resumes(broker):
     assert progress.complete == [Window(10, 20, "k", 5, 65), Window(20, 30, "k", 1, 25)]
 
 
-@pytest.mark.skipif(not in_history(SECOND), reason="needs git's history")
-def test_this_release_and_871222d_take_turns_at_reading(broker):
+@pytest.mark.skipif(not in_history(V0_1_0), reason="needs git's history")
+def test_this_release_and_0_1_0_take_turns_at_reading(broker):
     old: dict = {}
-    show = ["git", "-C", ROOT, "show", f"{SECOND}:grid/data/streams/kafka.py"]
+    show = ["git", "-C", ROOT, "show", f"{COMMITS[V0_1_0]}:grid/data/streams/kafka.py"]
     exec(subprocess.check_output(show), old)
     old["WAIT_S"] = PATIENCE_S
     position = None

@@ -25,6 +25,7 @@ import pytest
 
 from grid.data.streams import files, generations, log_files
 from tests import PATIENCE_S
+from tests.upgrade.releases import COMMITS, V0_1_0
 
 pytestmark = pytest.mark.slow
 
@@ -365,9 +366,9 @@ def test_stream_waits_for_its_source_and_says_so_once(
 
 @pytest.fixture(scope="module")
 def earlier() -> types.ModuleType:
-    """Return the file source of release 871222d, from git's history."""
+    """Return the file source of release 0.1.0, from git's history."""
     shown = subprocess.run(
-        ["git", "show", "871222d:grid/data/streams/files.py"],
+        ["git", "show", f"{COMMITS[V0_1_0]}:grid/data/streams/files.py"],
         cwd=Path(__file__).parent,
         capture_output=True,
         text=True,

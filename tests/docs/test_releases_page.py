@@ -7,13 +7,14 @@ import re
 import pytest
 
 from tests.docs import markdown
+from tests.upgrade.releases import COMMITS
 
 pytestmark = pytest.mark.slow
 
 
 PAGE = markdown.ROOT / "docs/reference/releases.md"
 OLD_RELEASE = re.compile(
-    r"871222d|19180a6|b095fa27|ca4354ad|\b[Rr]eleases?\s+(?:(?:before|after)\s+)?0\.\d"
+    "|".join([*COMMITS.values(), r"\b[Rr]eleases?\s+(?:(?:before|after)\s+)?0\.\d"])
 )
 
 

@@ -1,7 +1,7 @@
 """Tests how a job's needs (the features that it requires of peers) are stored.
 
 They are part of the job's spec and state. A job without needs must be encoded exactly as in release
-871222d.
+0.1.0.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def test_only_a_spec_with_needs_has_the_field():
     plain, needy = (
         sign_spec(replace(spec(), needs=names), LEADER, ()).payload for names in ((), ("actors",))
     )
-    assert len(codec.decode(plain, list)) == 23  # as in the release 871222d
+    assert len(codec.decode(plain, list)) == 23  # as in the release 0.1.0
     assert codec.decode(needy, list) == [*codec.decode(plain, list), ["actors"]]
     assert codec.decode(needy, JobSpec).needs == ("actors",)
 
@@ -36,7 +36,7 @@ def test_only_a_spec_with_needs_has_the_field():
 def test_needs_outlast_a_checkpoint_and_a_snapshot_that_earlier_releases_refuse():
     state = JobState()
     fields = codec.decode(encode_state(state), list)
-    assert (fields[0], len(fields)) == (3, 15)  # as in the release 871222d
+    assert (fields[0], len(fields)) == (3, 15)  # as in the release 0.1.0
     for event in (
         Needed(("actors",)),
         Needed(("priorities", "actors")),

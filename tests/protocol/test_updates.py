@@ -69,7 +69,7 @@ def test_nonsense_from_a_machine_makes_a_short_sentence():
     assert "\x1b" not in found["desk"]
 
 
-def test_the_status_line_of_the_first_release_is_read():
+def test_the_status_line_of_the_early_0_1_0_is_read():
     found = read_any_info(codec.encode(("old", bytes(20), 4, 1, (), "0.1.0", "alive", "ann@old")))
     assert (found.name, found.state, found.protocol, found.slots.total) == (
         "old",
@@ -81,7 +81,7 @@ def test_the_status_line_of_the_first_release_is_read():
         read_any_info(codec.encode(("new", bytes(20), 0, 0, (), "0.2.0", "newer", "ann@new")))
 
 
-def test_only_the_first_release_is_answered_in_its_own_format():
+def test_only_the_early_0_1_0_is_answered_in_its_own_format():
     info = codec.encode(
         ("desk", bytes(20), 4, 1, (), "0.2.0", "alive", "ann@desk", "", True, False, "all")
     )

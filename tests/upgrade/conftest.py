@@ -12,9 +12,9 @@ def release(tmp_path_factory):
     """A function that returns the Python of a release, which it builds on first use."""
 
     @functools.cache
-    def build(commit):
-        if not in_history(commit):
-            pytest.skip(f"git's history has no commit {commit}. Try: git fetch --unshallow")
-        return python_of(commit, tmp_path_factory.mktemp("release"))
+    def build(version):
+        if not in_history(version):
+            pytest.skip(f"git's history has no release {version}. Try: git fetch --unshallow")
+        return python_of(version, tmp_path_factory.mktemp("release"))
 
     return build

@@ -1,7 +1,7 @@
 """Make the homes in `homes/` with the real releases.
 
     python -m tests.upgrade.make_homes            # all homes
-    python -m tests.upgrade.make_homes ca4354ad   # only the home of this release
+    python -m tests.upgrade.make_homes 0.9.0      # only the home of this release
 
 The releases are built from git history, or taken from where they are installed (see
 `releases.python_of`). They run with a few changes, so that a home does not depend on the machine,
@@ -39,7 +39,7 @@ from tests import PATIENCE_S
 from tests.program import until
 from tests.upgrade.jobs.machines import sealed_tasks
 from tests.upgrade.old_homes import ARCHIVES, LARGE_FILES, QUEUED_SCRIPTS, SET_ASIDE, STORED_FILES
-from tests.upgrade.releases import FIFTH, FIRST, FOURTH, SECOND, SEVENTH, python_of
+from tests.upgrade.releases import EARLY_0_1_0, V0_1_0, V0_9_0, V0_10_0, V0_12_0, python_of
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 WORK = Path("/tmp/peergrid-old-homes")
@@ -77,7 +77,7 @@ READ = INPUTS | {"running.bin": LARGE_FILES["running.bin"]}
 DIGESTS = [hashlib.sha256(content).hexdigest() for content in READ.values()]
 # `SHARED` exists only while the homes are made. The tasks that look at it therefore fail, or give
 # another result, if a later release runs them again.
-SCRIPTS_OF_FOURTH = SCRIPTS | {
+SCRIPTS_OF_0_9_0 = SCRIPTS | {
     "finished.py": f"""\
 import shutil, grid
 grid.submit(shutil.copyfile, "{SHARED}/finished.bin", "finished.bin").result()
@@ -95,7 +95,7 @@ def digest(name):
 assert list(grid.map(digest, {list(READ)})) == {DIGESTS}
 """,
 }
-SCRIPTS_OF_FIFTH = SCRIPTS | {
+SCRIPTS_OF_0_10_0 = SCRIPTS | {
     "running.py": f"""\
 {SCRIPTS["running.py"]}grid.output("late.txt").write_text("late\\n")
 """,
@@ -105,7 +105,7 @@ for path in sorted(pathlib.Path("output").iterdir()):
     print(path.name, path.read_text().split())
 """,
 }
-SCRIPTS_OF_SEVENTH = SCRIPTS | {
+SCRIPTS_OF_0_12_0 = SCRIPTS | {
     # A script holds its slot for as long as it makes no call.
     "blocking.py": "import signal\nsignal.pause()\n",
     "settings.py": "FACTOR = 10\n",
@@ -120,8 +120,8 @@ import importlib, os, socket, sys, types
 import dht.core.membership
 from cli.main import main
 
-def module(first, second):
-    return importlib.import_module(first if os.environ["RELEASE"] == "{FIRST}" else second)
+def module(early, later):
+    return importlib.import_module(early if os.environ["RELEASE"] == "{EARLY_0_1_0}" else later)
 
 class AnyVersion(str):
     __eq__, __ne__, __hash__ = lambda *_: True, lambda *_: False, str.__hash__
@@ -132,7 +132,7 @@ if sys.argv[1] == "join":
     environment = module("grid.worker.environment", "grid.worker.processes.environment")
     version = AnyVersion(environment.python_minor())
     environment.python_minor = lambda: version
-    if os.environ["RELEASE"] == "{FOURTH}":
+    if os.environ["RELEASE"] == "{V0_9_0}":
         importlib.import_module("grid.scheduler.history.sealer").SEAL_EVENTS = {SEAL_EVENTS}
 elif "AS_PYTHON" in os.environ:
     major, minor = os.environ["AS_PYTHON"].split(".")
@@ -145,8 +145,8 @@ sys.exit(main())
 class Release:
     """The program `grid` of one release, working on one home."""
 
-    def __init__(self, commit: str, python: Path, home: Path) -> None:
-        self.commit, self.home = commit, home
+    def __init__(self, version: str, python: Path, home: Path) -> None:
+        self.version, self.home = version, home
         self._program = [str(python), "-P", "-c", PROGRAM]
         self._environment = {
             "PATH": os.defpath,
@@ -155,8 +155,8 @@ class Release:
             "LANG": "C.UTF-8",
             "TZ": "UTC",
         }
-        self._environment |= {"RELEASE": commit, "GRID_HOME": str(home), "GRID_SANDBOX": "off"}
-        if commit == FOURTH:
+        self._environment |= {"RELEASE": version, "GRID_HOME": str(home), "GRID_SANDBOX": "off"}
+        if version == V0_9_0:
             # Only in the sandbox does a task's large file stay out of its result.
             self._environment |= {"GRID_SANDBOX": "", "GRID_SHARE": str(SHARED)}
 
@@ -169,7 +169,7 @@ class Release:
             text=True,
             timeout=PATIENCE_S,
         )
-        assert done.returncode == status, f"{self.commit}: grid {' '.join(words)}: {done.stderr}"
+        assert done.returncode == status, f"{self.version}: grid {' '.join(words)}: {done.stderr}"
         return done.stdout.strip()
 
     @contextlib.contextmanager
@@ -178,7 +178,7 @@ class Release:
         upgrade.
         """
         words = ["join", "--json", "--listen", "127.0.0.1:0", "--slots", "1", "--name", "old"]
-        words += ["--keep", "10950d"] if self.commit in (FOURTH, FIFTH, SEVENTH) else []
+        words += ["--keep", "10950d"] if self.version in (V0_9_0, V0_10_0, V0_12_0) else []
         with subprocess.Popen(
             [*self._program, *words], cwd=WORK, env=self._environment, stdout=subprocess.PIPE
         ) as peer:
@@ -189,7 +189,7 @@ class Release:
 
 
 def write_large_inputs() -> tuple[str, ...]:
-    """Write the files that `SCRIPTS_OF_FOURTH` read, and return the options that send them."""
+    """Write the files that `SCRIPTS_OF_0_9_0` read, and return the options that send them."""
     (WORK / "project" / "inputs").mkdir()
     for name, content in INPUTS.items():
         (WORK / "project" / name).write_bytes(content)
@@ -219,12 +219,12 @@ def fill_queue(grid: Release, pythons: Sequence[str]) -> dict[str, list[str]]:
 
 def fill(grid: Release) -> dict[str, Any]:
     """Found a grid and run the jobs. Return the ids that `old_homes.OldHome` holds."""
-    is_fourth = grid.commit == FOURTH
-    scripts = {FOURTH: SCRIPTS_OF_FOURTH, FIFTH: SCRIPTS_OF_FIFTH, SEVENTH: SCRIPTS_OF_SEVENTH}
-    pythons = (*PYTHONS, "3.15") if grid.commit == SEVENTH else PYTHONS
-    for name, text in scripts.get(grid.commit, SCRIPTS).items():
+    has_large_files = grid.version == V0_9_0
+    scripts = {V0_9_0: SCRIPTS_OF_0_9_0, V0_10_0: SCRIPTS_OF_0_10_0, V0_12_0: SCRIPTS_OF_0_12_0}
+    pythons = (*PYTHONS, "3.15") if grid.version == V0_12_0 else PYTHONS
+    for name, text in scripts.get(grid.version, SCRIPTS).items():
         (WORK / "project" / name).write_text(text)
-    inputs = write_large_inputs() if is_fourth else ()
+    inputs = write_large_inputs() if has_large_files else ()
     with grid.serving() as ready:
         ids = {"peer": ready["peer"], "grid": ready["grid"], "running": {}}
 
@@ -235,20 +235,20 @@ def fill(grid: Release) -> dict[str, Any]:
         for name, status in (("finished", 0), ("failed", 1)):
             ids[name] = submit(f"{name}.py")
             grid("wait", ids[name], status=status)
-        if grid.commit != FIRST:
+        if grid.version != EARLY_0_1_0:
             for url, content in STORED_FILES.items():
                 (WORK / "upload").write_bytes(content)
                 grid("put", str(WORK / "upload"), url)
         for python in pythons:
             job = ids["running"][python] = submit(*inputs, "running.py", AS_PYTHON=python)
             until(lambda job=job: "before" in grid("logs", job), "the running job's first line")
-            if is_fourth:
+            if has_large_files:
                 until(lambda job=job: has_volume(grid, job), "the job's history moves to disk")
-            if grid.commit == FIFTH:
+            if grid.version == V0_10_0:
                 after = "--after", ids["finished"], "--after", job
                 step = submit(*after, "waiting.py", AS_PYTHON=python)
                 ids.setdefault("waiting", {})[python] = step
-        if grid.commit == SEVENTH:
+        if grid.version == V0_12_0:
             ids["blocking"] = submit("blocking.py")
             ids["queued"] = fill_queue(grid, pythons)
     return ids
@@ -270,36 +270,36 @@ def pack(home: Path, name: str) -> None:
             archive.addfile(member, io.BytesIO(content))
 
 
-def set_aside(second: Path) -> None:
-    """Open the first release's home with the second release, whose Python is `second`."""
-    # The second release moves an unreadable job aside only after failing to read it at two starts.
-    upgraded = Release(SECOND, second, WORK / FIRST)
+def set_aside(python: Path) -> None:
+    """Open the home of the early 0.1.0 with 0.1.0, which `python` has installed."""
+    # Release 0.1.0 moves an unreadable job aside only after failing to read it at two starts.
+    upgraded = Release(V0_1_0, python, WORK / EARLY_0_1_0)
     for _ in range(2):
         with upgraded.serving():
             upgraded("jobs")
     pack(upgraded.home, SET_ASIDE)
 
 
-def main(commits: Sequence[str]) -> None:
+def main(versions: Sequence[str]) -> None:
     """Make the homes of these releases, and keep the others."""
     ids = json.loads((ARCHIVES / "ids.json").read_text())
-    python = functools.cache(lambda commit: python_of(commit, WORK / "releases"))
+    python = functools.cache(lambda version: python_of(version, WORK / "releases"))
     WORK.mkdir()
     try:
         SHARED.mkdir()
         (SHARED / "hold").touch()
         (WORK / "project").mkdir()
-        for commit in commits:
-            ids[commit] = fill(Release(commit, python(commit), WORK / commit))
-            pack(WORK / commit, commit)
-        if FIRST in commits:
-            set_aside(python(SECOND))
-            ids[SET_ASIDE] = ids[FIRST]
-            assert (WORK / FIRST / "aside" / ids[FIRST]["finished"]).is_dir()
+        for version in versions:
+            ids[version] = fill(Release(version, python(version), WORK / version))
+            pack(WORK / version, version)
+        if EARLY_0_1_0 in versions:
+            set_aside(python(V0_1_0))
+            ids[SET_ASIDE] = ids[EARLY_0_1_0]
+            assert (WORK / EARLY_0_1_0 / "aside" / ids[EARLY_0_1_0]["finished"]).is_dir()
         (ARCHIVES / "ids.json").write_text(json.dumps(ids, indent=1) + "\n")
     finally:
         shutil.rmtree(WORK)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:] or (FIRST, SECOND, FOURTH, FIFTH, SEVENTH))
+    main(sys.argv[1:] or (EARLY_0_1_0, V0_1_0, V0_9_0, V0_10_0, V0_12_0))

@@ -4,16 +4,16 @@
 jobs: one that finished and left a file, one that failed, and one that was running when the peer
 stopped. The running job has printed its first line, and ends by itself as soon as it runs again.
 
-In the home of ca4354ad, the finished job has also left a large file. The running job also has large
+In the home of 0.9.0, the finished job has also left a large file. The running job also has large
 inputs, a checkpoint that names a task's large file, and volumes. It fails if one of them is lost.
 
-The home of 46965b84 has a fourth job, which waits for the finished and the running one, and then
+The home of 0.10.0 has a fourth job, which waits for the finished and the running one, and then
 prints their files.
 
-The home of 7ff97226 also has `QUEUED_SCRIPTS` detached scripts that have never started, the last of
+The home of 0.12.0 also has `QUEUED_SCRIPTS` detached scripts that have never started, the last of
 which is dormant. They wait for a script that holds a slot until it is cancelled.
 
-    old = unpack(SECOND, peer.home)
+    old = unpack(V0_1_0, peer.home)
     peer.start()
     assert peer("wait", old.running).status == 0
 """
@@ -32,12 +32,12 @@ import pytest
 
 from grid.platform.host import machine_id
 from tests.e2e.grids import Peer, runs
-from tests.upgrade.releases import FIFTH, FIRST, FOURTH, SECOND, SEVENTH
+from tests.upgrade.releases import EARLY_0_1_0, V0_1_0, V0_9_0, V0_10_0, V0_12_0
 
 ARCHIVES = Path(__file__).with_name("homes")
-SET_ASIDE = f"{FIRST}-then-{SECOND}"
-"""A home that the first release created. The second release then moved its jobs to aside/."""
-HOMES = (FIRST, SECOND, SET_ASIDE, FOURTH, FIFTH, SEVENTH)
+SET_ASIDE = f"{EARLY_0_1_0}-then-{V0_1_0}"
+"""A home that the early 0.1.0 created. Release 0.1.0 then moved its jobs to aside/."""
+HOMES = (EARLY_0_1_0, V0_1_0, SET_ASIDE, V0_9_0, V0_10_0, V0_12_0)
 
 FINISHED_OUT = "[1, 1, 2, 6, 24]\n"
 FINISHED_FILE = ("output/table.txt", "1\n1\n2\n6\n24\n")
@@ -50,9 +50,9 @@ STORED_FILES = {
     "grid://notes/small.txt": b"a small file\n",
     "grid://large.bin": bytes(range(256)) * 1024,
 }
-"""The files in grid:// of the each home but that of the first release, which had no grid://."""
+"""The files in grid:// of each home but that of the early 0.1.0, which had no grid://."""
 LARGE_FILES = {"finished.bin": bytes(range(251)) * 5_000, "running.bin": bytes(range(241)) * 5_000}
-"""The files that tasks of the fourth release's jobs wrote. With over 1 MiB, each has a blob."""
+"""The files that tasks wrote in the home of 0.9.0. With over 1 MiB, each has a blob."""
 
 
 @dataclass(frozen=True)

@@ -3,9 +3,9 @@
 The facts that the snapshots already hold are never removed or weakened.
 
     python -m tests.upgrade.record           # what today's code offers
-    python -m tests.upgrade.record 871222d   # what an earlier release offered
+    python -m tests.upgrade.record 0.1.0     # what an earlier release offered
 
-Pickles and signed values are recorded only from release 871222d, because peers of that release
+Pickles and signed values are recorded only from release 0.1.0, because peers of that release
 accept only the exact forms that it produces.
 """
 
@@ -20,10 +20,10 @@ import tempfile
 from pathlib import Path
 
 from tests.upgrade import pickle_names, snapshot, tour
-from tests.upgrade.releases import FIRST, SECOND, probe, python_of
+from tests.upgrade.releases import EARLY_0_1_0, V0_1_0, probe, python_of
 
-NOT_KEPT_FROM_FIRST = (
-    # The second release changed the meaning of these arguments, and the new meaning stays. See
+NOT_KEPT_FROM_EARLY_0_1_0 = (
+    # Release 0.1.0 changed the meaning of these arguments, and the new meaning stays. See
     # docs/reference/releases.md.
     "grid.File(",
     "grid.File requires",
@@ -32,10 +32,10 @@ NOT_KEPT_FROM_FIRST = (
     # `Executor` takes options in the place of `max_workers`.
     "grid.File.open(",
     "grid.Executor(call_options) position",
-    # In the first release, this command only reported that it was not implemented.
+    # In the early 0.1.0, this command only reported that it was not implemented.
     "revoke:",
 )
-"""A fact of the first release is not recorded if its name starts with one of these prefixes."""
+"""A fact of the early 0.1.0 is not recorded if its name starts with one of these prefixes."""
 
 
 def everyday_answers(python: Path, folder: Path) -> dict[str, object]:
@@ -50,25 +50,25 @@ def everyday_answers(python: Path, folder: Path) -> dict[str, object]:
     return dict(json.loads(printed))
 
 
-def record(commit: str, folder: Path) -> None:
-    """Record a release, or today's code if `commit` is empty."""
-    python = python_of(commit, folder) if commit else None
+def record(version: str, folder: Path) -> None:
+    """Record a release, or today's code if `version` is empty."""
+    python = python_of(version, folder) if version else None
     offered = probe("interface", python)
     os.environ["GRID_SHARE"] = f"{folder / 'tour'}:rw"
     (folder / "tour").mkdir()
     offered["answers"] = tour.take(
         folder / "tour", {fact.split()[1] for fact in offered["commands"]}, python
     )
-    if commit == FIRST:
+    if version == EARLY_0_1_0:
         for name, facts in offered.items():
             offered[name] = {
                 fact: value
                 for fact, value in facts.items()
-                if not fact.startswith(NOT_KEPT_FROM_FIRST)
+                if not fact.startswith(NOT_KEPT_FROM_EARLY_0_1_0)
             }
     else:
         offered |= probe("messages", python)
-    if commit == SECOND:
+    if version == V0_1_0:
         pickles = probe("pickles", python)
         package = subprocess.check_output(
             [python, "-I", "-c", "import grid; print(*grid.__path__, end='')"], text=True

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -19,26 +20,34 @@ from tests import PATIENCE_S
 from tests.e2e.grids import Command, Grid, Peer
 from tests.program import MAIN, PROGRAM, ROOT, shell
 
-FIRST = "19180a6"
-"""The first release. Its data folders must open, but its peers need not talk to later ones."""
-SECOND = "871222d"
+EARLY_0_1_0 = "early-0.1.0"
+"""Its data folders must open, but its peers need not talk to later ones."""
+V0_1_0 = "0.1.0"
 """The oldest release that must work in one grid with today's code."""
-THIRD = "b095fa27"
-"""The release 0.8.0, which has actors, checkpoints in tasks, `--reuse` and traces."""
-FOURTH = "ca4354ad"
-"""The release 0.9.0, which has volumes, large files, Slurm scripts and conda packages."""
-FIFTH = "46965b84"
-"""The release 0.10.0, which has steps that wait for other jobs, jobs in place and pools."""
-SIXTH = "5e7b858f"
-"""The release 0.11.0, which has a queue with dormant jobs, and `grid retry`."""
-SEVENTH = "7ff97226"
-"""The release 0.12.0, which has queued scripts and `--as-is`."""
+V0_8_0 = "0.8.0"
+"""It has actors, checkpoints in tasks, `--reuse` and traces."""
+V0_9_0 = "0.9.0"
+"""It has volumes, large files, Slurm scripts and conda packages."""
+V0_10_0 = "0.10.0"
+"""It has steps that wait for other jobs, jobs in place and pools."""
+V0_11_0 = "0.11.0"
+"""It has a queue with dormant jobs, and `grid retry`."""
+V0_12_0 = "0.12.0"
+"""It has queued scripts and `--as-is`."""
+
+_PAGE = Path(ROOT, "docs/reference/releases.md").read_text()
+COMMITS = {
+    name.replace("The early ", "early-"): commit
+    for name, commit in re.findall(r"(?m)^\| (.+) \| ([0-9a-f]{7,40}) \|$", _PAGE)
+}
+"""Maps each version to its commit. The manual's table of releases is the only list of these."""
 ENV = shutil.which("env") or "env"
 """The full path of `env`, because a test may give a command another PATH."""
 
 
-def in_history(commit: str) -> bool:
-    """Return whether git has this commit. A shallow clone or a source archive does not."""
+def in_history(version: str) -> bool:
+    """Return whether git has this release. A shallow clone or a source archive does not."""
+    commit = COMMITS[version]
     try:
         found = subprocess.run(
             ["git", "-C", ROOT, "cat-file", "-e", f"{commit}^{{commit}}"], capture_output=True
@@ -48,18 +57,18 @@ def in_history(commit: str) -> bool:
     return found.returncode == 0
 
 
-def python_of(commit: str, folder: Path) -> Path:
+def python_of(version: str, folder: Path) -> Path:
     """Return a Python that has this release installed, with the packages of the release's uv.lock.
 
-    The release is built in `folder`. To save that time, set the variable `RELEASE_<commit>` to a
-    virtual environment in which it is installed already.
+    The release is built in `folder`. To save that time, set a variable such as `RELEASE_0_12_0` or
+    `RELEASE_early_0_1_0` to a virtual environment in which it is installed already.
     """
-    if installed := os.environ.get(f"RELEASE_{commit}"):
+    if installed := os.environ.get(re.sub(r"\W", "_", f"RELEASE_{version}")):
         return Path(installed, "bin", "python").absolute()
-    source = folder / commit
+    source = folder / version
     source.mkdir(parents=True)
     archive = subprocess.run(
-        ["git", "-C", ROOT, "archive", commit], stdout=subprocess.PIPE, check=True
+        ["git", "-C", ROOT, "archive", COMMITS[version]], stdout=subprocess.PIPE, check=True
     ).stdout
     subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
     uv, python = find_uv_bin(), source / ".venv" / "bin" / "python"

@@ -7,7 +7,7 @@ from tests.e2e.grids import Grid, runs
 from tests.e2e.survival.jobs import NOTE, Diary, can_come_back, see_each_other
 from tests.program import until
 from tests.upgrade.jobs.machines import has_printed, peers_of, replicas, start
-from tests.upgrade.releases import FOURTH, SECOND
+from tests.upgrade.releases import V0_1_0, V0_9_0
 
 pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
@@ -38,7 +38,7 @@ for number in grid.map(work, range(6)):
 OUTPUT = "begun\n0\n1\n3\n6\n10\n15\n"
 
 
-@pytest.fixture(params=[SECOND, FOURTH])
+@pytest.fixture(params=[V0_1_0, V0_9_0])
 def old(request, release):
     return release(request.param)
 

@@ -17,9 +17,9 @@ from grid.protocol import codec, features
 from grid.protocol.job import JobOptions, JobSpec, Outcome, SignedSpec, is_format_1
 from simulations.doubles.disk import Inode, MemoryDisk
 from tests.upgrade import old_homes
-from tests.upgrade.releases import FIRST, SECOND
+from tests.upgrade.releases import EARLY_0_1_0, V0_1_0
 
-FORMAT_1_HOMES = (FIRST, old_homes.SET_ASIDE)
+FORMAT_1_HOMES = (EARLY_0_1_0, old_homes.SET_ASIDE)
 
 
 class Killed(BaseException):
@@ -99,7 +99,9 @@ def trust(root, *words):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loses_power", [pytest.param(False, marks=pytest.mark.slow), True])
-@pytest.mark.parametrize("name", [pytest.param(FIRST, marks=pytest.mark.slow), old_homes.SET_ASIDE])
+@pytest.mark.parametrize(
+    "name", [pytest.param(EARLY_0_1_0, marks=pytest.mark.slow), old_homes.SET_ASIDE]
+)
 def test_a_migration_that_is_killed_at_any_write_finishes_at_the_next_start(
     tmp_path, name, loses_power
 ):
@@ -149,7 +151,7 @@ def test_all_is_durable_when_the_step_returns_and_a_second_run_changes_nothing(t
 
 
 def test_a_home_of_format_2_is_left_as_it_is(tmp_path):
-    old = old_homes.unpack(SECOND, tmp_path / "home")
+    old = old_homes.unpack(V0_1_0, tmp_path / "home")
     (old.path / "aside").mkdir()
     (old.path / "jobs" / old.failed).rename(old.path / "aside" / old.failed)
     before = files_of(old.path)
@@ -158,7 +160,7 @@ def test_a_home_of_format_2_is_left_as_it_is(tmp_path):
 
 
 def test_damaged_files_are_kept_and_hold_up_no_other_job(tmp_path):
-    old = old_homes.unpack(FIRST, tmp_path / "home")
+    old = old_homes.unpack(EARLY_0_1_0, tmp_path / "home")
     jobs = old.path / "jobs"
     (jobs / old.running / "spec").write_bytes(b"\xc1 damaged")
     (jobs / old.failed / "outcome").write_bytes(b"")
@@ -177,7 +179,7 @@ def test_a_replica_of_another_identity_stays_aside(tmp_path):
 
 
 def test_trusted_ids_and_unambiguous_prefixes_are_carried_over(tmp_path, caplog):
-    old = old_homes.unpack(FIRST, tmp_path / "home")
+    old = old_homes.unpack(EARLY_0_1_0, tmp_path / "home")
     contact, absent = Identity.generate(), "ab" * 20
     SavedContacts(old.path / "contacts").save([Contact(contact.public, ("127.0.0.1", 1))])
     trust(old.path, absent, contact.id.hex()[:6], "nobody")
@@ -190,7 +192,7 @@ def test_trusted_ids_and_unambiguous_prefixes_are_carried_over(tmp_path, caplog)
 
 
 def test_a_later_list_of_trusted_machines_is_not_widened(tmp_path):
-    old = old_homes.unpack(FIRST, tmp_path / "home")
+    old = old_homes.unpack(EARLY_0_1_0, tmp_path / "home")
     trust(old.path, "all")
     (old.path / "trusted.json").write_text(json.dumps({old.grid: {}}))
     migrate(old.path)
@@ -198,7 +200,7 @@ def test_a_later_list_of_trusted_machines_is_not_widened(tmp_path):
 
 
 def test_a_spec_of_format_1_keeps_its_options_but_for_the_one_that_had_no_effect(tmp_path):
-    old = old_homes.unpack(FIRST, tmp_path / "home")
+    old = old_homes.unpack(EARLY_0_1_0, tmp_path / "home")
     fields = msgspec.msgpack.decode(
         codec.decode((old.path / "jobs" / old.failed / "spec").read_bytes(), SignedSpec).payload
     )

@@ -1,6 +1,6 @@
 """Tests that we can decode the messages of earlier releases, and that they can decode ours.
 
-The expected bytes of each type come from release 871222d, or from the later release that introduced
+The expected bytes of each type come from release 0.1.0, or from the later release that introduced
 the type.
 """
 
@@ -55,12 +55,12 @@ def test_tags_and_the_order_types_and_limits_of_fields_hold():
     assert snapshot.broken(snapshot.load("layouts"), dict(messages.layouts())) == []
 
 
-def test_signed_values_and_invites_have_exactly_the_bytes_of_871222d():
-    # Release 871222d re-encodes a value to check its signature, so any added field would fail.
+def test_signed_values_and_invites_have_exactly_the_bytes_of_0_1_0():
+    # Release 0.1.0 re-encodes a value to check its signature, so any added field would fail.
     assert dict(messages.signed()) == snapshot.load("signed")
 
 
-def test_what_871222d_signed_is_accepted():
+def test_what_0_1_0_signed_is_accepted():
     golden = snapshot.load("signed")
     grid = invite.Invite.decode(golden["invite"]).grid
     verify_chain(grid, codec.decode(bytes.fromhex(golden["chain"]), Chain), messages.NOW_S)
@@ -73,7 +73,7 @@ def test_what_871222d_signed_is_accepted():
         )
 
 
-def test_a_profile_has_the_twelve_fields_of_871222d():
+def test_a_profile_has_the_twelve_fields_of_0_1_0():
     info = codec.encode(
         ("desk", b"o" * 20, 4, 1, (b"j" * 32,), "0.1.0", "alive", "user", "", True, False, "all")
     )

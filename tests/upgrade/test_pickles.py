@@ -1,4 +1,4 @@
-"""Tests that pickles sent between machines keep the names and bytes of release 871222d.
+"""Tests that pickles sent between machines keep the names and bytes of release 0.1.0.
 
 Workers of that release must be able to load these pickles. The bytes matter too, because their
 hashes are compared when a script is run again after a failure, and by `--verify`. Pickles that hold
@@ -23,17 +23,17 @@ def pickles():
     return probe("pickles")
 
 
-def test_plain_values_have_the_bytes_of_871222d(pickles):
+def test_plain_values_have_the_bytes_of_0_1_0(pickles):
     assert snapshot.broken(snapshot.load("pickles"), pickles["plain"]) == []
 
 
-def test_pickles_name_only_what_871222d_has_and_all_of_that_is_still_there(pickles):
+def test_pickles_name_only_what_0_1_0_has_and_all_of_that_is_still_there(pickles):
     pinned, today = (
         set(snapshot.load("pickle_names")),
         pickle_names.of_release(pickles, ROOT / "grid"),
     )
     assert today - pinned == set(), (
-        "a worker of 871222d can't load these names. Keep the old name, or make the job need a "
+        "a worker of 0.1.0 can't load these names. Keep the old name, or make the job need a "
         "feature before it uses the new one, and then add it to recorded/pickle_names.json"
     )
     for name in pinned - today:  # Earlier releases still send it.

@@ -1,4 +1,4 @@
-"""Three peers of 871222d are upgraded one at a time while a job runs."""
+"""Three peers of 0.1.0 are upgraded one at a time while a job runs."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, runs
 from tests.e2e.survival.jobs import NOTE, Diary
 from tests.program import until
-from tests.upgrade.releases import SECOND, Machine, probe
+from tests.upgrade.releases import V0_1_0, Machine, probe
 
 pytestmark = pytest.mark.slow
 
@@ -65,10 +65,10 @@ def run_everywhere(submitter, machines, gate):
 
 @pytest.mark.clocks("failures")
 def test_a_running_job_and_stored_files_survive_a_rolling_upgrade(tmp_path, release):
-    python = release(SECOND)
+    python = release(V0_1_0)
     old, new = probe("pickles", python)["code"], probe("pickles")["code"]
     assert [name for name in old if new[name] != old[name]] == [], (
-        "these pickles have other bytes than in 871222d"
+        "these pickles have other bytes than in 0.1.0"
     )
 
     with Grid(tmp_path) as grid:

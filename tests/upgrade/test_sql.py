@@ -1,4 +1,4 @@
-"""SQL works in a grid that has peers of 871222d, and beside a script's own version of sqlglot."""
+"""SQL works in a grid that has peers of 0.1.0, and beside a script's own version of sqlglot."""
 
 import json
 import os
@@ -23,7 +23,7 @@ from tests.examples.harness import INSTALL_S, share_environments
 from tests.program import ROOT, shell, until
 from tests.upgrade import snapshot
 from tests.upgrade.probes import everyday
-from tests.upgrade.releases import SECOND, Machine
+from tests.upgrade.releases import V0_1_0, Machine
 
 pytestmark = pytest.mark.slow
 
@@ -99,7 +99,7 @@ def write_tables(folder):
 @pytest.mark.full
 @pytest.mark.clocks("failures")
 def test_queries_of_either_release_in_a_mixed_grid(tmp_path, release):
-    python = release(SECOND)
+    python = release(V0_1_0)
     with Grid(tmp_path) as peers:
         old, new = Machine(peers, "old", python), Machine(peers, "new", None)
         new.folder = old.folder
@@ -134,14 +134,14 @@ def test_table_from_an_earlier_release_gets_the_defaults_of_later_fields():
     assert pickle.loads(pickle.dumps(earlier)) == Table([], hidden=True)
 
 
-def test_everyday_queries_keep_the_values_and_types_of_b095fa27(here, monkeypatch):
+def test_everyday_queries_keep_the_values_and_types_of_0_8_0(here, monkeypatch):
     monkeypatch.setenv("GRID_SQL_PARTITIONS", "1")
     recorded = snapshot.load("everyday")
     queries = dict.fromkeys(fact.rpartition(": ")[0] for fact in recorded)
     assert snapshot.broken(recorded, dict(everyday.answers(queries))) == []
 
 
-READINGS_OF_871222D = [
+READINGS_OF_0_1_0 = [
     ("csv", "1,2\n3,4\n", {"1": [3], "2": [4]}),
     ("csv", "a;b\n1,5;NA\n2,5;3\n", {"a": ["1,5", "2,5"], "b": [None, 3]}),
     ("csv", "d,t\n12/25/2023,10:30\n", {"d": ["12/25/2023"], "t": ["10:30"]}),
@@ -150,8 +150,8 @@ READINGS_OF_871222D = [
 ]
 
 
-@pytest.mark.parametrize(("kind", "text", "columns"), READINGS_OF_871222D)
-def test_share_from_a_leader_of_871222d_is_read_by_its_rules(here, kind, text, columns):
+@pytest.mark.parametrize(("kind", "text", "columns"), READINGS_OF_0_1_0)
+def test_share_from_a_leader_of_0_1_0_is_read_by_its_rules(here, kind, text, columns):
     import pyarrow.parquet as pq
 
     (here / "share").write_text(text)

@@ -148,7 +148,7 @@ def _members(tour: Tour, first: Machine, second: Machine) -> None:
     tour.step("usage", first, "usage")
     tour.step("set", first, "set", "--memory", "8G", "--tag", "big")
     tour.step("trust", first, "trust", second.id)
-    # The first release had neither.
+    # The early 0.1.0 had neither.
     if tour.step("keys export", first, "keys", "export", "recovery.key"):
         tour.step("invite --list", first, "invite", "--list")
     tour.step("revoke", first, "revoke", second.id)

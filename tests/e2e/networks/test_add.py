@@ -25,7 +25,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Done, runs
 from tests.e2e.networks.lab import Lab
 from tests.program import ROOT, until
-from tests.upgrade.releases import FIFTH, in_history
+from tests.upgrade.releases import COMMITS, V0_10_0, in_history
 
 pytestmark = [pytest.mark.full, pytest.mark.clocks("failures")]
 
@@ -190,10 +190,10 @@ def test_one_command_enrols_five_machines_and_names_two_that_fail(site: Site) ->
 
 
 def test_same_command_upgrades_five_machines_while_a_job_runs(site: Site) -> None:
-    if not in_history(FIFTH):
-        pytest.skip(f"git's history has no commit {FIFTH}. Try: git fetch --unshallow")
+    if not in_history(V0_10_0):
+        pytest.skip(f"git's history has no release {V0_10_0}. Try: git fetch --unshallow")
     (clone := site.root / "clone").mkdir()
-    archive = subprocess.check_output(["git", "-C", ROOT, "archive", FIFTH])
+    archive = subprocess.check_output(["git", "-C", ROOT, "archive", COMMITS[V0_10_0]])
     subprocess.run(["tar", "-x", "-C", clone], input=archive, check=True)
     for user in USERS:
         local = site.root / user / ".local"

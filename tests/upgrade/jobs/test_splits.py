@@ -1,4 +1,4 @@
-"""Peers of 46965b84 and of today's code keep one job through a split of the network.
+"""Peers of 0.10.0 and of today's code keep one job through a split of the network.
 
 The first of three machines is a laptop, which submits the job and is then cut off from the others.
 """
@@ -9,7 +9,7 @@ from tests.e2e.conftest import cables, grid  # noqa: F401 - fixtures
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.survival.jobs import ask, see_each_other
 from tests.program import until
-from tests.upgrade.releases import FIFTH, Machine
+from tests.upgrade.releases import V0_10_0, Machine
 
 pytestmark = [pytest.mark.full, pytest.mark.clocks("failures")]
 
@@ -41,7 +41,7 @@ def split(cables, grid, release, tmp_path):  # noqa: F811
 
     def begin(are_old):
         machines = [
-            Machine(grid, f"peer{number}", release(FIFTH) if is_old else None)
+            Machine(grid, f"peer{number}", release(V0_10_0) if is_old else None)
             for number, is_old in enumerate(are_old)
         ]
         cables.plug(machines[0], 0)

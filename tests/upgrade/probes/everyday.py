@@ -1,6 +1,6 @@
 """Prints the values and types that `grid.sql` returns for the queries that people type every day.
 
-`python -m tests.upgrade.record b095fa27` runs this script with that release. A query that is
+`python -m tests.upgrade.record 0.8.0` runs this script with that release. A query that is
 refused yields no fact, so a later release may learn to answer it.
 """
 

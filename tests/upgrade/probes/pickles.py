@@ -112,7 +112,7 @@ def sent(label, function):
     try:
         from grid.api.analysis import lost_updates
         from grid.api.session import process_state
-    except ImportError:  # Release 871222d has them under other names.
+    except ImportError:  # Release 0.1.0 has them under other names.
         from grid.api import process_state
         from grid.api.analysis import losses as lost_updates
     states = {**process_state.capture(), **lost_updates.watched(function)}

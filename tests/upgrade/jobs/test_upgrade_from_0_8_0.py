@@ -1,4 +1,4 @@
-"""A long job of b095fa27 outlasts an upgrade, although that release can't read volumes."""
+"""A long job of 0.8.0 outlasts an upgrade, although that release can't read volumes."""
 
 import pytest
 
@@ -8,14 +8,14 @@ from tests.e2e.survival.jobs import Diary, Watched, can_come_back, see_each_othe
 from tests.program import until
 from tests.upgrade.jobs.long_job import LONG_SCRIPT, LONG_TYPO, check_typo_is_reused, long_output
 from tests.upgrade.jobs.machines import peers_of, replicas, sealed_tasks, start, upgrade
-from tests.upgrade.releases import THIRD, Machine
+from tests.upgrade.releases import V0_8_0, Machine
 
 pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 
 def test_long_job_survives_a_rolling_upgrade_and_leaves_the_old_peer_out(tmp_path, release):
     with Grid(tmp_path) as grid:
-        first, second, old = machines = start(grid, *[release(THIRD)] * 3)
+        first, second, old = machines = start(grid, *[release(V0_8_0)] * 3)
         can_come_back(machines)
         gate, diary = Gate(tmp_path / "gate"), Diary(tmp_path / "diary")
         job = first.detached(LONG_SCRIPT, *gate.options, *diary.options)
@@ -63,7 +63,7 @@ def test_long_job_survives_a_rolling_upgrade_and_leaves_the_old_peer_out(tmp_pat
 
 def test_old_peer_reads_the_trace_and_reuses_the_results_of_a_job_with_volumes(tmp_path, release):
     with Grid(tmp_path) as grid:
-        new, old = Machine(grid, "new", None), Machine(grid, "old", release(THIRD))
+        new, old = Machine(grid, "new", None), Machine(grid, "old", release(V0_8_0))
         gate = Gate(tmp_path / "gate")
         job = new.start().detached(LONG_TYPO, *gate.options)
         until(lambda: sealed_tasks(new.home), "the history moves to disk")

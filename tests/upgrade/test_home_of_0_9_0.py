@@ -1,11 +1,11 @@
-"""Tests that a home from release ca4354ad opens with nothing lost, volumes and large files too."""
+"""Tests that a home from release 0.9.0 opens with nothing lost, volumes and large files too."""
 
 import pytest
 
 from grid.protocol.features import HISTORY, OUTPUTS
 from tests.e2e.grids import Grid
 from tests.upgrade import old_homes
-from tests.upgrade.releases import FOURTH
+from tests.upgrade.releases import V0_9_0
 
 pytestmark = pytest.mark.slow
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 def test_volumes_large_files_and_the_checkpoint_that_names_one_survive(tmp_path):
     with Grid(tmp_path) as grid:
         peer = grid.home()
-        old = old_homes.unpack(FOURTH, peer.home)
+        old = old_homes.unpack(V0_9_0, peer.home)
         old_homes.check_whole(peer.start(), old)
         assert OUTPUTS in peer.show(old.finished)["needs"]
         assert {HISTORY, OUTPUTS} <= set(peer.show(old.running)["needs"])

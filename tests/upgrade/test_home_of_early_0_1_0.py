@@ -1,6 +1,6 @@
-"""Tests that a home (a peer's data folder) from release 19180a6 opens without any loss.
+"""Tests that a home (a peer's data folder) from the early 0.1.0 opens without any loss.
 
-This must hold even if release 871222d has already moved the home's jobs aside as unreadable.
+This must hold even if release 0.1.0 has already moved the home's jobs aside as unreadable.
 """
 
 import shutil
@@ -15,12 +15,12 @@ from grid.protocol.job import SPEC_DOMAIN, SignedSpec, job_id
 from tests.e2e.grids import Grid, runs
 from tests.program import until
 from tests.upgrade import old_homes
-from tests.upgrade.releases import FIRST
+from tests.upgrade.releases import EARLY_0_1_0
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("name", [FIRST, old_homes.SET_ASIDE])
+@pytest.mark.parametrize("name", [EARLY_0_1_0, old_homes.SET_ASIDE])
 def test_identity_jobs_and_files_survive_and_the_running_job_finishes(tmp_path, name):
     with Grid(tmp_path) as grid:
         peer = grid.home()
@@ -78,7 +78,7 @@ def test_three_replicas_that_are_upgraded_one_at_a_time_agree_on_one_run(tmp_pat
         first, last = grid.join(submitter), grid.join(submitter)
         for peer in grid.peers:
             peer.stop()
-        job = plant_running_job(old_homes.unpack(FIRST, tmp_path / "old"), grid.peers)
+        job = plant_running_job(old_homes.unpack(EARLY_0_1_0, tmp_path / "old"), grid.peers)
 
         first.start()
         if alone_first:

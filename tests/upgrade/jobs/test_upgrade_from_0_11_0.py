@@ -10,7 +10,7 @@ from tests.e2e.lab.labs import dormant, queue
 from tests.e2e.survival.jobs import can_come_back, see_each_other
 from tests.program import until
 from tests.upgrade.jobs.machines import WAIT, start, upgrade
-from tests.upgrade.releases import SIXTH
+from tests.upgrade.releases import V0_11_0
 
 pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
@@ -21,7 +21,7 @@ QUEUED_JOBS = 13
 @pytest.fixture
 def old(release):
     """The Python of 0.11.0."""
-    return release(SIXTH)
+    return release(V0_11_0)
 
 
 def fill_queue(machines, gate):

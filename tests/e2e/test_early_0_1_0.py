@@ -1,4 +1,4 @@
-"""Flags and arguments of the first release, 19180a6, still work on a real peer."""
+"""Flags and arguments of the early 0.1.0 still work on a real peer."""
 
 import textwrap
 import time

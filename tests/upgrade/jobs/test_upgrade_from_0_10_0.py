@@ -1,4 +1,4 @@
-"""Waiting steps, jobs in place, pools and tasks' files work across 46965b84 and today's code.
+"""Waiting steps, jobs in place, pools and tasks' files work across 0.10.0 and today's code.
 
 Peers of an earlier release run with all their clocks, so an election may happen at any moment.
 """
@@ -10,20 +10,20 @@ from tests.e2e.lab.labs import queue
 from tests.e2e.survival.jobs import NOTE, can_come_back, see_each_other
 from tests.program import until
 from tests.upgrade.jobs.machines import WAIT, has_printed, peers_of, start, upgrade
-from tests.upgrade.releases import FIFTH
+from tests.upgrade.releases import V0_10_0
 
 pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 
 @pytest.fixture
 def old(release):
-    """The Python of 46965b84."""
-    return release(FIFTH)
+    """The Python of 0.10.0."""
+    return release(V0_10_0)
 
 
 @pytest.fixture(params=[1, 3], ids=["alone", "rolling"])
 def machines(request, grid, old):
-    """A grid of one or three machines, all of which run 46965b84."""
+    """A grid of one or three machines, all of which run 0.10.0."""
     started = start(grid, *[old] * request.param)
     if len(started) > 1:
         can_come_back(started)
@@ -117,7 +117,7 @@ def test_waiting_steps_start_after_the_upgrade_with_the_files_of_earlier_ones(
         runs(machine("result", merge, "-o", "out"), "False kept\n")
         assert files_in(machine.folder / "out") == {"merged": MERGED}
 
-    # Only 46965b84 has noted the folder from which the first step was submitted.
+    # Only 0.10.0 has noted the folder from which the first step was submitted.
     submitter.folder /= "later"
     submitter.folder.mkdir()
     runs(submitter("submit", "--after", split, "--", "cat", "../parts/3"), "part 3\n")

@@ -11,7 +11,7 @@ from tests.e2e.lab.labs import queue
 from tests.e2e.survival.jobs import can_come_back, see_each_other
 from tests.program import until
 from tests.upgrade.jobs.machines import start, upgrade
-from tests.upgrade.releases import SEVENTH
+from tests.upgrade.releases import V0_12_0
 
 pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
@@ -28,7 +28,7 @@ print(grid.submit(pow, int(sys.argv[1]), 2).result())
 @pytest.fixture
 def old(release):
     """The Python of 0.12.0."""
-    return release(SEVENTH)
+    return release(V0_12_0)
 
 
 def queue_script(machine, gate, diary, number, *options):

@@ -1,4 +1,4 @@
-"""Volumes, large files, Slurm scripts and conda packages work across ca4354ad and today's code.
+"""Volumes, large files, Slurm scripts and conda packages work across 0.9.0 and today's code.
 
 Peers of an earlier release run with all their clocks, so an election may happen at any moment.
 """
@@ -31,7 +31,7 @@ from tests.upgrade.jobs.machines import (
     trace_is_stored,
     upgrade,
 )
-from tests.upgrade.releases import FOURTH
+from tests.upgrade.releases import V0_9_0
 
 pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 with_large_files = pytest.mark.skipif(
@@ -44,8 +44,8 @@ OLD_LEADS = "--replicas", "1"
 
 @pytest.fixture
 def old(release):
-    """The Python of ca4354ad."""
-    return release(FOURTH)
+    """The Python of 0.9.0."""
+    return release(V0_9_0)
 
 
 def check_long_job(machine, job, diary):
@@ -160,7 +160,7 @@ def test_large_files_of_an_ended_job_are_downloaded_after_the_upgrade(grid, old,
         assert machine("wait", job).status == 0
     assert OUTPUTS in submitter.show(job)["needs"]
 
-    # The submitter keeps no such files, and downloads them first from machines of ca4354ad.
+    # The submitter keeps no such files, and downloads them first from machines of 0.9.0.
     for number, upgraded in enumerate((machines[:1], machines[1:])):
         for machine in upgraded:
             upgrade(machine)
