@@ -109,7 +109,7 @@ class Hooks(Protocol):
     No callback is made for a replica after `gone`.
     """
 
-    def enlisted(self, replica: Replica) -> None:
+    def opened(self, replica: Replica) -> None:
         """Handle a new replica, which was founded here, requested by a peer or loaded from disk."""
 
     def applied(self, replica: Replica, event: JobEvent) -> None:
@@ -140,7 +140,7 @@ class Hooks(Protocol):
         """Handle a replica that is becoming dormant (see `dormant.py`). `slept` follows."""
 
     def slept(self, record: Dormant) -> None:
-        """Handle a replica that is closed until it is needed. `enlisted` reports its waking."""
+        """Handle a replica that is closed until it is needed. `opened` reports its waking."""
 
     def unreadable(self, job: JobId) -> None:
         """Handle a dormant replica that could not be woken."""

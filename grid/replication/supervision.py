@@ -225,8 +225,7 @@ class ReplicaSupervisor:
             raise JournalDamaged(f"this replica's journal is inconsistent: {error}") from error
         self.held.setdefault(replica.job, {})[replica.branch.name] = replica
         try:
-            # Despite its name, this hook hears of every replica, even a founded or loaded one.
-            self.hooks.enlisted(replica)
+            self.hooks.opened(replica)
         except BaseException:
             self._unregister(replica)
             with trio.CancelScope(shield=True):

@@ -4,7 +4,7 @@ The trio task that leads a job ends with the leader's term. If it owned the work
 kill processes that may have done hours of work. A `Tenancy` therefore holds the workspace open in a
 trio task of its own. One other task at a time, the tenant, uses it:
 
-    async with tenancy.enter():
+    async with tenancy.enter(find_holders):
         workspace = await tenancy.opened()
         ...
         tenancy.pass_on()  # Without this call, the workspace closes after the block.
@@ -44,8 +44,7 @@ class Tenancy:
     """The nursery for work that lasts as long as the workspace."""
 
     def __init__(self, job: JobId, services: Services, opener: Opener) -> None:
-        self.find: FindHolders = no_holders
-        """The way to find a blob's holders. Each tenant assigns its own."""
+        self._find: FindHolders = no_holders
         self.closed = trio.Event()
         self._opened = trio.Event()
         self._closing = trio.Event()
@@ -58,7 +57,7 @@ class Tenancy:
             job,
             services.store,
             services.fetcher,
-            lambda blob: self.find(blob),
+            lambda blob: self._find(blob),
             services.count_slots,
         )
         services.nursery.start_soon(self._own_workspace, opener, data)
@@ -69,12 +68,12 @@ class Tenancy:
         return not self._closing.is_set()
 
     @asynccontextmanager
-    async def enter(self, find: FindHolders | None = None) -> AsyncIterator[None]:
+    async def enter(self, find: FindHolders) -> AsyncIterator[None]:
         """Use the workspace, and close it afterwards unless `pass_on` was called.
 
         The block begins at once, and must wait for `opened` before it uses `place`.
         """
-        self.find = find or self.find
+        self._find = find
         self._tenant_left = trio.Event()
         self._is_passed_on = False
         try:

@@ -80,7 +80,7 @@ def test_a_job_with_many_stages_can_tell_its_end() -> None:
     assert unpack_shown(data) == shown
 
 
-def test_a_description_of_871222d_is_passed_on_with_the_same_keys_and_values() -> None:
+def test_a_description_of_0_1_0_is_passed_on_with_the_same_keys_and_values() -> None:
     old = {
         "id": "ab" * 32,
         "name": "caf\udce9.py",

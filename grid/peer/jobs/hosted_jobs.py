@@ -4,7 +4,7 @@ Every submitted job has a Raft log that records its calls, results, output and o
 `grid.replication` maintains the replicas of that log, and calls the methods of `HostedJobs` when a
 local replica changes. A job with a replica here is *hosted*. It goes through these steps:
 
-1. `found` creates the log on the submitting peer, and each replica's peer calls `enlisted`. While
+1. `found` creates the log on the submitting peer, and each replica's peer calls `opened`. While
    the job waits, it may be *dormant*: its replica is closed until it is needed (`slept`, `wake`).
 2. When this peer is elected, `took_over` starts a *run* (`leading.py`), which executes the job's
    script and schedules its tasks. `stepped_down` abandons the run.
@@ -201,7 +201,7 @@ class HostedJobs:
 
     # ---- hooks that `grid.replication` calls ----
 
-    def enlisted(self, replica: Replica) -> None:
+    def opened(self, replica: Replica) -> None:
         """Start hosting the job of a replica that was just created or loaded from disk."""
         self._host(replica.info, replica.spec).attach(replica, None)
 

@@ -156,7 +156,6 @@ class RecordedFiles:
         if self._recorded_bytes < (CHANGES_BYTES_MAX if is_change else LISTINGS_BYTES_MAX):
             event = FilesAnswered(*key, paths, is_change, zlib.compress(answer.encode(), 1))
             self._recorded_bytes += _size(event)
-            # Despite its name, `again` logs any event that the caller has built.
             self._recorder.record(event)
         if is_change:
             await self._recorder.flushed()

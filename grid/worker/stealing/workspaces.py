@@ -201,7 +201,6 @@ class Workspaces:
         """
         workspace = tenancy.place
         helped = HelpedJob(spec, term)
-        tenancy.find = partial(self._find, workspace.job, helped)
         remote = helped.remote = self._new_remote(helped, workspace.data)
         remote.attach(workspace.runner)
         workspace.runner.retire()
@@ -210,7 +209,7 @@ class Workspaces:
             workspace.lease.step_down()
 
         async def serve() -> None:
-            async with tenancy.enter():
+            async with tenancy.enter(partial(self._find, workspace.job, helped)):
                 await self._report(helped, remote, workspace)
 
         tenancy.pass_on()

@@ -89,7 +89,7 @@ class Host:
 
     # ---- hooks ----
 
-    def enlisted(self, replica: Replica) -> None:
+    def opened(self, replica: Replica) -> None:
         self.said.append(("enlisted", replica.branch.name))
 
     def applied(self, replica: Replica, event: JobEvent) -> None:
