@@ -1,0 +1,78 @@
+"""Records in a job's log each time that its script, or one of its commands, starts over.
+
+Hours of work may be lost that way, so the user must learn of it without watching. The record is a
+note (a key and a value in the log), which earlier releases store without reading it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from grid.ipc.phrases import format_duration
+from grid.protocol import codec
+
+NOTE: Final = "restarts"
+"""The key of the note that holds the job's `Restarts`."""
+LISTED_MAX: Final = 8
+"""The note describes this many of the latest restarts. Earlier ones are only counted."""
+
+RESTED: Final = "began to rest"
+LEFT: Final = "left the grid"
+LOST: Final = "was lost"
+"""These are the usual values of `Restart.why`."""
+
+
+class Restart(codec.Struct, frozen=True):
+    """The end of an attempt that had begun, and that is made again."""
+
+    what: str
+    """The program in words, such as "the script" or "command 3"."""
+    at_s: codec.Time
+    """The Unix time at which the attempt was stopped, or was found to be gone."""
+    machine: str
+    """The name of the machine on which it ran."""
+    why: str
+    """What that machine did, such as "began to rest"."""
+    lost_s: float
+    """The time for which it had run."""
+
+
+class Restarts(codec.Struct, frozen=True):
+    """The restarts of a job, with the time that they have cost in all."""
+
+    count: int = 0
+    lost_s: float = 0.0
+    latest: tuple[Restart, ...] = ()
+
+
+def read_note(notes: Mapping[str, bytes]) -> Restarts:
+    """Return the restarts that the notes of a job's log record."""
+    try:
+        return codec.decode(notes[NOTE], Restarts)
+    except (KeyError, codec.CodecError):
+        return Restarts()
+
+
+def recorded(notes: Mapping[str, bytes], restart: Restart) -> bytes:
+    """Return the value of `NOTE` after a further restart."""
+    before = read_note(notes)
+    after = replace(
+        before,
+        count=before.count + 1,
+        lost_s=before.lost_s + restart.lost_s,
+        latest=(*before.latest, restart)[-LISTED_MAX:],
+    )
+    return codec.encode(after)
+
+
+def sentence(restart: Restart) -> str:
+    """Return the line by which a restart appears in the job's stderr and in its status."""
+    when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(restart.at_s))
+    return (
+        f"{restart.what} starts again, because {restart.machine} {restart.why} at {when}. "
+        f"It had run there for {format_duration(restart.lost_s)}"
+    )
