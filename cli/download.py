@@ -64,6 +64,7 @@ from cli.project_files import ProjectFiles
 from cli.staging import Staging
 from grid.ipc.answers.following import File
 from grid.ipc.control_client import Client, ControlError
+from grid.ipc.patterns import unfinished_folder
 from grid.ipc.phrases import bar, plural
 from grid.protocol import limits, listing
 from grid.protocol.job import MAYBE_UNSEEN
@@ -414,6 +415,12 @@ class _Download:
             self.refused += aside.write_project_files(project_files)
         if appended_unseen:
             self.refused += aside.write_appended(appended_unseen)
+        folder = unfinished_folder(self._job)
+        if cut_off := sum(folder in name for name in self.written):
+            console.warn(
+                f"{plural(cut_off, 'file')} of stopped commands may be unfinished, and went into "
+                f"{clean(os.path.join(into, folder))}"
+            )
         self._dead_paths.warn()
         # 5. The peer counts a job as fetched once it has sent all blobs through the control socket.
         # Large blobs bypass the socket, so we must tell it that the download is complete.

@@ -39,6 +39,7 @@ from cli.options import (
     open_client,
     open_job,
     resolve_job,
+    show_notes,
 )
 from cli.parameters import Repeated, argument, option
 from cli.records import Findings, JobList, JobState, NotableTasks, OfJob, UnreadableItem
@@ -170,6 +171,7 @@ def _properties(job: Description) -> Lines:
         "branch": short(job.branch[16:]) if job.branch and other_branches else "",
         "recovered": RECOVERED if job.recovered and job.state != "cancelled" else "",
         "outcomes": outcomes,
+        "remarks": "\n".join(remark.text for remark in job.remarks or ()),
     }
     if job.state not in LIVE_STATES:
         fields["ran on"] = fields.pop("runs on")
@@ -258,7 +260,9 @@ def cancel(
     from cli.selection import select
 
     def cancel_one(job: str) -> None:
-        answer = selection.client.call("cancel", job=job, force=force)
+        stream = selection.client.stream("cancel", job=job, force=force)
+        show_notes(stream)
+        answer = stream.result
         if json:
             console.record(OfJob(job), answer)
         else:
@@ -282,8 +286,9 @@ def start(
     job: list[str] = argument(metavar="JOB...", help=JOB_HELP, autocompletion=complete_job),
     json: bool = JSON,
 ) -> None:
-    """Run queued jobs here, although their other machines can't be reached.
+    """Run queued jobs now, although they wait for other machines.
 
+    A job that no working machine fits starts without the GPUs, memory and tags that it asked for.
     After this machine was off or asleep, the jobs that it had queued wait for another machine that
     keeps them, because they may have run or been cancelled meanwhile. With --json, each job gets
     one line.
@@ -295,6 +300,11 @@ def start(
             answer = client.ask(Started, "start", job=job_id)
             if json:
                 console.record(answer)
+            elif answer.is_started:
+                console.say(
+                    f"{text} starts without waiting for a machine that fits it. "
+                    f"See: grid status {short(job_id)}"
+                )
             elif answer.was_held:
                 console.say(
                     f"{text} is in this machine's queue again. Without its other machines, its "
@@ -302,8 +312,8 @@ def start(
                 )
             else:
                 console.say(
-                    f"nothing has changed, because {text} was not waiting to hear from its other "
-                    f"machines. See: grid status {short(job_id)}"
+                    f"nothing has changed, because {text} was not waiting for machines that are "
+                    f"away. See: grid status {short(job_id)}"
                 )
 
 

@@ -28,7 +28,7 @@ from grid.ipc.answers.members import (
     RevokedInvite,
     ShortCode,
 )
-from grid.ipc.control_client import Client, NoPeer, plain, typed
+from grid.ipc.control_client import Client, ControlError, NoPeer, plain, typed
 from grid.ipc.phrases import format_duration, plural
 from grid.peer.home import Home, parse_duration
 
@@ -321,8 +321,12 @@ def leave(
         text = "The peer was not running. Its service has been removed"
         console.report(Left(left=True, forgotten=False), text)
         return
-    with client:
-        show_notes(client.stream("leave", forget=forget, **({"force": True} if force else {})))
+    try:
+        with client:
+            show_notes(client.stream("leave", forget=forget, **({"force": True} if force else {})))
+    except KeyboardInterrupt:
+        console.alert(_state_after_interruption(home))
+        raise
     try:
         # Wait until the peer has stopped and unlocked its folder, so that `grid join` can follow.
         wait_until_free(home)
@@ -335,6 +339,19 @@ def leave(
     else:
         back = "To come back: grid join -d"
     _report_left(forget, back)
+
+
+def _state_after_interruption(home: Home) -> str:
+    """Say whether the machine has left. The peer stays if the command goes before its answer."""
+    try:
+        with Client.open(home.path) as client:
+            client.peer_version()
+    except ControlError:
+        return "this machine had already left the grid. To come back, type: grid join -d"
+    return (
+        "this machine has not left the grid. Programs that were stopped for that start again, here "
+        "or on another machine. To leave, type: grid leave"
+    )
 
 
 def _report_left(forgotten: bool, back: str) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 
 from cli.display.console import console
+from cli.display.text import clean, short
 from cli.options import JSON, call_peer, unless_json
 from cli.parameters import argument, option
 from grid.ipc.answers.machines import Rest
@@ -20,7 +21,7 @@ def pause(
         metavar="[TIME]",
         help="How long to pause or until when, e.g. 2h or 17:30 (default: until grid resume).",
     ),
-    finish: bool = option(help="Let the running tasks end, but start no others."),
+    finish: bool = option(help="Let the running tasks and scripts end, but start no others."),
     json: bool = JSON,
 ) -> None:
     """Hand this machine's tasks back, and run none for a while.
@@ -28,10 +29,17 @@ def pause(
     The machine stays in the grid, and keeps its copies of jobs and files.
     """
     until_s = None if until is None else parse_end(until, time.time(), "the pause's end")
-    slots = unless_json(Rest, call_peer("pause", until_s=until_s, finish=finish)).busy
+    rest = unless_json(Rest, call_peer("pause", until_s=until_s, finish=finish))
+    # A peer of an earlier release doesn't tell tasks from scripts.
+    slots = rest.busy if rest.task_slots is None else rest.task_slots
     when = "" if until_s is None else f" until {in_words(until_s, time.time())}"
     busy = f" Tasks are ending in {plural(slots, 'slot')}." if slots else ""
     console.say(f"This machine is paused{when}.{busy} To continue: grid resume")
+    for script in rest.scripts:
+        console.say(
+            f"The script {clean(script.name)} keeps running here, with any GPU that it has. "
+            f"To stop it, type: grid cancel {short(script.id)}"
+        )
 
 
 def resume(json: bool = JSON) -> None:

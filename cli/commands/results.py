@@ -360,6 +360,8 @@ def report_end(
     # The reply to "show" only adds details, so the outcome is reported even if this request fails.
     with suppress(ControlError):
         description = client.ask(Description, "show", job=job)
+    for remark in description.remarks or ():
+        console.alert(clean(remark.text))
     if description.failed_alone:
         console.alert(
             "the job has failed here without most of the machines that keep it, and may still be "
@@ -418,6 +420,11 @@ def time_taken(job: Description) -> str:
     return format_duration(job.ended_s - job.submitted_s) if job.ended_s and job.submitted_s else ""
 
 
+def remark_lines(job: Description) -> Lines:
+    """Return a line for each remark about how the job has run, such as its restarts."""
+    return [[(remark.text, "yellow")] for remark in job.remarks or ()]
+
+
 def ending_lines(client: Client, job: str, description: Description) -> Lines:
     """Return the explanation of an ended job."""
     has_failed = description.state == "failed"
@@ -441,6 +448,7 @@ def ending_lines(client: Client, job: str, description: Description) -> Lines:
         [(f"{name_in(description, peer)} was left out: {why}", "")]
         for peer, why in (description.left_out or {}).items()
     ]
+    lines += remark_lines(description)
     if has_failed:
         lines.append([(f"For all of its output, type: grid logs {short(job)}", "dim")])
     return lines

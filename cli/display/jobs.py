@@ -253,7 +253,7 @@ def state_word(job: JobRow) -> str:
 
 
 def where(job: JobRow, name_or_id: str) -> str:
-    """Return the column "where": `_place`, and remarks on verification, priority and GPUs."""
+    """Return the column "where": `_place`, and remarks, as on restarts, priority and GPUs."""
     # `wait_reason` is the peer's own explanation of why the job makes no progress, if it has one.
     if job.phase in ("awaiting-machine", "interrupted") and not job.wait_reason:
         return f"no machine can run it: grid status {name_or_id}"
@@ -261,6 +261,7 @@ def where(job: JobRow, name_or_id: str) -> str:
     # for a key that the peer's answer lacks.
     checked = job.verify.checked if job.verify else UNSET
     remarks = [] if checked is UNSET else [f"{checked:,} checked"]
+    remarks += [clean(code).replace("-", " ") for code in job.remarks or ()]
     if job.state in LIVE_STATES:
         if priority := job.priority:
             remarks.append(f"priority {priority}")

@@ -38,6 +38,8 @@ records live as long as the job. Frequent collections would therefore free none 
 only stall the peer.
 """
 POLL_INTERVAL_S = 1.0
+STOP_PROGRAMS_S = 40.0
+"""The time for the peer's programs to end, of which they have 30 s to save their state."""
 DEPART_S = 28.0
 """The time that a borrowed machine has to leave after SIGTERM. Slurm kills it after 30 s."""
 FOOTER = "Add a machine: grid invite     Stop this peer: Ctrl-C (jobs continue elsewhere)"
@@ -208,9 +210,9 @@ async def _run(
 async def _stop_on_signal(scope: trio.CancelScope, home: Home, options: JoinOptions) -> None:
     """Cancel `scope` on the first signal, so that the peer shuts down cleanly.
 
-    On SIGTERM, a borrowed machine (`--until`) first gets time to hand its work and files over.
-    The previous signal handlers are restored after the first signal, so a second signal interrupts
-    the shutdown.
+    The running programs first get time to save their state. On SIGTERM, a borrowed machine
+    (`--until`) also gets time to hand its work and files over. The previous signal handlers are
+    restored after the first signal, so a second signal interrupts the shutdown.
     """
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
         number = await anext(signals)
@@ -219,6 +221,9 @@ async def _stop_on_signal(scope: trio.CancelScope, home: Home, options: JoinOpti
             await _ask(home, "depart")
             # The peer stops by itself after the handover, and `_run` then cancels this task.
             await trio.sleep_forever()
+    else:
+        with suppress(ControlError), trio.move_on_after(STOP_PROGRAMS_S):
+            await _ask(home, "stop_programs")
     scope.cancel()
 
 

@@ -43,6 +43,8 @@ ExecStart={command}
 Delegate=cpu memory pids
 CPUWeight=20
 IOWeight=20
+# Only the peer gets SIGTERM, so that it can stop its programs in order.
+KillMode=mixed
 Restart=on-failure
 RestartSec=10
 RestartPreventExitStatus=3

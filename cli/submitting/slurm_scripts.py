@@ -12,9 +12,9 @@ from cli.submitting import dependencies
 from cli.submitting.command_jobs import CommandOrScript
 from cli.submitting.submit_options import SubmitFlags
 from grid.ipc import release
-from grid.ipc.answers.machines import Machine
+from grid.ipc.answers.machines import Machine, Members
 from grid.ipc.answers.status import Status
-from grid.ipc.control_client import Client, NoPeer
+from grid.ipc.control_client import Client, ControlError, NoPeer
 from grid.ipc.phrases import series, warning_note
 from grid.packing.commands import programs
 from grid.packing.commands.command import Command
@@ -125,14 +125,19 @@ def _names_grid(program: programs.Program) -> bool:
 
 
 def _machines(local: int | None, tags: list[str]) -> list[Machine]:
-    """Return the running machines that could run the script."""
+    """Return the machines that could run the script, also those that are off or rest."""
     with suppress(NoPeer):
         if local is None:
             with Client.open(Home.open().path) as client:
-                peers = client.ask(Status, "status").peers
+                peers = [
+                    each for each in client.ask(Status, "status").peers if each.state == "alive"
+                ]
+                # A peer of an earlier release knows only the running machines.
+                with suppress(ControlError):
+                    peers += client.ask(Members, "capacities").machines
             # A machine's `tags` don't include the automatic ones, such as "machine:desk".
             required_tags = {tag for tag in tags if not tag.startswith(("peer:", "machine:"))}
-            serving = [peer for peer in peers if peer.state == "alive" and peer.slots.total]
+            serving = [peer for peer in peers if peer.slots.total]
             up_to_date = [peer for peer in serving if not release.is_below_minimum(peer.version)]
             return [peer for peer in up_to_date if required_tags <= {*(peer.tags or ())}]
     # With --local, or without a running peer, only this machine is known.

@@ -221,3 +221,8 @@ def library(pattern: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
     for relative, entry in walk(library_folder(), without=_INSTALLED):
         if matches(f"{STDLIB}/{relative}"):
             yield f"{STDLIB}/{relative}", entry
+
+
+def unfinished_folder(job: str) -> str:
+    """Return the folder of a job's output that has the files of its stopped commands."""
+    return f"grid-{job[:8]}/unfinished/"

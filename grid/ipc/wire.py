@@ -382,6 +382,16 @@ class DumpStack(ToChild, tag=19, frozen=True):
     """Orders a process to write where its threads are (see `grid.worker.child.stacks`)."""
 
 
+class Stop(ToChild, tag=20, frozen=True):
+    """Orders a worker to send its command SIGTERM, or tells a batch job's script of such an order.
+
+    With `keeps_output`, the job is being ended, and the worker reports what the command has left.
+    Otherwise the command will run again, and the worker exits.
+    """
+
+    keeps_output: bool
+
+
 class LimitMemory(ToChild, tag=18, frozen=True):
     """Orders a worker to set a kernel limit on the memory of its next tasks.
 

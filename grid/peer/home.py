@@ -273,6 +273,7 @@ class Home:
         self.invites = path / "invites"
         # This file lists the machines to which this peer has been connected.
         self.machines = path / "machines"
+        self.capacities = path / "capacities"
         # This file lists the machines that `grid admit` has dialled, with their addresses.
         self.admitted = path / "admitted"
         # This file exists if the machine has lost its membership, and gives the reason.

@@ -18,7 +18,7 @@ from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Description, JobRow
 from grid.peer.archive import folders
 from grid.peer.archive.folders import HISTORY
-from grid.protocol import answers, queueing
+from grid.protocol import answers, queueing, remarks
 from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import (
     RUNNING,
@@ -193,6 +193,7 @@ class HostedJob:
             description.epoch, description.leader = dormant.term, (dormant.leader or b"").hex()
             description.replicas = [peer.hex() for peer in dormant.members]
         description.phase = self.life.phase.value
+        description.remarks = remarks.of(self.notes)
         description.waits_for = [dependency.label for dependency in self.pending_dependencies()]
         if (final_description := self.shown) is not None:
             description = replace(

@@ -4,13 +4,15 @@
 itself before its time is up.
 
 1. `hand_over_files` has other machines copy the stored data that exists only here.
-2. `leave` transfers the leadership of running jobs, and returns unfinished tasks to their leaders.
-   It then sends other machines this one's hours for `grid usage`.
+2. `leave` stops the running programs in order, transfers the leadership of running jobs, and
+   returns unfinished tasks to their leaders. It then sends other machines this one's hours for
+   `grid usage`.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import trio
@@ -24,13 +26,19 @@ from grid.peer.kept.repair import Repair
 from grid.peer.members.membership import forget_grid
 from grid.peer.members.profile import Profile
 from grid.peer.rest.departure import Leave
+from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.usage.exchange import LedgerExchange
+from grid.protocol import restarts
 from grid.protocol.job import FINAL
+from grid.protocol.limits import STOP_S
+from grid.worker.runner import stop_commands
 
 HAND_OVER_S: Final = 10.0
 """A leaving peer waits this long for other peers to take over the jobs that it leads. If the wait
 times out, the other peers that store a job's log elect a new leader.
 """
+QUIET_S: Final = 2.0
+"""The user is told what the command waits for if stopping the programs takes longer."""
 LEAVE_S: Final = 5.0
 """The time limit for a leaving peer to return its tasks and results to the jobs' leaders."""
 
@@ -72,14 +80,40 @@ class Leaving:
         """
         self.profile.leaving = True
         try:
+            await self.stop_programs(note)
             await self._hand_over_work(note)
         except BaseException:
             # The peer goes on if the command is interrupted, so it must take jobs again.
             self.profile.leaving = self.repair.holdings.is_leaving = False
             self.profile.slots.draining = bool(self.profile.slots.rests_because)
+            for run in self.hosted.jobs.runs():
+                if run.replica and run.script and run.script.is_stopped and not run.is_ending:
+                    run.replica.resign()
             raise
         if forget:
             forget_grid(self.home)
+
+    async def stop_programs(self, note: SendNote) -> None:
+        """Stop the commands and the scripts without calls, and start no more. The peer must stop.
+
+        They get time to save their state (see `grid.worker.stopping`).
+        """
+        services = self.hosted.led.services
+        services.slots.draining = True
+        runners = [place.runner for job in services.open for place in services.workspaces_of(job)]
+        runs = [run for run in self.hosted.jobs.runs() if isinstance(run, ReplicatedRun)]
+
+        async def tell_if_slow() -> None:
+            await trio.sleep(QUIET_S)
+            await note(f"the running programs have up to {STOP_S:g} s to save their state")
+
+        async with trio.open_nursery() as telling:
+            telling.start_soon(tell_if_slow)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(partial(stop_commands, runners, keeps_output=False))
+                for run in runs:
+                    nursery.start_soon(run.stop_script, restarts.LEFT)
+            telling.cancel_scope.cancel()
 
     async def _hand_over_work(self, note: SendNote) -> None:
         """Transfer the leadership of jobs, return the tasks, and send the usage records."""
@@ -94,7 +128,6 @@ class Leaving:
             self.hosted.replicas.hand_over()
             await self.hosted.leading.given_up()
             await self.hosted.replicas.await_successors()
-        self.profile.slots.draining = True
         helper = self.hosted.helper
         if jobs_with_tasks := dict.fromkeys([*helper.jobs, *helper.retired.values()]):
             await note(

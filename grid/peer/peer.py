@@ -251,6 +251,7 @@ class Peer:
         for part in parts.in_order:
             part.declare(wiring)
         wiring.methods(self._reports.started)
+        wiring.command("stop_programs", lambda call: parts.leaving.stop_programs(call.note))
         wiring.command("restart", partial(self._restart, parts.leaving))
         # Two things must be known before `replicas.run` resumes a job. One is the machine's tags,
         # which depend on its stored secrets. The other is whether the machine *rests*, which means

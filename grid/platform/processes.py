@@ -58,6 +58,21 @@ def children(pid: int) -> list[int]:
     return [int(word) for word in read_kernel_file(f"/proc/{pid}/task/{pid}/children").split()]
 
 
+def groups_of(pids: list[int]) -> list[int]:
+    """Return the process groups of these processes and of their descendants.
+
+    Programs such as timeout(1) start groups of their own. Without /proc, those are not found.
+    """
+    groups = []
+    pending_pids = [*pids]
+    while pending_pids:
+        pid = pending_pids.pop()
+        pending_pids += children(pid)
+        with suppress(OSError):
+            groups.append(os.getpgid(pid))
+    return [*dict.fromkeys(groups)]
+
+
 def set_mark(mark: int) -> None:
     """Mark this process and all its future descendants with a positive number, for `mark_of`.
 

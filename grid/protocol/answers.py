@@ -111,6 +111,7 @@ _SHAPES: Final[dict[str, Any]] = {
     "forget": dict[str, Any],
     "fetched": dict[str, Any],
     "cancel": Cancelled,
+    "start": bool,
     "explain": Explanation,
     "task_log": TaskLog,
 }

@@ -92,6 +92,9 @@ job needs this feature, but one that asks for `MODULE_OBJECTS` gets a warning ab
 it.
 """
 
+ORDERLY: Final = "orderly"
+"""The peer understands the messages `Capacity` and `StopCommands`, and the question "start"."""
+
 PYTHON_315: Final = "python-3.15"
 """The peer can run scripts and tasks on Python 3.15."""
 
@@ -171,6 +174,7 @@ SUPPORTED: Final = (
     NOTEBOOKS,
     MODULE_OBJECTS,
     MODULE_DIFFS,
+    ORDERLY,
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),
     *("libraries", "reuse", "setup", "slurm-signal", "sql-guards", "warnings", "wheels"),

@@ -246,6 +246,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """The arguments, for display in job lists. `argv` won't do for a batch job (one of shell
     commands), where it lists the programs that a machine must have.
     """
+    is_unreserved: bool = False
+    """True for a detached script that skips the queue, because no member has its resources."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

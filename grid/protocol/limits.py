@@ -207,3 +207,6 @@ TEXT_MAX: Final = 64 << 10
 """The longest traceback or error message that is passed on, in characters."""
 PREFETCH_SEGMENTS: Final = 8
 """A peer downloads blobs in advance for this many segments at the front of its task queue."""
+
+STOP_S: Final = 30.0
+"""A program that is stopped in order gets SIGKILL at most this long after SIGTERM, as in Slurm."""

@@ -212,6 +212,27 @@ class Offer(Message, tag=170, frozen=True):
         return Resources(self.free_slots, self.free_memory_bytes, self.free_gpus)
 
 
+class Capacity(Message, tag=171, frozen=True):
+    """Tells a connected peer what the sender offers in total, to remember while it is away.
+
+    Only peers with the feature `ORDERLY` understand it.
+    """
+
+    offer: Offer
+    until_s: codec.Time = 0.0
+    """The Unix time by which a borrowed machine leaves, or 0."""
+
+
+class StopCommands(Message, tag=172, frozen=True):
+    """Asks a helper to stop a job's running commands in order, because the job is being ended.
+
+    The reply is `Nothing`, once the leader has their output and files. Only peers with the feature
+    `ORDERLY` understand it.
+    """
+
+    job: bytes
+
+
 # ---- stealing ----
 
 
@@ -1212,6 +1233,8 @@ AnyMessage: TypeAlias = (
     | Inherited
     | Reserve
     | Offer
+    | Capacity
+    | StopCommands
 )
 
 _decoder: msgpack.Decoder[AnyMessage] = msgpack.Decoder(AnyMessage)

@@ -14,18 +14,23 @@ machine that fits it. Only the second wait counts, so 40 s remain when the job i
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import AnyStr, Final, TypeAlias
 
 from grid.protocol import codec
-from grid.protocol.job import JobKind, JobSpec, first_leader, kind_of
+from grid.protocol.job import JobKind, JobSpec, Placement, first_leader, kind_of
 from grid.protocol.lifecycle import Event, Phase
+from grid.protocol.messages import Offer
 from grid.protocol.resources import Resources
 
 NOTE: Final = "queue"
 """The key of the note that holds a `QueueNote`."""
 DEPENDENCIES_NOTE: Final = "after"
 """The key of the note that a leader writes once the jobs of `--after` have ended."""
+INSISTED_NOTE: Final = "insisted"
+"""The key of the note which says that `grid start` has taken the job out of the queue."""
+RETURNED_NOTE: Final = "returned"
+"""The key of the note which says that the job has failed once for lack of a shared folder."""
 EVENTS: Final = {
     Phase.QUEUED: Event.NO_ROOM,
     Phase.AWAITING_MACHINE: Event.NO_MACHINE_FITS,
@@ -80,6 +85,33 @@ def needs_of(spec: JobSpec) -> Resources:
     """Return the resources that the job reserves, which are those of one of its tasks."""
     options = spec.options
     return Resources(max(1, options.cpus), options.memory_bytes, spec.gpus, frozenset(options.tags))
+
+
+def meets(peer: bytes, offer: Offer, placement: Placement) -> bool:
+    """Return True if a machine is the one that `placement` names, or else has all it asks for."""
+    if placement.on:
+        return peer == placement.on
+    has_tags = all(tag in offer.tags for tag in placement.tags)
+    return has_tags and not missing_shares(placement, offer.shares)
+
+
+def missing_shares(placement: Placement | None, shares: Collection[str]) -> list[str]:
+    """Return the paths of the submitter's shared folders that a machine with `shares` lacks."""
+    wanted = placement.shares if placement else ()
+    return [each.removesuffix(":rw") for each in wanted if not _has_share(shares, each)]
+
+
+def _has_share(shares: Collection[str], wanted: str) -> bool:
+    """Return True if a machine shares this folder or one above it, with at least its rights.
+
+    A share is "PATH" if it is read-only, and otherwise "PATH:rw". So "/data:rw" covers "/data/a".
+    """
+    for share in shares:
+        folder = share.removesuffix(":rw").rstrip("/")
+        has_rights = share.endswith(":rw") or not wanted.endswith(":rw")
+        if has_rights and f"{wanted.removesuffix(':rw')}/".startswith(f"{folder}/"):
+            return True
+    return False
 
 
 def rank_of(spec: JobSpec) -> tuple[int, float]:

@@ -6,13 +6,13 @@ note (a key and a value in the log), which earlier releases store without readin
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
+from datetime import UTC, datetime
 from typing import Final
 
 from msgspec.structs import replace
 
-from grid.ipc.phrases import format_duration
+from grid.ipc.phrases import format_duration, plural
 from grid.protocol import codec
 
 NOTE: Final = "restarts"
@@ -38,7 +38,7 @@ class Restart(codec.Struct, frozen=True):
     why: str
     """What that machine did, such as "began to rest"."""
     lost_s: float
-    """The time for which it had run."""
+    """The time for which it had run, or 0 if its finished work is kept."""
 
 
 class Restarts(codec.Struct, frozen=True):
@@ -70,9 +70,23 @@ def recorded(notes: Mapping[str, bytes], restart: Restart) -> bytes:
 
 
 def sentence(restart: Restart) -> str:
-    """Return the line by which a restart appears in the job's stderr and in its status."""
-    when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(restart.at_s))
+    """Return the line by which a restart appears in the job's stderr."""
+    cost = f". It had run there for {format_duration(restart.lost_s)}" if restart.lost_s else ""
+    return f"{restart.what} starts again, because {_cause(restart)}{cost}"
+
+
+def summary(restarts: Restarts) -> str:
+    """Return the line that sums up a job's restarts, or "" if there were none."""
+    if not restarts.latest:
+        return ""
+    cost = f", which cost {format_duration(restarts.lost_s)} of work" if restarts.lost_s else ""
+    last = restarts.latest[-1]
     return (
-        f"{restart.what} starts again, because {restart.machine} {restart.why} at {when}. "
-        f"It had run there for {format_duration(restart.lost_s)}"
+        f"the job has had {plural(restarts.count, 'restart')}{cost}. "
+        f"In the latest, {last.what} started again because {_cause(last)}"
     )
+
+
+def _cause(restart: Restart) -> str:
+    when = datetime.fromtimestamp(restart.at_s, UTC).strftime("%Y-%m-%d %H:%M UTC")
+    return f"{restart.machine} {restart.why} at {when}"

@@ -13,6 +13,7 @@ This package executes tasks through `grid.worker` and writes the job's replicate
 - `driver.py` starts the script's process and reads its requests.
 - `script.py` holds that process, which may outlive its run if it has made no call.
 - `script_files.py` stores the files that the script has left, and has other machines copy them.
+- `option_hints.py` says when an option for tasks would have mattered to a script without any.
 - `producer.py` turns the calls of the script, or of a task, into tasks, and sends the results back.
 - `delivery.py` orders those results and limits how many are in flight.
 - `scheduler.py` connects the job's tasks to the workers on this machine.

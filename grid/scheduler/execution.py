@@ -26,13 +26,15 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.identity import PeerId
-from grid.protocol import features
+from grid.protocol import features, queueing
 from grid.protocol.errors import PeerError
 from grid.protocol.job import (
     FAILED,
     FINISHED,
+    JobKind,
     Outcome,
     first_leader,
+    kind_of,
 )
 from grid.protocol.lifecycle import Event
 from grid.protocol.signed import StageOptions
@@ -43,6 +45,7 @@ from grid.scheduler.extension_list import start_extensions
 from grid.scheduler.job_life import JobLife
 from grid.scheduler.local_gpus import offer_local_gpus, withdraw_local_gpus
 from grid.scheduler.lost_blobs import LostBlobs
+from grid.scheduler.option_hints import TaskOptionHints
 from grid.scheduler.output.driver_output import DriverOutput
 from grid.scheduler.output.output_search import warn_of_limits
 from grid.scheduler.output.pauses import Pauses
@@ -103,6 +106,8 @@ class Execution:
         self.script: Script | None = None
         self.script_output: DriverOutput | None = None
         self.lost_blobs: LostBlobs | None = None
+        self.served = trio.Event()
+        """Set once the script has exited, and its output is recorded."""
         self._recorded: Recorded | None = None
         """The calls and results of earlier leaders, or None if there are none to replay."""
 
@@ -179,6 +184,9 @@ class Execution:
         )
         job_state = run.replica.job_state if run.replica is not None else None
         if job_state is not None:
+            if queueing.INSISTED_NOTE in job_state.notes and kind_of(run.spec) is JobKind.COMMANDS:
+                # The user wants the commands to run although no machine has what they need.
+                defaults = StageOptions(options.retries, options.task_timeout_s, defaults.cpus)
             self._recorded = await read_record(job_state, run.copies, run.folder)
         return Scheduler(
             run.job,
@@ -351,9 +359,16 @@ class Execution:
         script = await self._start_script(place, scheduler)
         driver = script.driver
         self.nursery.start_soon(warn_of_limits, place, script.root, driver.exited, recorder.tell)
+        hints = TaskOptionHints(self._run.spec, script, recorder.tell)
+        self.nursery.start_soon(hints.watch_time)
         driver_error = await self._serve(script, place, scheduler)
+        self.served.set()
+        if script.is_stopped:
+            # Whoever has stopped the script goes on to end the job or the leadership.
+            await trio.sleep_forever()
         if how := killed(driver, self._services.name):
             return await self._restart_killed_script(how)
+        hints.script_exited()
         # An extension can fail a job whose script has succeeded, by returning a reason.
         objections = [why for extension in self.extensions if (why := extension.conclude())]
         status = driver.status if driver.status is not None else 1

@@ -31,10 +31,11 @@ import trio
 
 from dht.core.identity import BadSignature, PeerId, short_id
 from grid.ipc.answers.jobs import Description
-from grid.protocol import features
+from grid.protocol import features, remarks
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import PeerError, cause_of, in_one_line
 from grid.protocol.job import (
+    CANCELLED,
     FAILED,
     JobId,
     JobSpec,
@@ -243,7 +244,11 @@ class JobRun:
         Only the first call has an effect. `why` and `code` become the outcome's error.
         """
         if self.conclusion.overrule(Ending(state, exit_code, why, code)):
-            self._scope.cancel()
+            self._interrupt(is_orderly=state == CANCELLED or code == "timeout")
+
+    def _interrupt(self, *, is_orderly: bool) -> None:
+        """Cancel `_run`. If the end `is_orderly`, a subclass may first let programs save."""
+        self._scope.cancel()
 
     def disk_failed(self, error: OSError) -> None:
         """End the job, because its output can't be stored on this machine."""
@@ -342,6 +347,7 @@ class JobRun:
             description.needs += self.replica.job_state.needs
             description.replicas = [peer.hex() for peer in self.replica.voters]
             description.branch = self.replica.branch.name.hex()
+            description.remarks = remarks.of(self.replica.job_state.notes)
             description.uncopied_bytes = self.copies.uncopied_bytes
         if self.scheduler is not None:
             final_progress = self.conclusion.last_progress if stages_max is None else None

@@ -37,6 +37,8 @@ class Script:
         self.tenancy = tenancy
         self.driver = driver
         self.is_independent = True
+        self.is_stopped = False
+        """True once the script has had our SIGTERM, so that its exit status is no result."""
         self.output: DriverOutput | None = None
         """The object through which the latest run has recorded the output."""
         self._pipes = pipes
@@ -52,6 +54,15 @@ class Script:
     def root(self) -> Path:
         """The script's own copy of the job's folder, or else the one that it was given."""
         return Path(self.driver.root or self.tenancy.place.setup.code)
+
+    async def stop(self, grace_s: float) -> None:
+        """Send the script's processes SIGTERM, and kill those that are left after `grace_s`."""
+        if not self.is_stopped:
+            self.is_stopped = True
+            self.driver.terminate()
+        with trio.move_on_after(grace_s):
+            await self.driver.exited.wait()
+        self.driver.kill("stopped")
 
     async def _hold_pipes(self) -> None:
         """Keep the pipes open between two runs. The script blocks if it fills one meanwhile."""

@@ -28,12 +28,21 @@ from msgspec.structs import replace
 
 from dht.core.identity import PeerId, peer_from_hex
 from grid.ipc.answers.following import Ending, Problem
-from grid.ipc.answers.jobs import Description, EarlierJob, JobRow, Stage, Tally, Verification
+from grid.ipc.answers.jobs import (
+    Description,
+    EarlierJob,
+    JobRow,
+    Remark,
+    Stage,
+    Tally,
+    Verification,
+)
 from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.wire import CommandCounts
-from grid.protocol import answers, codec, features, listing
+from grid.protocol import answers, codec, features, listing, queueing, remarks
 from grid.protocol.codec import CodecError
 from grid.protocol.job import JobId, JobSpec, Outcome, Step
+from grid.scheduler.obstacles import in_words
 from grid.scheduler.tasks.dispatcher import COMMANDS_NOTE, Dispatcher
 
 if TYPE_CHECKING:
@@ -100,7 +109,19 @@ def describe(
         uncopied_bytes=UNSET if outcome else known.uncopied_bytes or UNSET,
         paused=UNSET if outcome else known.paused,
         left_s=UNSET if outcome else known.left_s,
+        remarks=_remarks(spec, known) or UNSET,
     )
+
+
+def _remarks(spec: JobSpec, known: Description) -> list[Remark]:
+    by_code = {each.code: each for each in known.remarks or ()}
+    if spec.is_unreserved:
+        text = (
+            f"the script was started without {in_words(queueing.needs_of(spec))}, because no "
+            "machine that may run it is known to have that"
+        )
+        by_code[remarks.UNRESERVED] = Remark(remarks.UNRESERVED, text)
+    return [*by_code.values()]
 
 
 def _earlier(step: Step) -> EarlierJob:
@@ -300,6 +321,7 @@ def summary(shown: Description) -> JobRow:
         arguments=shown.arguments,
         reuses=shown.reuses or UNSET,
         left_s=shown.left_s,
+        remarks=[each.code for each in shown.remarks or ()] or UNSET,
     )
 
 

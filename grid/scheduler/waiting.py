@@ -135,6 +135,8 @@ def explain(
         reasons.append(Reason("fence", text))
     if run.scheduler.is_idle:
         text = f"the script itself is running on {own_name}; no task is waiting"
+        if (output := run.execution.script_output) and output.is_catching_up:
+            text = f"the script has started again on {own_name}, and is catching up with its output"
         reasons += [] if fenced else [Reason("driver", text)]
         # Without tasks, peers that can't run the job are listed only if the job is `in_place`,
         # which means that it works directly in a folder that its machines share.

@@ -13,6 +13,7 @@ the submitted calls of one function. A *blob* is a file that is named by the has
 - `in_place/` lets a job work in the user's own folder, which the machines share.
 - `model_cache.py` presents the job's models as a Hugging Face cache.
 - `runner.py` gives one job's queued tasks to its worker processes.
+- `stopping.py` stops running commands in order.
 - `recall.py` takes tasks back from a worker that is busy with a slow one.
 - `room.py` holds tasks back while the disk has no room for their output files.
 - `throttle.py` runs fewer tasks at once if they don't fit into memory together.

@@ -47,9 +47,10 @@ from dht.core.rates import Buckets
 from grid.ipc import wire
 from grid.ipc.ranges import RangeSet, StageTasks, TaskRange
 from grid.protocol import limits
+from grid.protocol.limits import STOP_S
 from grid.protocol.resources import Resources
 from grid.storage.payload import Spool
-from grid.worker import recall
+from grid.worker import recall, stopping
 from grid.worker.checkpoints import CheckpointCourier
 from grid.worker.fetches import Fetches
 from grid.worker.pace import LONG_S
@@ -697,10 +698,20 @@ class TaskRunner:
     # ---- workers ----
 
     def end_workers(self, busy_too: bool) -> None:
-        """Kill the idle workers, or all workers. Their tasks return to the queue without blame."""
+        """End the idle workers, or all workers. Their tasks return to the queue without blame."""
+        if busy_too and self.runs_commands:
+            self.stop_commands(keeps_output=False)
         for worker in self.workers:
             if worker.idle or (busy_too and not worker.gone):
                 worker.end("dropped")
+
+    def stop_commands(self, *, keeps_output: bool) -> None:
+        """Begin to stop the running commands, as the function `stop_commands` describes."""
+        self.closed |= keeps_output
+        limit_s = stopping.grace_s(self.slots) + (stopping.DELIVERY_S if keeps_output else 0)
+        for worker in self.workers:
+            if worker.bundles and not worker.gone:
+                stopping.stop(worker, limit_s, self._nursery, keeps_output=keeps_output)
 
     def start_worker(self) -> None:
         """Start a worker without GPUs in the background, before any task needs it."""
@@ -760,3 +771,18 @@ class TaskRunner:
                 worker.end("dropped")
             if worker.idle and worker.sees_gpus and self._has_stale_gpus(worker):
                 worker.end("idle")
+
+
+async def stop_commands(runners: Iterable[TaskRunner], *, keeps_output: bool) -> None:
+    """Stop the commands of these runners, and wait until their processes are gone.
+
+    With `keeps_output`, their job is being ended. They start no more, and report what the commands
+    have left. Otherwise the commands return to their queues.
+    """
+    batch_runners = [runner for runner in runners if runner.runs_commands]
+    for runner in batch_runners:
+        runner.stop_commands(keeps_output=keeps_output)
+    for worker in [worker for runner in batch_runners for worker in runner.workers]:
+        if worker.bundles:
+            with trio.move_on_after(STOP_S + stopping.DELIVERY_S):
+                await worker.child.exited.wait()

@@ -123,6 +123,8 @@ class Services:
     as a sign of damage (see `HardLinks`).
     """
     wall_s: Clock = time.time
+    started_s: float = 0.0
+    """The Unix time at which this peer started."""
     name_of: NameOf = short_id
     """A function that returns a machine's name for a message to the user."""
     lanes: dict[JobId, LaneRecorder] = field(default_factory=dict)

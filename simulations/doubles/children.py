@@ -86,6 +86,8 @@ class _Worker:
             case wire.Run():
                 self.runs.append((message, body))
                 self.news.set()
+            case wire.Stop():
+                self.child.terminate()
             case wire.Revoke(bundle):
                 for entry in self.runs:
                     if entry[0].bundle == bundle:
@@ -423,7 +425,10 @@ async def driver(
         script = _Driver(child, setup, nursery, tasks, mean_s, got)
 
         def take(message: Any, body: bytes) -> None:
-            script.session.take(message, body)
+            if isinstance(message, wire.Stop):
+                child.terminate()
+            else:
+                script.session.take(message, body)
 
         child.take_in(take)
         await child.work(0.02)

@@ -177,6 +177,11 @@ class SimChild:
             self.why = self.why or reason
             self.die(-9)
 
+    def terminate(self) -> None:
+        """Exit with 0 at SIGTERM, as Lightning does. That status must not count as a result."""
+        self.why = self.why or "stopped"
+        self.die(0)
+
     def pause(self) -> None:
         """Stop the child, as SIGSTOP does."""
         self.paused = True

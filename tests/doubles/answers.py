@@ -33,6 +33,8 @@ def answers_of(
         wake=_absent,
         may_be_behind=lambda held: False,
         snapshot=_absent,
+        awaited=lambda held: "",
+        insist=_absent,
     )
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from cli.commands.jobs import findings_of
-from cli.commands.results import ending_lines
+from cli.commands.results import ending_lines, remark_lines
 from cli.commands.watching.tasks import task_lines, task_name
 from cli.display.jobs import LIVE_STATES
 from cli.display.overview import upgrade_line
@@ -102,6 +102,7 @@ def _live_lines(job: Description, explanation: Explanation) -> Iterator[Line]:
         (f": {job.progress}" if job.progress else "", ""),
         (f", {format_duration(round(job.left_s))} left" if job.left_s else "", ""),
     ]
+    yield from remark_lines(job)
     # A reason without tasks concerns a machine or the whole job, which is the greater surprise.
     reasons = sorted(explanation.reasons, key=lambda reason: reason.tasks > 0)
     yield from ([(reason.text or reason.code, "")] for reason in reasons[:REASONS_MAX])

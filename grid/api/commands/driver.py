@@ -31,7 +31,7 @@ from grid.api.errors import TaskTimeout, tell
 from grid.api.folders import folder, outside_writes
 from grid.api.session.current import current
 from grid.api.stages import input_reads
-from grid.ipc.patterns import plain_name
+from grid.ipc.patterns import plain_name, unfinished_folder
 from grid.ipc.phrases import plural
 from grid.ipc.reuse.book import EVERY_PROGRAM, Book
 
@@ -86,7 +86,7 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
     # 4. Run the commands, and print their output in order.
     stage = CommandStage(settings, pace, lines)
     failures: list[str] = []
-    status = removed = 0
+    status = removed = stopped = 0
     unfinished = len(lines)
     for position, result in stage.outcomes():
         unfinished -= 1
@@ -100,6 +100,9 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         for stream, data in ((sys.stdout, out), (sys.stderr, err)):
             stream.buffer.write(data)
             stream.buffer.flush()
+        if result.ended.is_unfinished:
+            stopped += 1
+            continue
         removed += result.removed
         if status:
             # Give advice if the error output names a file that the command was not given.
@@ -131,7 +134,12 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         )
     if failures:
         tell("\n".join([f"{len(failures):,} of {len(lines):,} commands failed:", *failures]))
-    if unfinished:
+    if stopped:
+        setup = current().setup
+        where = "the job's folder" if setup.in_place else unfinished_folder(setup.job)
+        commands = plural(stopped, "command")
+        tell(f"the job has stopped {commands}, whose unfinished files are in {where}")
+    if unfinished and current().stop_order is None:
         tell(f"--fail-fast has stopped or skipped {plural(unfinished, 'command')}")
     return FAILED if failures else status
 

@@ -6,6 +6,8 @@
   folder of the worker's next task.
 - At its time limit, the command and its descendants get SIGTERM, so that they can save their state.
   A command that has been told that its time is up has timed out, whatever its own exit status.
+- The same happens when the peer orders a stop (`wire.Stop`). What the command does after that
+  signal is never its result.
 - The process is started with `posix_spawn`. `subprocess` takes longer than a small program does,
   and its patches would make the worker check all its settings after each command.
 """
@@ -24,9 +26,10 @@ from typing import IO, Any, Final, NamedTuple
 
 from grid.api import patches
 from grid.api.folders import changes, tmp_hooks
+from grid.api.folders import folder as folders
 from grid.api.scratch import scratch
 from grid.api.session.current import current
-from grid.ipc import wire
+from grid.ipc import patterns, wire
 from grid.platform import processes
 from grid.platform.pipes import READ_BYTES, Pipes
 
@@ -56,6 +59,10 @@ NOT_FOUND: Final = 127
 NOT_RUNNABLE: Final = 126
 TIMED_OUT: Final = 124
 """These exit statuses have the same meanings as in a shell and in timeout(1)."""
+STOPPED: Final = "stopped before its end"
+"""The `Ended.why` of a command that was stopped because its job was cancelled or ran out of
+time.
+"""
 
 
 class Ended(NamedTuple):
@@ -66,6 +73,11 @@ class Ended(NamedTuple):
     """The reason for `status`, if the command did not exit with that status by itself."""
     out: Any = b""
     err: Any = b""
+
+    @property
+    def is_unfinished(self) -> bool:
+        """True if the command was stopped, and so has neither succeeded nor failed."""
+        return self.why == STOPPED
 
 
 class Notice(NamedTuple):
@@ -142,12 +154,17 @@ class _Limit:
                 with contextlib.suppress(OSError, KeyError):
                     os.kill(target, int(name) if name.isdecimal() else signal.Signals[f"SIG{name}"])
                     self.why = f"ended after the signal for its time limit of {self._timeout_s:g} s"
-        if age_s >= self._timeout_s and not self.is_reached:
+        is_ordered = current().stop_order is not None
+        if (is_ordered or age_s >= self._timeout_s) and not self.is_reached:
             self.is_reached = True
-            self.why = f"stopped at its time limit of {self._timeout_s:g} s"
+            self.why = (
+                STOPPED if is_ordered else f"stopped at its time limit of {self._timeout_s:g} s"
+            )
             # Each srun passes the signal on to its step, which must not get it twice.
             steps = self._steps()
-            for group in [group for group in _groups() if group not in steps]:
+            for group in [
+                group for group in processes.groups_of([os.getpid()]) if group not in steps
+            ]:
                 with contextlib.suppress(OSError):
                     os.killpg(group, signal.SIGTERM)
 
@@ -214,6 +231,8 @@ def execute(
     groups of its running Slurm steps. It starts in `folder`, if that is given. Raises OSError if
     its output can't be stored.
     """
+    if current().stop_order is not None:
+        return _stopped()
     processes.adopt_orphans()
     # Scripts often stop their children with `kill 0`, which signals the worker too. A handler is
     # used because the command would inherit SIG_IGN. We bypass the grid's patch of `signal`, which
@@ -238,11 +257,25 @@ def execute(
         limit = _Limit(process.pid, timeout_s, notice, steps)
         _read(process, pipes, [out, err], limit)
         status, why = process.status or 0, limit.why
+        if why == STOPPED:
+            process.kill_all()
+            return _stopped(out.take(), err.take())
         if why:
             status = TIMED_OUT
         elif status < 0:
             status, why = 128 - status, f"killed by signal {-status} ({signal.strsignal(-status)})"
         return Ended(status, why, out.take(), err.take())
+
+
+def _stopped(out: Any = b"", err: Any = b"") -> Ended:
+    """Return the outcome of a stopped command, or exit if the command is going to run again."""
+    session = current()
+    assert session.stop_order is not None
+    if not session.stop_order.keeps_output:
+        os._exit(0)
+    if (copy := folders.current) is not None:
+        copy.mark_unfinished(session.setup.workdir, patterns.unfinished_folder(session.setup.job))
+    return Ended(128 + signal.SIGTERM, STOPPED, out, err)
 
 
 def _read(process: _Child, pipes: Pipes, captures: list[_Capture], limit: _Limit) -> None:
@@ -281,18 +314,3 @@ def _read(process: _Child, pipes: Pipes, captures: list[_Capture], limit: _Limit
             continue
         for stream, data in pipes.read(LOOK_S):
             captures[stream].add(data)
-
-
-def _groups() -> list[int]:
-    """Return the process groups of this worker, which leads its own, and of its descendants.
-
-    Programs such as timeout(1) start groups of their own. Without /proc, those are not found.
-    """
-    groups = []
-    pending_pids = [os.getpid()]
-    while pending_pids:
-        pid = pending_pids.pop()
-        pending_pids += processes.children(pid)
-        with contextlib.suppress(OSError):
-            groups.append(os.getpgid(pid))
-    return [*dict.fromkeys(groups)]

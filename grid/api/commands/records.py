@@ -82,7 +82,8 @@ def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
             "if it appends to files, check them for repeated data"
         )
         result = result._replace(ended=_with_notice(result.ended, notice))
-    finished.append((path, description, result.ended))
+    if not result.ended.is_unfinished:
+        finished.append((path, description, result.ended))
     return result
 
 

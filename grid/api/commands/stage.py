@@ -60,9 +60,9 @@ class CommandStage(MapStage):
         self._fails_fast = pace.fails_fast
         self._total = len(lines)
         # `returned` counts the commands whose task has given a result, whatever its exit status.
-        self._failures = self.returned = 0
+        self._failures = self.returned = self._unfinished = 0
         self._is_stopped = False
-        """True once a failure has cancelled the other commands."""
+        """True once a failure, or the end of the job, has cancelled the other commands."""
         self._permits = threading.Semaphore(pace.limit)
         """Under `--jobs`, sending a command takes one permit, and its result returns it."""
         self._early_results: dict[int, Arrived] = {}
@@ -106,11 +106,14 @@ class CommandStage(MapStage):
         """
         self._failures += count
         if self._fails_fast:
-            self._is_stopped = True
-            self.cancel("a command has failed")
-            # `cancel` has stored a CancelledError here, which would follow the last result.
-            self.input_error = None
+            self._stop("a command has failed")
         self._report()
+
+    def _stop(self, reason: str) -> None:
+        self._is_stopped = True
+        self.cancel(reason)
+        # `cancel` has stored a CancelledError here, which would follow the last result.
+        self.input_error = None
 
     def on_cancelled(self, lo: int, hi: int) -> None:
         # In a replay, an earlier leader may have stopped these commands already. Give them an empty
@@ -122,7 +125,9 @@ class CommandStage(MapStage):
 
         `done_max` caps the number of successes, since results that arrive after a stop are ignored.
         """
-        done_max = (self.returned if self._is_stopped else self._total) - self._failures
+        done_max = (
+            self.returned if self._is_stopped else self._total - self._unfinished
+        ) - self._failures
         # A peer of an earlier release doesn't know this message.
         if current().setup.counts_commands:
             current().send(wire.CommandCounts(self._total, self._failures, done_max))
@@ -139,6 +144,10 @@ class CommandStage(MapStage):
             # A real result is in memory, is in a file, or is an error. Skip cancelled commands.
             if arrived.body or arrived.path or arrived.error:
                 self._hold(arrived)
+            elif self.session.stop_order is not None:
+                # The leader cancels the rest once it has sent the results of the stopped commands.
+                self._stop("the job is being ended")
+                self._report()
             if not self._is_stopped:
                 self._permits.release(arrived.tasks)
         # After a stop, the commands that never ended leave gaps.
@@ -156,12 +165,16 @@ class CommandStage(MapStage):
             # The leader has counted this failure itself, but `--fail-fast` must still stop the job.
             self.add_failures(0)
         else:
-            self.returned += arrived.tasks
             # The pickled results are in a file or in memory. The first `skip` aren't this batch's.
             data = serialize.map_file(arrived.path) if arrived.path else arrived.body
             results = serialize.load_results(data, arrived.skip, arrived.skip + arrived.tasks)
-            if failure_count := sum(result.ended.status != 0 for result in results):
+            statuses = [each.ended.status for each in results if not each.ended.is_unfinished]
+            self.returned += len(statuses)
+            self._unfinished += arrived.tasks - len(statuses)
+            if failure_count := sum(status != 0 for status in statuses):
                 self.add_failures(failure_count)
+            elif self._unfinished:
+                self._report()
             if arrived.body and self._early_bytes > HELD_BYTES_MAX:
                 arrived = arrived._replace(body=b"", path=self.session.requests.spool([data]))
         self._early_results[arrived.lo] = arrived

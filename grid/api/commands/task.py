@@ -110,7 +110,7 @@ def run(settings: plan.Settings, line: str) -> Result:
         for folder in reversed(created_folders):
             with contextlib.suppress(OSError):  # The folder holds output.
                 os.rmdir(folder)
-    if ended.status:
+    if ended.status and not ended.is_unfinished:
         why = ended.why or f"exit status {ended.status}"
         # `task` is (stage, index, attempt), and the first attempt is 0.
         if current().task[2] < settings.retries:

@@ -160,6 +160,8 @@ class Folder:
         """The locks that this process holds on those logs' databases (see `_settle`)."""
         self.store_file: Callable[[str, int], Blob | None] = lambda path, size: None
         """A function that may store a task's whole file as a blob, and return its hash and size."""
+        self._unfinished: tuple[str, str] | None = None
+        """The names of the working folder, and of the folder for its files (`mark_unfinished`)."""
 
     # ---- tasks ----
 
@@ -197,6 +199,27 @@ class Folder:
         path = os.path.realpath(path)
         if path.startswith(os.path.realpath(self.copy.root) + os.sep):
             self._stored_states[path] = changes.state_of(path)
+
+    def mark_unfinished(self, workdir: str, subfolder: str) -> None:
+        """Report all further files as new ones in a subfolder of `workdir`, and no other change.
+
+        This is for a task that was stopped. Its files may be half written, so they must replace
+        neither an input nor the output of a task that has finished.
+        """
+        name = f"{workdir}/".removeprefix(f"{self.copy.root}/")
+        self._unfinished = name, name + subfolder
+
+    def _take_unfinished(self, changed: Changed, workdir: str, folder: str) -> TaskEffects:
+        files = []
+        for name, state in changed.items():
+            if state is not None and stat.S_ISREG(state.mode):
+                change = self._with_data(
+                    FileChange(name, WHOLE, state.mode), state.size, is_new=True
+                )
+                files.append(change._replace(name=folder + name.removeprefix(workdir)))
+        self._restore(changed)
+        self._settle()
+        return TaskEffects(files, [])
 
     def made_private(self, path: str, inode: int) -> None:
         """Record that a shared file, which had `inode`, was replaced by this process's own copy.
@@ -258,6 +281,8 @@ class Folder:
             opens.forget()
             return TaskEffects([*damaged.values()], reads)
         changed, restrictive_modes = self._open_denied_folders(events, changed)
+        if self._unfinished is not None:
+            return self._take_unfinished(changed, *self._unfinished)
         # 2. Describe each change while the task's version is still on disk.
         writing_inodes = open_inodes(self.copy.root)
         read_names = self._read_first(events, changed)

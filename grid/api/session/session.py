@@ -112,6 +112,8 @@ class Session:
         """The stage, index and attempt of the running task. The stage is -1 outside a task."""
         self.nested = False
         """True if the running task has made calls of its own."""
+        self.stop_order: wire.Stop | None = None
+        """The peer's order to stop a batch job's commands, once it has come."""
         self.caller = Caller()
         """Counts the stages and actor calls of the running code, so a rerun's can be recognized."""
         self.trace_failure: Callable[[str], None] = lambda error: None

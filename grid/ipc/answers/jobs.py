@@ -106,6 +106,15 @@ class EarlierJob(Struct):
     """That job's working folder, relative to the later job's."""
 
 
+class Remark(Struct):
+    """A fact about how a job has run, which its user should know."""
+
+    code: Name
+    """`restarted`, `without-resources`, `without-shared-folders` or `failed-once`."""
+    text: str
+    """The fact, for people."""
+
+
 class Description(Struct):
     """The answer to "show", and the final description that an ended job stores.
 
@@ -204,6 +213,8 @@ class Description(Struct):
     """The job's arguments as a shell would quote them, perhaps shortened."""
     left_s: Time | UnsetType = UNSET
     """The estimated time until its tasks have ended, once that can be told."""
+    remarks: list[Remark] | UnsetType = UNSET
+    """What the user should know about how the job has run, such as its restarts."""
 
     @property
     def progress(self) -> str:
@@ -290,6 +301,8 @@ class JobRow(Struct, kw_only=True):
     """
     left_s: Time | UnsetType = UNSET
     """The estimated time until its tasks have ended, once that can be told."""
+    remarks: list[Name] | UnsetType = UNSET
+    """The codes of the job's `remarks`, as in `grid show`."""
 
 
 class JobBatch(Struct):
@@ -366,6 +379,8 @@ class Started(Struct):
     """The job's id."""
     was_held: bool
     """True if the job was waiting to hear from its other machines, and no longer does."""
+    is_started: bool = False
+    """True if no working machine fitted the job, and it now starts without waiting for one."""
 
 
 class Reason(Struct):

@@ -183,6 +183,12 @@ class Trust(Struct):
     """Why this machine has no sandbox and whose jobs it runs, or `""` if it has one."""
 
 
+class Members(Struct):
+    """The answer to "capacities", whose rows have only the machines' resources."""
+
+    machines: list[Machine]
+
+
 class Rest(Struct):
     """The answer to "pause" and to "resume"."""
 
@@ -194,6 +200,10 @@ class Rest(Struct):
     """Why the machine rests, for people, or `""` if it doesn't."""
     busy: int
     """The slots that are still in use."""
+    task_slots: int | None = None
+    """Those of them in which tasks run, and not scripts."""
+    scripts: list[Named] = []
+    """The jobs whose scripts keep running on this machine."""
 
 
 class Offer(Struct):

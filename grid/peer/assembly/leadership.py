@@ -43,6 +43,7 @@ from grid.peer.kept.removals import Removals
 from grid.peer.kept.repair import Repair
 from grid.peer.policy.quarantine import Quarantine
 from grid.peer.queue import admission
+from grid.peer.queue.capacities import Capacities
 from grid.peer.queue.dormancy import Dormancy
 from grid.peer.queue.job_queue import JobQueue
 from grid.peer.queue.offers import Offers
@@ -162,15 +163,20 @@ class Leadership:
             nursery,
             self._send,
             lambda: self.job_queue.request_round(),
+            lambda peer, offer: self.capacities.note_offer(peer, offer),
         )
-        placer = Placer(
+        self.capacities: Capacities = Capacities(
+            local.home, local.profile, work.services, mesh, net.outgoing, lambda: net.members.out
+        )
+        self.placer: Placer = Placer(
             self.offers,
             work.services,
             self.led.candidates,
             self.rest_controller.neighbours,
             self._may_run,
+            self.capacities,
         )
-        self.job_queue: JobQueue = JobQueue(placer, self.dormancy)
+        self.job_queue: JobQueue = JobQueue(self.placer, self.dormancy)
         # Ended jobs: finding their files, passing them on for `--after`, and copying or removing
         # them.
         self.holdings = Holdings(jobs, local.archive, local.profile, mesh, net.node, net.fetcher)
@@ -196,7 +202,7 @@ class Leadership:
             verification.check_owners,
             self.reuse.prepare,
             self.retries.make,
-            placer.place,
+            self.placer.place,
         )
 
     def _send(self, peer: PeerId, message: Reserve | Offer) -> None:
@@ -225,6 +231,8 @@ class Leadership:
             wake=lambda job: self.hosted.wake(job),
             may_be_behind=lambda held: self.dormancy.may_be_behind(held),
             snapshot=Snapshots(self._local.jobs, services).answer,
+            awaited=lambda held: self.placer.awaited(held),
+            insist=lambda run: self.job_queue.insist(run),
         )
 
     def _replicas(self, hosted: HostedJobs) -> ReplicaManager:

@@ -111,9 +111,13 @@ class Parts:
             ),
         )
         self.settings = Settings(
-            local.home, profile, work.services, work.helper, lead.rest_controller.apply
+            local.home, profile, work.services, work.helper, self._offer_changed
         )
         self.in_order = [router, *self._list()]
+
+    def _offer_changed(self) -> None:
+        self._lead.rest_controller.apply()
+        self._lead.capacities.announce()
 
     def _list(self) -> list[Part]:
         """Return the parts in the order in which they hear of connections and start their tasks.
@@ -160,6 +164,7 @@ class Parts:
             lead.job_queue,
             lead.dormancy,
             lead.offers,
+            lead.capacities,
             lead.reserving,
             lead.retries,
             lead.adoption,

@@ -101,6 +101,7 @@ class Work:
             trusts=net.access.trusts,
             members=lambda job, spec: self.wheels.members(job, spec),
             wall_s=local.machine.wall_s,
+            started_s=local.profile.started_s,
             name_of=local.names.look_up,
         )
         self.wheels = WheelExchange(self.services, jobs, net.access, net.mesh, local.rng)

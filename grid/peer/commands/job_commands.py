@@ -51,6 +51,7 @@ from grid.peer.commands.downloads import Download, Holders
 from grid.peer.commands.output_stream import OutputStream
 from grid.peer.control import Call, job_in
 from grid.peer.jobs import snapshots
+from grid.peer.jobs.job_answers import STOPPING
 from grid.peer.jobs.queries import HAS_ENDED
 from grid.peer.jobs.submission import script_on
 from grid.peer.kept.reach import add_reach
@@ -58,6 +59,7 @@ from grid.peer.params import bad_request
 from grid.peer.queue.report import report
 from grid.protocol.errors import PeerError
 from grid.protocol.job import FAILED, FINAL, JobId, JobSpec, job_id
+from grid.protocol.lifecycle import Phase
 from grid.scheduler.summary import machines_in
 from grid.storage.blobs.blob import BlobId, BlobMissing, BlobUnavailable, StoreFull
 
@@ -238,17 +240,22 @@ class Commands:
         return [text]
 
     async def start(self, call: Call) -> Started:
-        """Handle `grid start`, which releases a job that waits to hear from its other replicas.
+        """Handle `grid start`, which runs a job that waits for other machines.
 
-        A job waits like that after this machine was off or asleep, because it may have continued
-        elsewhere in the meantime.
+        After this machine was off or asleep, a job waits to hear from its other replicas, because
+        it may have continued elsewhere. A job also waits while no working machine fits it.
         """
         job = job_in(call.params)
         replicas = self.hosted.replicas
         was_held = replicas.awaits_other_replicas(job)
         if was_held:
             replicas.absences.dismiss(job)
-        return Started(job.hex(), was_held)
+            return Started(job.hex(), was_held)
+        phase = (await self.queries.show(job)).phase
+        if phase not in (Phase.QUEUED, Phase.AWAITING_MACHINE):
+            return Started(job.hex(), was_held)
+        is_started, _ = await self.queries.ask(job, "start", {})
+        return Started(job.hex(), was_held, is_started)
 
     async def attach(self, call: Call) -> None:
         """Start a job whose script runs in the client's own process, for `grid.connect()`."""
@@ -501,7 +508,15 @@ class Commands:
 
     async def cancel(self, call: Call) -> Cancelled:
         """Cancel a job of this user. With "force", an admin can cancel any user's job."""
-        return await self.cancellations.cancel(job_in(call.params), bool(call.params.get("force")))
+        while True:
+            try:
+                force = bool(call.params.get("force"))
+                return await self.cancellations.cancel(job_in(call.params), force)
+            # The leader says so only while the job's programs have time left to save their state.
+            except ControlError as error:
+                if error.code != STOPPING:
+                    raise
+                await call.note(error.message)
 
     async def forget(self, call: Call) -> Forgotten:
         """Remove this user's ended job from all machines, and report any that still have a copy."""

@@ -38,7 +38,7 @@ LATEST_MAX: Final = 256
 """The number of cancellations in the small file."""
 REFUSALS: Final = frozenset({"not-owner", "role"})
 """The error codes which say that this machine may not cancel the job."""
-DELAYS: Final = frozenset({"no-leader", "leader-unreachable", "not-final"})
+DELAYS: Final = frozenset({"no-leader", "leader-unreachable", "not-final", "stopping"})
 """The error codes which say that the job can't be cancelled yet."""
 
 

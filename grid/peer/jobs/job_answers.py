@@ -49,6 +49,7 @@ from grid.peer.job_registry import KnownJob
 from grid.peer.jobs.job_rows import JobRows
 from grid.peer.jobs.queue_reasons import why_queued
 from grid.peer.jobs.row_reasons import RowReasons
+from grid.peer.takeover.orderly_stop import running_script
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.wiring import Wiring
 from grid.protocol import answers, codec, limits, listing
@@ -82,6 +83,8 @@ MATCHES_MAX: Final = 8
 REMOVED_HINT: Final = "to get the job's output and files, submit it again"
 ANNOUNCED: Final = "announced"
 """The error code of a peer that doesn't keep a job, but has sent the announcement of its end."""
+STOPPING: Final = "stopping"
+"""The error code of a cancellation that waits for the job's programs to end."""
 DORMANT_METHODS: Final = frozenset({"poll", "show", "explain", "files", "credentials"})
 """The questions that don't wake a dormant job. Workflow tools ask them about all their jobs, so
 waking would open the Raft group of every job in a long queue.
@@ -148,6 +151,10 @@ class JobAnswers:
     """A function that returns True if a dormant job may have gone on without this peer."""
     snapshot: Callable[[JobId], Awaitable[Reply]]
     """The handler of the method "snapshot" (see `grid.peer.jobs.snapshots`)."""
+    awaited: Callable[[HostedJob], str]
+    """A function that names the machines for which a job waits, if they are off or rest."""
+    insist: Callable[[ReplicatedRun], Awaitable[bool]]
+    """The handler of the method "start", which returns True if the job has left the queue."""
 
     def __post_init__(self) -> None:
         self.jobs = self.rows.jobs
@@ -158,6 +165,7 @@ class JobAnswers:
             lambda run: self.machines(run, for_progress),
             self.why_leaderless,
             self.awaits_other_replicas,
+            self.awaited,
         )
 
     def declare(self, wiring: Wiring) -> None:
@@ -246,6 +254,10 @@ class JobAnswers:
                     self.check_cancel(run, asker, bool(params.get("force")))
                     await self._cancel(run)
                 return Cancelled(known_job.life.state), b""
+            case "start":
+                if run is not None:
+                    self.check_cancel(run, asker, False)  # noqa: FBT003
+                return isinstance(run, ReplicatedRun) and await self.insist(run), b""
             case "explain":
                 for_progress = bool(params.get("for_progress"))
                 if run is None or outcome is not None:
@@ -268,6 +280,12 @@ class JobAnswers:
         }
         return description
 
+    async def _why_queued(self, hosted: HostedJob, for_progress: bool) -> list[Reason]:
+        if awaited := self.awaited(hosted):
+            text = f"the job {awaited}. To run it anyway, type: grid start {short_id(hosted.job)}"
+            return [Reason("absent-machine", text)]
+        return why_queued(hosted, self.jobs, await self.machines(hosted, for_progress))
+
     async def _explain(self, run: JobRun, for_progress: bool) -> list[Reason]:
         """Return the reasons why a job that this peer leads, or its tasks, are waiting.
 
@@ -283,7 +301,7 @@ class JobAnswers:
                 and not run.awaits_machine
                 and not run.is_ending
             ):
-                reasons += why_queued(hosted, self.jobs, await self.machines(hosted, for_progress))
+                reasons += await self._why_queued(hosted, for_progress)
             if reasons:
                 return share_reasons + reasons + self.refusing(run.spec)
         own_name = self.jobs.names([self.jobs.me])
@@ -377,8 +395,8 @@ class JobAnswers:
                 return self._show(hosted.job), b""
             # A dormant job has no leader on purpose, so the reason is its place in the queue.
             case "explain" if hosted.dormant is not None and not self.why_leaderless(hosted.job):
-                machines = await self.machines(hosted, bool(params.get("for_progress")))
-                return Explanation(why_queued(hosted, self.jobs, machines)), b""
+                for_progress = bool(params.get("for_progress"))
+                return Explanation(await self._why_queued(hosted, for_progress)), b""
             case "explain":
                 job_state = hosted.replica.job_state if hosted.replica is not None else None
                 return Explanation(leaderless(self.why_leaderless(hosted.job), job_state)), b""
@@ -482,6 +500,9 @@ class JobAnswers:
                     raise ControlError("not-leader", "another peer has become the job's leader")
                 with trio.move_on_after(limits.HEARTBEAT_S):
                     await run.output.updated.park()
+        if run.life.outcome is None and running_script(run):
+            text = f"the job is being stopped, and its programs have {limits.STOP_S:g} s to save"
+            raise ControlError(STOPPING, text, "check the job's state with: grid show JOB")
         if run.life.outcome is None:
             text = "the job was stopped here, but its cancellation isn't final yet"
             raise ControlError("not-final", text, "check the job's state with: grid show JOB")

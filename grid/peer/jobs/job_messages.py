@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, get_args
 
+import trio
 from msgspec.structs import replace
 
 from dht.core.identity import PeerId
@@ -47,10 +48,13 @@ from grid.protocol.messages import (
     Ordered,
     Poke,
     Steal,
+    StopCommands,
     Survey,
 )
 from grid.protocol.signed import Completion
 from grid.replication.replicas import ReplicaManager
+from grid.worker import stopping
+from grid.worker.runner import stop_commands
 from grid.worker.stealing.helper import Helper
 
 
@@ -75,6 +79,7 @@ class JobMessages:
         wiring.message(Poke, lambda peer, poke: self.helper.on_wake_up(JobId(poke.job), peer))
         wiring.request(Steal, self.steal)
         wiring.request(FindBlob, self.find_blob)
+        wiring.request(StopCommands, self._stop_commands)
         wiring.on_up.append(lambda peer, hello: self.helper.up(peer))
         wiring.on_down.append(self.helper.down)
         self.helper.find_here = partial(self.find_blob, self.jobs.me)
@@ -174,11 +179,22 @@ class JobMessages:
         """Give `peer` tasks from this peer's run, or else from those that it holds as a helper."""
         run = self.jobs.run_of(job)
         workspace = self.helper.jobs.get(job)
+        if run is not None and run.is_ending:
+            return Nothing()
         if run is not None and run.helpers is not None:
             return _with_key(await run.helpers.steal(peer, message), run.key)
         if workspace is not None and workspace.remote is not None and workspace.ready.is_set():
             return _with_key(await workspace.remote.steal(peer, message), workspace.key)
         return Nothing(state="final" if self.jobs.is_archived(job) else "")
+
+    async def _stop_commands(self, peer: PeerId, message: StopCommands) -> Nothing:
+        """Stop the commands that run here for the sender, and deliver what they have left."""
+        remotes = [each for each in self.helper.remotes(JobId(message.job)) if each.leader == peer]
+        await stop_commands([remote.runner for remote in remotes], keeps_output=True)
+        with trio.move_on_after(stopping.DELIVERY_S):
+            for remote in remotes:
+                await remote.settled()
+        return Nothing()
 
     async def find_blob(self, peer: PeerId, message: FindBlob) -> Holders:
         """Return the peers that may store a blob of a job that this peer leads.

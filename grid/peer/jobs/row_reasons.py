@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from dht.core.identity import short_id
 from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.phrases import plural
+from grid.peer.hosted_job import HostedJob
 from grid.protocol import queueing
 from grid.protocol.lifecycle import Phase
 from grid.scheduler.obstacles import NOTHING, Machines, in_words
@@ -48,6 +49,7 @@ class RowReasons:
     why_leaderless: Callable[[JobId], str]
     awaits_other_replicas: Callable[[JobId], bool]
     """A function that returns True if a job is held because this machine was off or asleep."""
+    awaited: Callable[[HostedJob], str]
 
     async def add(self, rows: dict[JobId, JobRow]) -> None:
         """Replace each waiting job's row in `rows` by a copy with its reason and queue position.
@@ -77,6 +79,8 @@ class RowReasons:
             return text, False
         if row.waits_for:
             return f"waits for {row.waits_for[0]}", False
+        if (hosted := self.jobs.hosted_job(job)) and (text := self.awaited(hosted)):
+            return text, row.phase == Phase.AWAITING_MACHINE
         needs = queueing.needs_of(job_record.spec)
         if needs_text := in_words(needs):
             needs_text = f" with {needs_text}"

@@ -225,7 +225,7 @@ class Submissions:
             # from the old spec. That is decided anew, but a script that was tied to this machine
             # stays tied to it.
             stays = spec.placement is not None and spec.placement.on == self.mesh.id
-            spec = replace(spec, placement=None)
+            spec = replace(spec, placement=None, is_unreserved=False)
             if is_detached and self.place_detached is not None:
                 spec = await self.place_detached(spec, "here" if stays else script_on(submission))
         except (ControlError, trio.Cancelled):

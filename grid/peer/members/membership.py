@@ -264,6 +264,7 @@ def forget_grid(home: Home) -> None:
         home.roster,
         home.invites,
         home.machines,
+        home.capacities,
         home.admitted,
         home.owners,
         home.out,

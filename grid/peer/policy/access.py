@@ -74,6 +74,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     # `Reserve` gets resources only for a job with a valid signed spec, within its owner's share.
     messages.Reserve: Who.MEMBER,
     messages.Offer: Who.MEMBER,
+    messages.Capacity: Who.MEMBER,
     # An `Ask` is a request about a job, and most kinds change nothing. The three kinds that do
     # ("cancel", "forget" and "fetched") are checked by their handlers.
     messages.Ask: Who.MEMBER,
@@ -121,6 +122,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Beat: Who.WORKER,
     messages.Accepted: Who.WORKER,
     messages.Drop: Who.WORKER,
+    messages.StopCommands: Who.WORKER,
     messages.TaskSaved: Who.WORKER,
     messages.Needs: Who.WORKER,
     messages.Keep: Who.WORKER,

@@ -5,13 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from grid.peer.queue import shared_folders
+
 if TYPE_CHECKING:
     from grid.peer.queue.job_queue import JobQueue
     from grid.peer.rest.scripts import Scripts
     from grid.peer.steps.waiting import Dependencies
     from grid.peer.takeover.kept_scripts import KeptScripts
     from grid.peer.takeover.replicated_run import ReplicatedRun
-    from grid.protocol.job import JobId
+    from grid.protocol.job import JobId, Outcome
 
 
 @dataclass(frozen=True)
@@ -44,6 +46,11 @@ class Admission:
         if run.spec.placement is None or not self.queue.must_queue(run):
             await self.scripts.elected(run)
         await self.queue.admit(run)
+        await shared_folders.note_start(run, self.queue.starts.placer.services)
+
+    async def review(self, run: ReplicatedRun, outcome: Outcome) -> None:
+        """Return unless the script has failed, and goes back to the queue for that."""
+        await shared_folders.requeue_if_lacking(run, outcome, self.queue.starts.placer)
 
     def obstacle(self, job: JobId) -> str:
         """Return why the job's dependencies or their files are unreachable, or ""."""

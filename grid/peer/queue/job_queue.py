@@ -44,15 +44,18 @@ from dht.core.identity import PeerId
 from dht.ticks import next_tick_s
 from grid.peer.queue.plan import Entry, in_order, make_plan
 from grid.peer.queue.reserving import LEASE_S
+from grid.peer.queue.shared_folders import lacking_here
 from grid.peer.queue.starting import Starts, Waiter
+from grid.peer.takeover.leader_log import YES
 from grid.peer.takeover.replicated_run import ReplicatedRun
-from grid.peer.takeover.successors import WIDEN_S
-from grid.protocol import codec, limits, queueing
+from grid.peer.takeover.successors import PAUSE_S_MIN, WIDEN_S
+from grid.protocol import codec, limits, queueing, remarks
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.job import JobId, first_leader
 from grid.protocol.lifecycle import BEGUN, WAITING, Phase, Role
 from grid.protocol.queueing import QueueNote
 from grid.replication.state.events import Noted
+from grid.scheduler.obstacles import in_words
 
 if TYPE_CHECKING:
     from grid.peer.hosted_job import HostedJob
@@ -64,6 +67,8 @@ AWAKE_JOBS: Final = 8
 """The number of queued jobs that keep their leader, so that they can start at once."""
 SWEPT_MAX: Final = 128
 """The number of dormant jobs that are looked at in each `limits.HEARTBEAT_S`."""
+INSIST_S: Final = 2.0
+"""The time that `grid start` waits for a new leader to enter the job into its queue."""
 IDLE_S: Final = 4.0
 """The interval between two rounds while no job waits."""
 NEAR_JOBS: Final = 32
@@ -139,7 +144,9 @@ class JobQueue:
 
     def must_queue(self, run: ReplicatedRun) -> bool:
         """Return True if `admit` would wait for a reservation."""
-        is_exempt = run.replica.job_state.has_calls or self._placer.services.is_local_grid
+        services, state = self._placer.services, run.replica.job_state
+        must_move = queueing.RETURNED_NOTE in state.notes and lacking_here(run.spec, services)
+        is_exempt = (state.has_calls and not must_move) or services.is_local_grid
         return queueing.queues(run.spec) and not is_exempt
 
     async def admit(self, run: ReplicatedRun) -> None:
@@ -154,11 +161,42 @@ class JobQueue:
                 del self.starts.waiters[run.job]
             # Record on which machine the job starts. Without a reservation, that is this one.
             start = self.starts.under_way.get(run.job)
-            machine = (start and start.machine) or self._jobs.me
-            await run.log.commit([_note(queueing.read_note(notes), Phase.STARTING, machine)])
+            reserved = start and start.machine
+            started = _note(queueing.read_note(notes), Phase.STARTING, reserved or self._jobs.me)
+            lacks = "" if reserved else self._without_resources(run, is_insisted=start is None)
+            await run.log.commit([started, *run.log.remark(remarks.UNRESERVED, lacks)])
         # Backdate the run's start by the part of `--timeout` that the job has already used up.
         if (note := queueing.read_note(notes)).phase is not None:
             run.began_s = time.time() - note.elapsed_s(time.time())
+
+    def _without_resources(self, run: ReplicatedRun, *, is_insisted: bool) -> str:
+        """Return the remark about a job that starts without a reservation, or "" if it needs
+        none.
+        """
+        resources = in_words(queueing.needs_of(run.spec))
+        if not resources or not (is_insisted or queueing.is_placed_script(run.spec)):
+            return ""
+        why = "by grid start" if is_insisted else "because no machine with that could start it"
+        return f"the job was started without {resources}, {why}"
+
+    async def insist(self, run: ReplicatedRun) -> bool:
+        """Start a job here if no working machine fits it. Return False for any other job."""
+        held = self._jobs.hosted_job(run.job)
+        if held is None or run.job in self.starts.under_way:
+            return False
+        # A job that was woken for this question has yet to reach `admit`.
+        with trio.move_on_after(INSIST_S):
+            while run.job not in self.starts.waiters and held.life.phase in WAITING:  # noqa: ASYNC110
+                await trio.sleep(PAUSE_S_MIN)
+        await self._offers.survey()
+        is_stuck = held.life.phase is Phase.AWAITING_MACHINE or self._placer.awaited(held)
+        if not is_stuck or (waiter := self.starts.waiters.get(run.job)) is None:
+            return False
+        run.log.propose([Noted(queueing.INSISTED_NOTE, YES)])
+        self._remove(run.job)
+        run.queued(Phase.STARTING)
+        waiter.admitted.set()
+        return True
 
     @contextmanager
     def detaching(self, job: JobId) -> Iterator[None]:
@@ -263,7 +301,7 @@ class JobQueue:
             return False
         self._offers.renew(self._jobs.me)
         # This machine must fit the job, and must not have lately failed to start such a job.
-        if self._jobs.me not in placer.preferred(placer.fitting(held.spec), held.spec):
+        if self._jobs.me not in placer.preferred(placer.fitting(held.spec, held.notes), held):
             return False
         self.starts.begin(held, self._jobs.me)
         return True
@@ -275,7 +313,7 @@ class JobQueue:
         that far, or it is dormant or led elsewhere.
         """
         if waiter := self.starts.waiters.get(held.job):
-            return not waiter.run.is_ending
+            return not (waiter.run.is_ending or waiter.admitted.is_set())
         # After this machine was off, others may have run or cancelled the job. It stays out of the
         # queue until one of them is heard from (`awaits_other_replicas`).
         if held.life.phase not in WAITING or self._replicas.awaits_other_replicas(held.job):
@@ -303,7 +341,8 @@ class JobQueue:
         1. An offer that matters is still awaited. Nothing changes until a later round.
         2. Some machines could start the job. It gets an entry.
         3. Machines are large enough, but all have lately failed to start such a job. It is then
-           started here without a reservation (`Starts.begin_unreserved`).
+           started here without a reservation (`Starts.begin_unreserved`), unless a member that is
+           away may still do better.
         4. No machine fits. The job waits for one, without an entry.
         """
         job = held.job
@@ -329,7 +368,7 @@ class JobQueue:
                 self._record_wait(held, Phase.QUEUED)
             return
         self._entries.pop(job, None)
-        if any_machine_fits:
+        if any_machine_fits and not self._placer.has_absent_member(spec):
             self.starts.begin_unreserved(held)
         if job not in self.starts.under_way:
             self._record_wait(held, Phase.QUEUED if any_machine_fits else Phase.AWAITING_MACHINE)
@@ -353,8 +392,8 @@ class JobQueue:
         # has reached an age that grows with the queue.
         cutoff_s = max(self._offers.resized_s, now_s - MATCH_S_PER_JOB * len(self._matches))
         if match is None or match.at_s <= cutoff_s:
-            fitting = self._placer.fitting(held.spec)
-            match = _Match(self._placer.preferred(fitting, held.spec), now_s)
+            fitting = self._placer.fitting(held.spec, held.notes)
+            match = _Match(self._placer.preferred(fitting, held), now_s)
             # `preferred` leaves out machines that have recently failed to start such a job. They
             # soon get another chance, so such a match is not cached.
             if len(match.machines) < len(fitting):

@@ -60,6 +60,7 @@ class Offers:
     send: Callable[[PeerId, Reserve], None]
     """A function that sends a request to a peer, which may be this one."""
     on_change: Callable[[], None]
+    on_resize: Callable[[PeerId, Offer], None]
     latest: dict[PeerId, Offer] = field(default_factory=dict, init=False)
     resized_s: float = field(default=-math.inf, init=False)
     """The last time at which a machine came, went, or changed what it offers in total."""
@@ -79,6 +80,7 @@ class Offers:
         if peer in self._asked and (old := self.latest.get(peer)) != offer:
             if old is None or (old.total, old.shares) != (offer.total, offer.shares):
                 self.resized_s = trio.current_time()
+                self.on_resize(peer, offer)
             self.latest[peer] = offer
             self._heard.unpark_all()
             self.on_change()

@@ -22,6 +22,7 @@ machines that share /data too. A script without a placement doesn't queue, and s
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
@@ -31,13 +32,18 @@ from msgspec.structs import replace
 
 from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
+from grid.peer.rest import times
 from grid.peer.takeover.readiness import trial_key
-from grid.protocol import limits, queueing
+from grid.protocol import limits, queueing, restarts
 from grid.protocol.job import JobKind, JobSpec, Placement, first_leader, kind_of
-from grid.protocol.messages import Offer
-from grid.replication.placement import MayRun
+from grid.protocol.lifecycle import Phase
+from grid.protocol.queueing import Notes
+from grid.replication.placement import MayRun, Tenure
+from grid.scheduler.obstacles import NAMED_MAX, in_words
 
 if TYPE_CHECKING:
+    from grid.peer.hosted_job import HostedJob
+    from grid.peer.queue.capacities import Capacities, Member
     from grid.peer.queue.offers import Offers
     from grid.peer.rest.neighbours import Neighbours
     from grid.peer.takeover.successors import Candidates
@@ -45,6 +51,9 @@ if TYPE_CHECKING:
 
 UNABLE_S: Final = 30.0
 """A machine that can't start a job is passed over for this long, for all jobs like that one."""
+RESTS_MAX: Final = 2
+"""A script that rests have stopped this often prefers the machines that never rest."""
+NO_NOTES: Final[Notes] = {}
 
 
 @dataclass
@@ -61,6 +70,7 @@ class Placer:
     """
     may_help: MayRun
     """A function that returns True if a peer may run a job's tasks."""
+    capacities: Capacities
     _unable_until_s: BoundedTable[Hashable, float] = field(
         default_factory=lambda: BoundedTable(limits.JOBS_KNOWN_MAX), init=False
     )
@@ -69,7 +79,7 @@ class Placer:
     async def place(self, spec: JobSpec, script_on: str) -> JobSpec:
         """Return a new detached job's spec with its placement, given the value of `--script-on`.
 
-        A script that no machine could ever hold gets none, and so skips the queue. That is decided
+        A script that no member is known to fit gets none, and so skips the queue. That is decided
         once, at submission. If it were decided again later, a whole queue would start on the wrong
         machine whenever the right one restarts.
         """
@@ -86,14 +96,67 @@ class Placer:
             # Only connected machines make offers, so connect to more before giving up.
             await self.candidates.connect_widely()
             await self.offers.survey()
-        return spec_with_placement if self._could_hold(spec_with_placement) else spec
+        if self._could_hold(spec_with_placement):
+            return spec_with_placement
+        return replace(spec, is_unreserved=bool(in_words(queueing.needs_of(spec))))
 
     def _could_hold(self, spec: JobSpec) -> bool:
         """Return True if some machine could reserve the job's resources, now or later."""
-        # This machine doesn't count while it *rests* (runs no tasks). A workstation rests while its
-        # user types, and that user's own script should start at once rather than wait for it.
-        resting = [self.services.me] if self.services.slots.rests_because else []
-        return any(peer not in resting for peer in self.fitting(spec))
+        return bool(self.fitting(spec) or self._absent(spec))
+
+    def _absent(self, spec: JobSpec) -> dict[PeerId, str]:
+        """Return the members that fit a job but are off or too old, each with that in words."""
+        mesh = self.candidates.mesh
+        placement = spec.placement
+        is_script = queueing.is_placed_script(spec)
+        absent = {}
+        for peer, member in self.capacities.fitting(spec).items():
+            if is_script and placement and not self._suits(peer, member, spec, placement):
+                continue
+            can_run = self.may_lead(peer, spec) if is_script else self.may_help(peer, spec)
+            if mesh.hello(peer) is None:
+                absent[peer] = f"has been away since {_moment(member.seen_s)}"
+            # A script that needs only a core loses nothing by starting beside older helpers.
+            elif not can_run and (not is_script or in_words(queueing.needs_of(spec))):
+                absent[peer] = "needs an upgrade of peergrid"
+        return absent
+
+    @staticmethod
+    def _suits(peer: PeerId, member: Member, spec: JobSpec, placement: Placement) -> bool:
+        shows_secrets = not placement.tags or member.certificate.owner == spec.owner
+        return shows_secrets and queueing.meets(peer, member.capacity.offer, placement)
+
+    def awaited(self, held: HostedJob) -> str:
+        """Say which members a job waits for, if all that fit it are off, rest or are too old.
+
+        An example is "waits for gpu1, which has been away since 14:02". Otherwise return "".
+        """
+        if held.life.phase not in (Phase.QUEUED, Phase.AWAITING_MACHINE):
+            return ""
+        rests_since_s = self.neighbours.since_s
+        fitting = self.fitting(held.spec, held.notes)
+        if any(peer not in rests_since_s for peer in fitting):
+            return ""
+        why_by_peer = {peer: f"has rested since {_moment(rests_since_s[peer])}" for peer in fitting}
+        why_by_peer |= self._absent(held.spec)
+        phrases = [
+            f"{self.services.name_of(peer)}, which {why}" for peer, why in why_by_peer.items()
+        ]
+        return f"waits for {', or '.join(phrases[:NAMED_MAX])}" if phrases else ""
+
+    def has_absent_member(self, spec: JobSpec) -> bool:
+        """Return True if a member that is off or too old fits the job."""
+        return bool(self._absent(spec))
+
+    def has_member_with_shares(self, spec: JobSpec) -> bool:
+        """Return True if a member, perhaps this machine, fits the job and has its shared
+        folders.
+        """
+        offers = [member.capacity.offer for member in self.capacities.fitting(spec).values()]
+        own = self.capacities.own()
+        if own.slots and own.total.covers(queueing.needs_of(spec)):
+            offers.append(own)
+        return not all(queueing.missing_shares(spec.placement, each.shares) for each in offers)
 
     def _script_placement(self, spec: JobSpec, script_on: str) -> Placement:
         """Return the constraints on the machine that runs a script.
@@ -120,21 +183,24 @@ class Placer:
         secrets = tuple(tag for tag in tags if tag.startswith("secret:"))
         return Placement(shares=tuple(share.text for share in services.shares), tags=secrets)
 
-    def fitting(self, spec: JobSpec) -> list[PeerId]:
-        """Return the machines that could hold the job's reservation, now or once they are free."""
+    def fitting(self, spec: JobSpec, notes: Notes = NO_NOTES) -> list[PeerId]:
+        """Return the machines that could hold the job's reservation, now or once they are free.
+
+        `notes` are those of the job's log.
+        """
         needs = queueing.needs_of(spec)
         offers = self.offers.latest
         # A machine that only runs tasks or commands need not be fit to host a script.
         if spec.placement is None or kind_of(spec) is JobKind.COMMANDS:
             allowed = [peer for peer in offers if self.may_help(peer, spec)]
         else:
-            allowed = self._script_hosts(spec, spec.placement)
+            allowed = self._script_hosts(spec, spec.placement, notes)
         return [peer for peer in allowed if offers[peer].slots and offers[peer].total.covers(needs)]
 
-    def _script_hosts(self, spec: JobSpec, placement: Placement) -> list[PeerId]:
+    def _script_hosts(self, spec: JobSpec, placement: Placement, notes: Notes) -> list[PeerId]:
         """Return the machines on which a script may start."""
         offers = self.offers.latest
-        hosts = [peer for peer in offers if _meets(peer, offers[peer], placement)]
+        hosts = [peer for peer in offers if queueing.meets(peer, offers[peer], placement)]
         if placement.tags:
             # A machine shows its secrets only to jobs that it trusts.
             hosts = [peer for peer in hosts if self._has_same_owner(peer, spec)]
@@ -144,8 +210,10 @@ class Placer:
             default_host != self.services.me
             and default_host not in self.candidates.mesh.connected()
         )
-        if is_default_host_gone and not any(offers[peer].slots for peer in hosts):
-            # The job must outlive its submitter, so any machine may take it over.
+        has_no_host = is_default_host_gone and not any(offers[peer].slots for peer in hosts)
+        if has_no_host and queueing.RETURNED_NOTE not in notes:
+            # The job must outlive its submitter, so any machine may take it over. If it fails there
+            # for lack of a folder, it comes back (see `shared_folders.py`).
             hosts = list(offers)
         return [peer for peer in hosts if self.may_lead(peer, spec)]
 
@@ -155,8 +223,11 @@ class Placer:
         # old. Unlike `may_help`, `candidates.may_run` asks whether the peer may lead the job.
         return self.offers.takes_reservations(peer) and self.candidates.may_run(peer, spec)
 
-    def preferred(self, peers: Iterable[PeerId], spec: JobSpec) -> tuple[PeerId, ...]:
+    def preferred(self, peers: Iterable[PeerId], held: HostedJob) -> tuple[PeerId, ...]:
         """Return those of `peers` that have not failed to start such a job, the best one first."""
+        spec = held.spec
+        causes = [each.why for each in restarts.read_note(held.notes).latest]
+        avoids_rests = causes.count(restarts.RESTED) >= RESTS_MAX
         submitter = first_leader(spec)
         # Jobs with the same `trial_key` need the same software and sandbox to start.
         key = trial_key(spec)
@@ -169,6 +240,7 @@ class Placer:
             # The criteria are in order of importance, and False or a lower number is better.
             return (
                 not self.offers.takes_reservations(peer),  # Its release is too old.
+                avoids_rests and self.neighbours.tenure(peer) != Tenure.STEADY,
                 is_avoided,
                 self.neighbours.reluctance(peer, spec),
                 not self._has_same_owner(peer, spec),
@@ -189,22 +261,5 @@ class Placer:
         return self.candidates.mesh.owner_of(peer) == spec.owner
 
 
-def _meets(peer: PeerId, offer: Offer, placement: Placement) -> bool:
-    """Return True if a machine is the one that `placement` names, or else has all it asks for."""
-    if placement.on:
-        return peer == placement.on
-    has_shares = all(_has_share(offer, share) for share in placement.shares)
-    return has_shares and all(tag in offer.tags for tag in placement.tags)
-
-
-def _has_share(offer: Offer, wanted: str) -> bool:
-    """Return True if a machine shares this folder or one above it, with at least its rights.
-
-    A share is "PATH" if it is read-only, and otherwise "PATH:rw". So "/data:rw" covers "/data/a".
-    """
-    for share in offer.shares:
-        folder = share.removesuffix(":rw").rstrip("/")
-        has_rights = share.endswith(":rw") or not wanted.endswith(":rw")
-        if has_rights and f"{wanted.removesuffix(':rw')}/".startswith(f"{folder}/"):
-            return True
-    return False
+def _moment(time_s: float) -> str:
+    return times.in_words(time_s, time.time())

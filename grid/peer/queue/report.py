@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 from msgspec.structs import replace
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, short_id
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import plural, series, warning_note
 from grid.peer.queue.placement import Placer
@@ -70,7 +70,9 @@ async def report(held: HostedJob, script_on: str, placer: Placer, queries: JobQu
         while held.life.phase in BEGUN and kind_of(held.spec) is JobKind.SCRIPT:
             await held.output.updated.park()
     notes = _placement_notes(placer, held.spec, script_on, waits=held.life.phase is Phase.QUEUED)
-    if held.life.phase in (Phase.AWAITING_MACHINE, Phase.INTERRUPTED):
+    if placer.awaited(held):
+        notes.append(f"to run it anyway, type: grid start {short_id(held.job)}")
+    elif held.life.phase in (Phase.AWAITING_MACHINE, Phase.INTERRUPTED):
         with trio.move_on_after(START_S), suppress(ControlError):
             explanation, _ = await queries.ask(held.job, "explain", {})
             # The first reason only repeats the status.
@@ -81,6 +83,8 @@ async def report(held: HostedJob, script_on: str, placer: Placer, queries: JobQu
 def _status(held: HostedJob, placer: Placer) -> str:
     if held.life.outcome is not None:
         return _ending(held, held.life.outcome)
+    if awaited := placer.awaited(held):
+        return awaited
     match held.life.phase:
         case Phase.AWAITING_DEPENDENCIES:
             dependencies = held.pending_dependencies() or held.spec.after

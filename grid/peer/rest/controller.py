@@ -29,12 +29,15 @@ import trio
 from dht.core.identity import PeerId
 from dht.supervision import Supervisor
 from grid.ipc.answers.machines import Rest
+from grid.ipc.answers.values import Named
 from grid.peer.control import Call
 from grid.peer.rest.departure import Departure, Leave
 from grid.peer.rest.neighbours import Neighbours
 from grid.peer.rest.reasons import Pause, Reason, Reasons
 from grid.peer.rest.scripts import Scripts
+from grid.peer.takeover.orderly_stop import running_script
 from grid.peer.takeover.replicated_run import ReplicatedRun
+from grid.protocol.job import JobKind, kind_of
 from grid.protocol.messages import Resting
 
 if TYPE_CHECKING:
@@ -132,7 +135,8 @@ class RestController:
         # trio's clock, which stops during a suspend, so it is converted again on each call.
         if self._departure is not None:
             left_s = self._departure.closes_s - self._machine.wall_s()
-            self._slots.closes_s = trio.current_time() + left_s
+            is_hurried = self._departure.hurry.is_set()
+            self._slots.closes_s = trio.current_time() + (0.0 if is_hurried else left_s)
         # A reason with an empty `text` means that the machine works, and restarts the slots.
         if (reason := self._reasons.current()) != self._reason:
             self._reason = reason
@@ -148,8 +152,13 @@ class RestController:
             run.copies.set_departing(self.neighbours.departing)
             if isinstance(run, ReplicatedRun):
                 self._tell_who_rests(run)
-                if reason.text:
+                if self._gives_scripts_up:
                     self.scripts.offer(run)
+
+    @property
+    def _gives_scripts_up(self) -> bool:
+        reason = self._reason
+        return bool(reason.text) and (self._profile.is_draining or not reason.lets_tasks_finish)
 
     def _tell_who_rests(self, run: ReplicatedRun) -> None:
         """Tell a job to expect no work from the resting machines that might otherwise help it.
@@ -179,7 +188,8 @@ class RestController:
         """Rest until the Unix time in the parameter "until_s", or else until `resume`.
 
         Running tasks are stopped and queued again, and the answer waits up to `ENDED_S` for that.
-        With the parameter "finish", they run to their end, and the answer comes at once.
+        With the parameter "finish", they and the scripts run to their end, and the answer comes at
+        once.
         """
         self._set_pause(Pause(call.params.get("until_s"), bool(call.params.get("finish"))))
         freed = trio.lowlevel.ParkingLot()
@@ -216,4 +226,12 @@ class RestController:
     def _describe(self) -> Rest:
         pause = self._reasons.pause
         until_s = pause.until_s if pause else None
-        return Rest(pause is not None, until_s, self._reason.text, self._slots.busy)
+        staying = [
+            Named(run.job.hex(), run.spec.name)
+            for run in self._jobs.runs()
+            if isinstance(run, ReplicatedRun) and kind_of(run.spec) is JobKind.SCRIPT
+            if running_script(run) and (self.scripts.stays(run) or not self._gives_scripts_up)
+        ]
+        task_slots = sum(runner.busy for runner in self._slots.runners)
+        busy = self._slots.busy
+        return Rest(pause is not None, until_s, self._reason.text, busy, task_slots, staying)

@@ -11,6 +11,7 @@ machine, one that rests, and one that is about to leave.
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -42,6 +43,8 @@ class Neighbours:
     outgoing: OutgoingQueue
     states: dict[PeerId, Resting] = field(default_factory=dict)
     """The state of each of these machines that does not work."""
+    since_s: dict[PeerId, float] = field(default_factory=dict)
+    """The Unix time at which this peer learned that each of them rests."""
 
     @property
     def departing(self) -> list[PeerId]:
@@ -52,8 +55,10 @@ class Neighbours:
         """Record a machine's state. Call this without one to forget a peer."""
         if state.rests:
             self.states[peer] = state
+            self.since_s.setdefault(peer, time.time())
         else:
             self.states.pop(peer, None)
+            self.since_s.pop(peer, None)
 
     def announce(self, state: Resting) -> None:
         """Record this machine's state, and send it to the connected peers if it has changed."""
@@ -72,6 +77,12 @@ class Neighbours:
         if self.mesh.supports(peer, features.REST):
             self.outgoing.post(peer, state)
 
+    def tenure(self, peer: PeerId) -> Tenure | None:
+        """Return how steadily this machine or a connected one works, and None for any other."""
+        if peer == self.mesh.id:
+            return self.profile.tenure
+        return placement.tenure(hello.info) if (hello := self.mesh.hello(peer)) else None
+
     def reluctance(self, peer: PeerId, spec: JobSpec) -> int:
         """Return a number that is lower for a machine that is better suited to run a job's script.
 
@@ -80,13 +91,8 @@ class Neighbours:
         connected always gets the worst value.
         """
         state = self.states.get(peer, WORKING)
-        if peer == self.mesh.id:
-            tenure = self.profile.tenure
-        elif hello := self.mesh.hello(peer):
-            tenure = placement.tenure(hello.info)
-        else:
-            return DEPARTS
-        if state.departs:
+        tenure = self.tenure(peer)
+        if tenure is None or state.departs:
             return DEPARTS
         is_owners = self.mesh.owner_of(peer) == spec.owner
         if peer == first_leader(spec) or (is_owners and tenure != Tenure.BORROWED):

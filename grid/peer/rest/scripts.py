@@ -8,6 +8,7 @@ change of leader restarts the script.
 
 - The leader resigns only in favour of a voter that has shown that it can start the job. Without
   such a voter it keeps the job, so the job is never left without a leader.
+- A script that has made no call is first stopped in order, so that it can save its state.
 - The successor must have a strictly lower penalty (`Neighbours.reluctance`), so no two machines
   pass a job back and forth.
 """
@@ -25,6 +26,7 @@ from dht.supervision import Nursery
 from grid.peer.rest.neighbours import Neighbours
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.successors import Search
+from grid.protocol import restarts
 from grid.protocol.job import JobId, JobSpec
 
 ELECTED_S: Final = 5.0
@@ -51,6 +53,10 @@ class Scripts:
         if self._has_better_voter(run):
             with trio.move_on_after(ELECTED_S):
                 await self._pass_on(run)
+
+    def stays(self, run: ReplicatedRun) -> bool:
+        """Return True if no machine with a copy of the job is better suited than this one."""
+        return not self._has_better_voter(run)
 
     def offer(self, run: ReplicatedRun) -> None:
         """Start to look for a successor, unless a search is running or none could succeed."""
@@ -88,14 +94,20 @@ class Scripts:
         neighbours = self.neighbours
         candidates = replace(run.candidates, may_run=partial(self._is_better, run))
         search = Search(candidates, run.replica)
+        is_stopped = False
         while not (run.abandoned or run.is_ending or run.life.outcome):
             await search.ask()
             works_again = while_resting and not neighbours.profile.slots.rests_because
-            if search.is_exhausted or works_again:
-                return
+            if search.is_exhausted or (works_again and not is_stopped):
+                break
             ready = {peer: neighbours.reluctance(peer, run.spec) for peer in search.ready_voters}
+            if ready and while_resting and not is_stopped:
+                is_stopped = await run.stop_script(restarts.RESTED)
             if ready and not run.is_ending:
                 await run.log.hand_over(
                     [peer for peer in ready if ready[peer] == min(ready.values())]
                 )
             await search.pause()
+        # The successor has gone while the script was being stopped, so it starts here again.
+        if is_stopped and not (run.abandoned or run.is_ending):
+            run.replica.resign()

@@ -49,6 +49,7 @@ from dht.ticks import next_tick
 from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import ControlError
+from grid.ipc.patterns import unfinished_folder
 from grid.ipc.phrases import first_few
 from grid.peer.archive.archive import REMOVED
 from grid.peer.asking import for_each
@@ -315,7 +316,12 @@ class _Wait:
             # `merged` starts with the job's own files, and gets those of each dependency in turn.
             merged = await in_thread(Inheritance, spec, await self._path(spec.code), own_inputs)
             for dependency, description, outcome in dependencies:
-                files = await self._files_of(outcome)
+                unfinished = unfinished_folder(dependency.job.hex())
+                files = [
+                    file
+                    for file in await self._files_of(outcome)
+                    if not file.name.startswith(unfinished)
+                ]
                 links = (file for file in files if stat.S_ISLNK(file.mode or 0))
                 targets = {file.name: await self._target_of(file) for file in links}
                 removed = listing.unpack_removed(outcome.removed)

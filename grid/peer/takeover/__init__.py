@@ -8,6 +8,8 @@ machine can run the job. The machine may lack the job's Python version, for exam
 - `leader_log.py` writes to the job's log while no script runs, and passes the leadership on.
 - `machine_wait.py` holds a job that can't start on its leader, and hands it over.
 - `minority_failures.py` decides whether a failure without most replicas is final.
+- `orderly_stop.py` gives the job's programs SIGTERM, and time to save, before they are ended.
+- `attempts.py` tells the user each time that the script starts again.
 - `successors.py` searches for another machine that can start the job.
 - `readiness.py` finds out whether this machine can start a job, by trying.
 - `kept_scripts.py` keeps a script without calls running through an election.

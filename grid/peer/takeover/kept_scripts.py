@@ -176,7 +176,7 @@ def _may_keep(script: Script, replica: Replica, epoch: int) -> bool:
     With `--strict` it never may, because the majority could start it elsewhere meanwhile.
     """
     # A leader that has resigned in this epoch has given the job up on purpose.
-    if replica.spec.options.strict or replica.resigned_term == epoch:
+    if replica.spec.options.strict or replica.resigned_term == epoch or script.is_stopped:
         return False
     # The replica has failed, or its disk is refusing writes.
     if replica.stuck or replica.stop_reason in (StopReason.FAILED, StopReason.BROKEN):

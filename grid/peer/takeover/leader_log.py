@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from dht.core.identity import PeerId
 from grid.peer.takeover.detach_wait import DURABLE_S
+from grid.protocol import remarks
 from grid.protocol.errors import NotLeadingError
 from grid.replication.state.events import JobEvent, Noted, Told
 
@@ -61,6 +62,11 @@ class LeaderLog:
         data = "".join(f"grid: {line}\n" for line in lines).encode(errors="backslashreplace")
         stderr_length = state.output_length[2]
         return [Told(key, stderr_length, data)] if data and key not in state.told else []
+
+    def remark(self, code: str, text: str) -> list[JobEvent]:
+        """Return the event that gives a remark this text, or none if the log has that already."""
+        key, value = remarks.key(code), text.encode(errors="backslashreplace")
+        return [] if self.replica.job_state.notes.get(key, b"") == value else [Noted(key, value)]
 
     async def await_copies(self) -> None:
         """On the job's first leader, wait until other replicas have the job's files.

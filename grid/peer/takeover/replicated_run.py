@@ -24,7 +24,8 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Description, Reason
-from grid.peer.takeover import in_place, kept_scripts, late_claims, minimum_version
+from grid.peer.takeover import in_place, kept_scripts, late_claims, minimum_version, orderly_stop
+from grid.peer.takeover.attempts import Attempts
 from grid.peer.takeover.kept_scripts import KeptScripts
 from grid.peer.takeover.leader_log import NO, STARTABLE, YES, LeaderLog, note_startable
 from grid.peer.takeover.machine_wait import FailedAttempts, MachineWait
@@ -38,7 +39,9 @@ from grid.protocol.job import (
     FAILED,
     RUNNING,
     JobId,
+    JobKind,
     Outcome,
+    kind_of,
 )
 from grid.protocol.lifecycle import Event, Phase
 from grid.protocol.messages import Claims, Completed, Message
@@ -69,6 +72,9 @@ class Admitter(Protocol):
 
     async def await_turn(self, run: ReplicatedRun) -> None:
         """Wait for the job's dependencies and its queue. The job may be passed on meanwhile."""
+
+    async def review(self, run: ReplicatedRun, outcome: Outcome) -> None:
+        """Return unless the script has failed, and goes back to the queue for that."""
 
     def obstacle(self, job: JobId) -> str:
         """Return why the job's dependencies or their files are unreachable, or ""."""
@@ -104,6 +110,7 @@ class ReplicatedRun(JobRun):
         self._failed = FailedAttempts()
         self._was_running = life.state == RUNNING
         """True if an earlier leader had announced the job as running."""
+        self._attempts: Attempts | None = None
         self._has_timer = False
         self._awaits_folder = False
         self._may_start: trio.Event | None = None
@@ -233,6 +240,7 @@ class ReplicatedRun(JobRun):
                     async with self._keeping_files(place):
                         await self._await_earlier_work(place)
                         outcome = await self._run_script(place)
+                        await self._admission.review(self, outcome)
                     await self.conclusion.write_if_room(outcome, self.execution)
                     return outcome
                 finally:
@@ -300,6 +308,11 @@ class ReplicatedRun(JobRun):
             # The time under earlier leaders counts too.
             elapsed_s = max(0.0, time.time() - self.began_s) if self.epoch > 1 else 0.0
             execution.nursery.start_soon(self._time_out, timeout_s, elapsed_s)
+        if kind_of(self.spec) is JobKind.SCRIPT and (recorder := execution.recorder):
+            state, mesh = self.replica.job_state, self.candidates.mesh
+            self._attempts = Attempts(state, recorder, self._services, mesh)
+            self._attempts.begin(is_adopted=self.script is not None)
+            execution.nursery.start_soon(self._attempts.keep_current)
         if not self._can_move:
             return await execution.run_script(place, self.conclusion.postpone)
         # A full or broken disk looks like an ordinary error of a task or the script. `blame` takes
@@ -315,6 +328,35 @@ class ReplicatedRun(JobRun):
                 self._failed = self._failed._replace(exit_code=outcome.exit_code)
                 raise error
         return outcome
+
+    # ---- stopping in order ----
+
+    def _interrupt(self, *, is_orderly: bool) -> None:
+        async def stop_and_cancel() -> None:
+            await orderly_stop.stop_job(self, self._services, self.candidates.mesh)
+            self._scope.cancel()
+
+        if is_orderly and orderly_stop.running_script(self):
+            self._services.nursery.start_soon(stop_and_cancel)
+        else:
+            self._scope.cancel()
+
+    async def stop_script(self, why: str) -> bool:
+        """Stop a script without calls in order, because this machine gives the job up.
+
+        `why` says what the machine does, such as `restarts.RESTED`. If True is returned, the run
+        stands still, and the caller must see to it that the leadership ends.
+        """
+        if self.is_ending or not orderly_stop.running_script(self):
+            return False
+        is_stopped = await orderly_stop.stop_script(self, self._services)
+        await self.end_attempt(why)
+        return is_stopped
+
+    async def end_attempt(self, why: str) -> None:
+        """Record why the script is going to start again."""
+        if self._attempts is not None:
+            await self._attempts.end(why)
 
     # ---- failures of this machine ----
 

@@ -175,6 +175,11 @@ class DriverOutput(Extension):
                 unlogged_bytes = tail.data[_script_length(self._job_state, fd) - tail.first :]
                 self._recorder.add_output(fd, bytes(unlogged_bytes))
 
+    @property
+    def is_catching_up(self) -> bool:
+        """True while the script repeats output that users have already seen."""
+        return any(each.is_repeating for fd, each in self._filters.items() if fd == 1)
+
     def can_continue(self, job_state: JobState) -> bool:
         """Return True if the tails still hold all output that is missing from `job_state`."""
         return not self._has_failed and all(

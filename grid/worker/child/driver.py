@@ -124,9 +124,11 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
         comparer = Comparer(channel.send)
 
     def take(message: Any, body: Any) -> None:
-        """Handle the peer's requests to print the stacks, or to compare arguments."""
+        """Handle the peer's requests to print the stacks, to stop, or to compare arguments."""
         if type(message) is wire.DumpStack:
             stacks.dump()
+        elif type(message) is wire.Stop:
+            session.stop_order = message
         elif comparer is not None:
             comparer.take(message, body)
 

@@ -103,6 +103,8 @@ class ForkServerLoop:
         self._children: dict[int, int] = {}  # pid → child number
         self._unreported: dict[int, control.Exited] = {}
         """The exits of children, by pid, while their descendants are being killed."""
+        self._terminated: set[int] = set()
+        """The numbers of the children whose descendants may outlive them, to save their state."""
         self._expires_s = math.inf
         """The time on `BOOT_CLOCK` at which all children are killed. `Expire` sets it."""
         self._poll = select.poll()
@@ -193,7 +195,13 @@ class ForkServerLoop:
         if isinstance(order, control.Expire):
             self._expires_s = order.time_s
             return None
+        if isinstance(order, control.Terminate):
+            self._terminate(order.child)
+            return None
         if isinstance(order, control.Kill):
+            self._terminated.discard(order.child)
+            if self._unreported:
+                self._kill_descendants()
             pid = self._pids.get(order.child)
             # The child has not been reaped yet, so its process id can't have been reused.
             if pid is not None:
@@ -228,6 +236,18 @@ class ForkServerLoop:
             self._report(control.Forked(order.child, pid))
         return None
 
+    def _terminate(self, child: int) -> None:
+        if (pid := self._pids.get(child)) is None:
+            return
+        own_children = processes.children(self.pid)
+        orphans = [each for each in own_children if processes.mark_of(each) == pid]
+        # Without a list of processes, survivors could not be found again.
+        if own_children:
+            self._terminated.add(child)
+        for group in processes.groups_of([pid, *orphans]):
+            with contextlib.suppress(OSError):
+                os.killpg(group, signal.SIGTERM)
+
     def _reap(self) -> None:
         # `reap` first calls `_kill_group` with the pid of the process that has exited.
         while ended := processes.reap(self._kill_group):
@@ -254,7 +274,8 @@ class ForkServerLoop:
                 # in an unused resource limit, which descendants inherit (`set_mark`). That fails if
                 # an administrator has lowered the limit, so the session id is compared too.
                 for ancestor in exits.keys() & {processes.mark_of(pid), os.getsid(pid)}:
-                    os.kill(pid, signal.SIGKILL)
+                    if exits[ancestor].child not in self._terminated:
+                        os.kill(pid, signal.SIGKILL)
                     self._unreported[ancestor] = exits[ancestor]
         for pid, report in exits.items():
             if pid not in self._unreported:
@@ -263,7 +284,7 @@ class ForkServerLoop:
     def _kill_group(self, pid: int) -> None:
         # Adopted orphans are skipped, because only a forked child is known to lead its own process
         # group.
-        if pid in self._children:
+        if pid in self._children and self._children[pid] not in self._terminated:
             _kill(pid, os.killpg)
 
 

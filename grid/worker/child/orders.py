@@ -68,6 +68,15 @@ class Expire(wire.Message, tag=5, frozen=True):
     time_s: float
 
 
+class Terminate(wire.Message, tag=6, frozen=True):
+    """An order to send SIGTERM to a child and its descendants.
+
+    The child's exit is reported only once all of them have ended, or `Kill` has ended them.
+    """
+
+    child: int
+
+
 class Hello(wire.Message, tag=20, frozen=True):
     """A report that the fork server is ready for orders."""
 
@@ -107,7 +116,7 @@ class Fill(wire.Message, tag=24, frozen=True):
     """
 
 
-Order: TypeAlias = Fork | Kill | Find | Filled | Expire
+Order: TypeAlias = Fork | Kill | Terminate | Find | Filled | Expire
 Report: TypeAlias = Hello | Forked | Exited | Found | Fill
 order_decoder: msgpack.Decoder[Order] = msgpack.Decoder(Order)
 report_decoder: msgpack.Decoder[Report] = msgpack.Decoder(Report)

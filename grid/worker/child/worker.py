@@ -150,6 +150,8 @@ class Worker:
             limit_allocations(message.size)
         elif kind is wire.DumpStack:
             stacks.dump()
+        elif kind is wire.Stop:
+            self._session.stop_order = message
         elif kind is wire.Forget:
             self._tasks.loader.forget(message.fn)
 

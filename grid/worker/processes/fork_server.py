@@ -304,7 +304,7 @@ class ForkServer:
             self._report_wait.cancel()
         self.send(orders.Kill(number))
 
-    def send(self, order: orders.Kill | orders.Filled | orders.Expire) -> None:
+    def send(self, order: orders.Kill | orders.Terminate | orders.Filled | orders.Expire) -> None:
         """Send an order that has no answer."""
         try:
             orders.send_order(self._socket, order, [])

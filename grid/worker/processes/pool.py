@@ -571,7 +571,8 @@ class JobProcesses:
             child.root = setup.code
             child.machine = setup.name
             child.share_bytes = share_bytes
-            child.on_fork(pid, functools.partial(server.kill, number))
+            terminate = functools.partial(server.send, orders.Terminate(number))
+            child.on_fork(pid, functools.partial(server.kill, number), terminate)
             # Drop the closed ones, so that the list doesn't grow with every worker that ever ran.
             self._children_to_close = [
                 other for other in self._children_to_close if not other.closed

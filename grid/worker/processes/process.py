@@ -77,6 +77,8 @@ class Child(ChildChannel):
         self._stack_lock = trio.Lock()
         self._kill: Callable[[], None] = lambda: None
         """A function that kills the process. `on_fork` assigns it once the process exists."""
+        self.terminate: Callable[[], None] = lambda: None
+        """A function that sends SIGTERM to the process and its descendants."""
 
     def rss_bytes(self) -> int:
         """Measure the resident memory of the process and its descendants, without mapped files."""
@@ -201,10 +203,11 @@ class Child(ChildChannel):
         if self.stack_file is not None:
             self.stack_file.close()
 
-    def on_fork(self, pid: int, kill: Callable[[], None]) -> None:
-        """Record the new process's id, and the function that kills it. Called by the pool."""
+    def on_fork(self, pid: int, kill: Callable[[], None], terminate: Callable[[], None]) -> None:
+        """Record the new process's id, and the functions that end it. Called by the pool."""
         self.pid = pid
         self._kill = kill
+        self.terminate = terminate
 
     def on_exit(self, status: int | None) -> None:
         """Record that the process has exited. Called by the pool."""

@@ -1,0 +1,170 @@
+"""Remembers what each member offers in total, also while that machine is off.
+
+A job must not start without its GPU merely because the machine that has one is rebooting. Each peer
+therefore tells the others its `Capacity` when it connects, and whenever that changes. They save it
+in their homes. For a peer of an earlier release, its latest offer to this peer's queue is saved.
+
+A revoked machine doesn't count, and neither does a borrowed one whose time is up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+from msgspec.structs import replace
+
+from dht.core.bounded import BoundedTable
+from dht.core.identity import PeerId
+from dht.core.membership import Certificate
+from grid.ipc.answers.machines import Gpu, Machine, Members, SlotUse
+from grid.peer.members.directory import MET_MAX, SAVE_S
+from grid.protocol import codec, features, policy, queueing
+from grid.protocol.job import JobSpec
+from grid.protocol.messages import Capacity, Offer
+from grid.protocol.resources import GPUS_MAX
+from grid.replication import aside, placement
+from grid.storage.disk import write_file
+
+if TYPE_CHECKING:
+    from grid.peer.control import Call
+    from grid.peer.home import Home
+    from grid.peer.members.profile import Profile
+    from grid.peer.wiring import Wiring
+    from grid.transport.mesh import Mesh
+    from grid.transport.outgoing import OutgoingQueue
+    from grid.worker.workspace import Services
+
+OFFER_BYTES_MAX: Final = 8 << 10
+"""A larger offer is not remembered, so that no member can fill this machine's memory or disk."""
+
+
+class Member(codec.Struct, frozen=True):
+    """What this peer last heard from another machine."""
+
+    certificate: Certificate
+    info: bytes
+    """The `info` of its hello, which says whose jobs it runs and whether it is borrowed."""
+    capacity: Capacity
+    seen_s: codec.Time
+    """The last Unix time at which it was connected."""
+
+
+class Capacities:
+    """The other members' capacities. `revoked` returns the machines that are out of the grid."""
+
+    def __init__(
+        self,
+        home: Home,
+        profile: Profile,
+        services: Services,
+        mesh: Mesh,
+        outgoing: OutgoingQueue,
+        revoked: Callable[[], Container[bytes]],
+    ) -> None:
+        self._home = home
+        self._profile = profile
+        self._services = services
+        self._mesh = mesh
+        self._outgoing = outgoing
+        self._revoked = revoked
+        self._unsaved = trio.Event()
+        self._members = BoundedTable[PeerId, Member](MET_MAX)
+        self._members.update(aside.read(home.path, home.capacities, _decode) or ())
+
+    def declare(self, wiring: Wiring) -> None:
+        """Exchange capacities with each peer that connects, and save them."""
+        wiring.message(Capacity, self.note)
+        wiring.on_up.append(lambda peer, hello: self._tell(peer))
+        wiring.on_down.append(self._note_absence)
+        wiring.methods(self.capacities)
+        wiring.task(self._save)
+
+    def own(self) -> Offer:
+        """Return what this machine offers in total, even while it rests."""
+        slots = self._services.slots
+        shares = tuple(share.text for share in self._services.shares)
+        tags = tuple(sorted(slots.tags))
+        return Offer(slots.total, slots.memory_bytes, len(slots.gpus.devices), tags, shares=shares)
+
+    def announce(self) -> None:
+        """Tell the connected peers that this machine's capacity has changed."""
+        for peer in self._mesh.connected():
+            self._tell(peer)
+
+    def _tell(self, peer: PeerId) -> None:
+        if self._mesh.supports(peer, features.ORDERLY):
+            self._outgoing.post(peer, Capacity(self.own(), self._profile.options.until_s or 0.0))
+
+    def note_offer(self, peer: PeerId, offer: Offer) -> None:
+        """Remember the total in the offer of a peer that is too old to tell its capacity."""
+        if offer.slots and not self._mesh.supports(peer, features.ORDERLY):
+            total = Offer(offer.slots, offer.memory_bytes, offer.gpus, offer.tags)
+            self.note(peer, Capacity(replace(total, shares=offer.shares)))
+
+    def note(self, peer: PeerId, capacity: Capacity) -> None:
+        """Remember the capacity of a connected peer."""
+        hello = self._mesh.hello(peer)
+        if hello is not None and len(codec.encode(capacity)) <= OFFER_BYTES_MAX:
+            member = Member(hello.chain[-1], hello.info, capacity, self._services.wall_s())
+            self._members.renew(peer, member)
+            self._unsaved.set()
+
+    def _note_absence(self, peer: PeerId) -> None:
+        if member := self._members.get(peer):
+            self._members[peer] = replace(member, seen_s=self._services.wall_s())
+            self._unsaved.set()
+
+    async def _save(self) -> None:
+        while True:
+            await self._unsaved.wait()
+            try:
+                await trio.sleep(SAVE_S)
+            finally:
+                self._unsaved = trio.Event()
+                with suppress(OSError), trio.CancelScope(shield=True):
+                    if self._home.joined:
+                        data = codec.encode(list(self._members.items()))
+                        await trio.to_thread.run_sync(write_file, self._home.capacities, data)
+
+    def _current(self) -> Iterator[tuple[PeerId, Member]]:
+        """Yield the members that have slots, and that are here or may come back."""
+        for peer, member in self._members.items():
+            is_borrowed = placement.tenure(member.info) is placement.Tenure.BORROWED
+            is_over = is_borrowed and member.capacity.until_s < self._services.wall_s()
+            is_out = peer in self._revoked() or (is_over and not self._mesh.hello(peer))
+            if member.capacity.offer.slots and not is_out:
+                yield peer, member
+
+    def fitting(self, spec: JobSpec) -> dict[PeerId, Member]:
+        """Return the other members that could hold a job, whether or not they work at present."""
+        needs = queueing.needs_of(spec)
+        return {
+            peer: member
+            for peer, member in self._current()
+            if member.capacity.offer.total.covers(needs)
+            and policy.refusal(member.certificate, placement.policy(member.info), spec) is None
+        }
+
+    async def capacities(self, call: Call) -> Members:
+        """Return the resources of this machine and of all members that have slots."""
+        offers = {peer: member.capacity.offer for peer, member in self._current()}
+        return Members([_row(*each) for each in (offers | {self._mesh.id: self.own()}).items()])
+
+
+def _row(peer: PeerId, offer: Offer) -> Machine:
+    gpus = [Gpu(str(number), "", 0) for number in range(min(offer.gpus, GPUS_MAX))]
+    return Machine(
+        peer.hex(),
+        "",
+        slots=SlotUse(offer.slots),
+        tags=[*offer.tags],
+        memory_bytes=offer.memory_bytes,
+        gpus=gpus,
+    )
+
+
+def _decode(data: bytes) -> list[tuple[PeerId, Member]]:
+    return codec.decode(data, list[tuple[PeerId, Member]])

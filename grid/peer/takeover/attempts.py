@@ -1,0 +1,102 @@
+"""Tells the user each time that a job's script starts again: when, where, why, and at what cost.
+
+A machine that loses power can say none of that. The job's log therefore has a note (a key and a
+value) about the script's present attempt, which the leader renews while the script runs. Whoever
+starts the script next finds the note, and records the restart (`grid.protocol.restarts`).
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+from msgspec.structs import replace
+
+from dht.core.identity import PeerId
+from grid.protocol import codec, restarts
+from grid.protocol.errors import NotLeadingError
+
+if TYPE_CHECKING:
+    from grid.replication.state.job_state import JobState
+    from grid.scheduler.recorder import EventRecorder
+    from grid.transport.mesh import Mesh
+    from grid.worker.workspace import Services
+
+NOTE: Final = "attempt"
+RENEW_S_MIN: Final = 5.0
+RENEW_S_MAX: Final = 300.0
+"""The note is renewed after a tenth of the attempt's age, within these bounds."""
+SAVE_S: Final = 5.0
+"""The time that the other replicas get to store why the script was stopped."""
+DEPOSED: Final = "lost the job's leadership"
+
+
+class _Attempt(codec.Struct, frozen=True):
+    machine: bytes
+    began_s: codec.Time
+    seen_s: codec.Time
+    """The latest Unix time at which the script is known to have run."""
+    why: str = ""
+    """What the machine did, if it has stopped the script on purpose."""
+
+
+class Attempts:
+    """Records the attempt of one run."""
+
+    def __init__(
+        self, state: JobState, recorder: EventRecorder, services: Services, mesh: Mesh
+    ) -> None:
+        self._state = state
+        self._recorder = recorder
+        self._services = services
+        self._mesh = mesh
+        self._attempt = _Attempt(services.me, time.time(), time.time())
+
+    def begin(self, *, is_adopted: bool) -> None:
+        """Record the start of the script, unless its process has survived from an earlier term."""
+        with suppress(KeyError, codec.CodecError):
+            earlier = codec.decode(self._state.notes[NOTE], _Attempt)
+            if is_adopted:
+                self._attempt = earlier
+            else:
+                self._tell_restart(earlier)
+
+    def _tell_restart(self, earlier: _Attempt) -> None:
+        state = self._state
+        machine = PeerId(earlier.machine)
+        was_up = self._mesh.hello(machine) or (
+            machine == self._services.me and self._services.started_s < earlier.began_s
+        )
+        restart = restarts.Restart(
+            "the script",
+            earlier.seen_s,
+            self._services.name_of(machine),
+            earlier.why or (DEPOSED if was_up else restarts.LOST),
+            0.0 if state.has_calls else max(earlier.seen_s - earlier.began_s, 0.0),
+        )
+        text = restarts.sentence(restart)
+        if state.has_calls:
+            text += ". Its finished calls don't run again"
+        elif state.output_length[1]:
+            text += ". While it is catching up, the output that it repeats is not shown"
+        self._recorder.note(restarts.NOTE, restarts.recorded(state.notes, restart))
+        self._recorder.tell(f"attempt {earlier.began_s}", text)
+
+    async def keep_current(self) -> None:
+        """Renew the note until cancelled."""
+        while not self._attempt.why:
+            self._renew()
+            age_s = time.time() - self._attempt.began_s
+            await trio.sleep(min(max(age_s / 10, RENEW_S_MIN), RENEW_S_MAX))
+
+    async def end(self, why: str) -> None:
+        """Record that this machine has ended the attempt, and why."""
+        self._attempt = replace(self._attempt, why=why)
+        self._renew()
+        with trio.move_on_after(SAVE_S), suppress(NotLeadingError):
+            await self._recorder.flushed(patient=False)
+
+    def _renew(self) -> None:
+        self._recorder.note(NOTE, codec.encode(replace(self._attempt, seen_s=time.time())))

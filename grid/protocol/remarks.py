@@ -1,0 +1,34 @@
+"""Keeps the facts about a job that its user must see with its state, in the job's log.
+
+Each remark is a note (a key and a value), which earlier releases store without reading it. Lists of
+jobs show its code, and the job's status and summary show its text.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from grid.ipc.answers.jobs import Remark
+from grid.protocol import restarts
+
+_PREFIX: Final = "remark "
+RESTARTED: Final = "restarted"
+UNRESERVED: Final = "without-resources"
+WITHOUT_SHARES: Final = "without-shared-folders"
+FAILED_ONCE: Final = "failed-once"
+
+
+def key(code: str) -> str:
+    """Return the key of a remark's note. An empty value withdraws the remark."""
+    return _PREFIX + code
+
+
+def of(notes: Mapping[str, bytes]) -> list[Remark]:
+    """Return the remarks among the notes of a job's log."""
+    texts = {
+        code: notes.get(key(code), b"").decode(errors="replace")
+        for code in (FAILED_ONCE, UNRESERVED, WITHOUT_SHARES)
+    }
+    texts[RESTARTED] = restarts.summary(restarts.read_note(notes))
+    return [Remark(code, text) for code, text in texts.items() if text]
