@@ -13,10 +13,12 @@ import math
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any
 
 import trio
 
+from grid.ipc.control_client import ControlError
 from grid.protocol import limits
 from grid.replication.raft.effects import Point
 from simulations.chance import MODELS, draw, residual
@@ -212,6 +214,21 @@ async def preempt(fault: Fault) -> None:
         fault.scene.count("preemptions")
         await trio.sleep(fault.draw("back", ["exp", 10]))
         fault.start(host)
+
+    await fault.rounds(act)
+
+
+async def pause(fault: Fault) -> None:
+    """Pause a machine for `last` seconds, as its owner does with `grid pause`."""
+
+    async def act() -> None:
+        if (host := fault.victim()) is not None:
+            fault.scene.count("pauses")
+            # The pause has an end, so it needs no repair, even if the machine restarts meanwhile.
+            with suppress(ControlError):
+                await host.ask(
+                    "pause", {"until_s": host.wall_s() + fault.draw("last", ["exp", 20])}
+                )
 
     await fault.rounds(act)
 
@@ -568,6 +585,7 @@ KINDS: dict[str, Kind] = {
         kill,
         churn,
         preempt,
+        pause,
         partition,
         move,
         rolling,

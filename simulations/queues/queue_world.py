@@ -176,7 +176,7 @@ class QueueWorld(world.World):
             is_slowed = any(fault.kind in SLOWING for fault in self.scenario.fault)
             return is_slowed or bool(self.watch.troubled_s) or not self._can_run(job)
         # A job fails if all machines have tried to start it, and none has ever been able to.
-        return "can be had" in error
+        return "can be had" in error and bool(self.watch.unable)
 
 
 class LongQueue(QueueWorld):

@@ -3,6 +3,7 @@
 What a machine holds is taken from its simulated processes, and not from the peer's own accounts.
 
 - The tasks and the scripts without calls on a machine fit into it.
+- No script starts without resources that a member has, unless that member can't start jobs.
 - A task or a script starts again only for a reason that docs/use/failures.md lists.
 - While the grid is calm, no machine has room for a waiting job for longer than `IDLE_S`, unless it
   holds that room back for a larger one.
@@ -36,7 +37,7 @@ from simulations.doubles.processes import SimChild
 from simulations.doubles.sources import here
 from simulations.host import Host
 from simulations.programs import Function
-from simulations.scenario import Job
+from simulations.scenario import Job, Size
 from simulations.scene import Scene
 
 SCRIPT: Final = -1
@@ -66,18 +67,25 @@ class Run:
 
 def needs_of(job: Job, host: Host) -> Resources:
     """Return what one of the job's tasks takes on a machine."""
-    needs = Resources(job.cpus, job.memory_bytes, job.gpus, frozenset(job.tags))
-    return needs.within(host.size.slots)
+    return _needs(job).within(host.size.slots)
 
 
-def _total(host: Host) -> Resources:
-    size = host.size
+def _needs(job: Job) -> Resources:
+    return Resources(job.cpus, job.memory_bytes, job.gpus, frozenset(job.tags))
+
+
+def _total(size: Size) -> Resources:
     return Resources(size.slots, size.memory_bytes, size.gpus, frozenset(size.tags))
+
+
+def fits_size(job: Job, size: Size) -> bool:
+    """Return True if a machine of this size could run the job when it is empty."""
+    return bool(size.slots) and _total(size).covers(_needs(job).within(size.slots))
 
 
 def fits(job: Job, host: Host) -> bool:
     """Return True if the machine could run the job when it is empty."""
-    return bool(host.size.slots) and _total(host).covers(needs_of(job, host))
+    return fits_size(job, host.size)
 
 
 def _number(name: str) -> int:
@@ -96,6 +104,8 @@ class Watch:
         self.ended: set[int] = set()
         self.troubled_s: dict[Host, float] = {}
         """The last time at which each machine was troubled."""
+        self.unable: set[Host] = set()
+        """The machines that a fault has at some time kept from starting jobs."""
         self.gate = trio.Event()
         """No task, and no script without calls, makes progress until this is set."""
         self._holding = defaultdict[Host, list[Run]](list)
@@ -174,9 +184,14 @@ class Watch:
         if not self.troubled_s:
             return not any(fits(spec, each) for each in hosts)
         held = host.peer.jobs.hosted_job(JobId(bytes.fromhex(child.job))) if host.peer else None
-        if held is None or held.replica is None or held.spec.placement is None:
+        if held is None or held.replica is None:
             return True
-        return "unreserved" in held.replica.job_state.told
+        if held.spec.placement and "unreserved" not in held.replica.job_state.told:
+            return False
+        able = [each.name for each in hosts if fits(spec, each) and each not in self.unable]
+        if able and not fits(spec, host):
+            self._scene.violation(f"{child.name} starts on {host.name}, although it needs {able}")
+        return True
 
     def _may_repeat(self, earlier: list[Run], run: Run) -> bool:
         last = earlier[-1]
@@ -192,7 +207,7 @@ class Watch:
 
     def _room(self, host: Host) -> Resources:
         held = (needs_of(self._specs[run.job], host) for run in self._holding[host])
-        return reduce(Resources.minus, held, _total(host))
+        return reduce(Resources.minus, held, _total(host.size))
 
     # ---- regular looks ----
 
@@ -229,6 +244,8 @@ class Watch:
 
     def _note_troubles(self) -> None:
         for host in self._scene.hosts:
+            if host.fails_at or _has_bad_disk(host):
+                self.unable.add(host)
             if self._is_troubled(host) and not (host.is_away and host in self.troubled_s):
                 self.troubled_s[host] = trio.current_time()
 
@@ -236,10 +253,11 @@ class Watch:
         peer = host.peer
         if peer is None or host.killed or not host.ready.is_set() or host.freezer.frozen:
             return True
-        has_bad_disk = host.write_errno or host.pace.stall or host.pace.failure
         is_new = self._peers.get(host, peer) is not peer
-        is_unable = host.fails_at or host.is_leaving
-        return bool(has_bad_disk or is_new or is_unable or self._scene.network.has_cut(host.name))
+        is_unable = host.fails_at or host.is_leaving or peer.services.slots.rests_because
+        return bool(
+            _has_bad_disk(host) or is_new or is_unable or self._scene.network.has_cut(host.name)
+        )
 
     def _limit(self, host: Host, name: str, finding: str, limit_s: float) -> None:
         """Report a finding once it has lasted for `limit_s`. An empty one ends it."""
@@ -268,6 +286,10 @@ class Watch:
         lives = [run.life for run in peer.jobs.runs() if not run.spec.options.strict]
         awake = sum(life.phase in WAITING and life.role_since_s < settled_s for life in lives)
         return f"leads {awake} waiting jobs" if awake > job_queue.AWAKE_JOBS else ""
+
+
+def _has_bad_disk(host: Host) -> bool:
+    return bool(host.write_errno or host.pace.stall or host.pace.failure)
 
 
 def _holds_back(peer: Peer, room: Resources, small: Job) -> bool:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from simulations.drawn import draw_faults
 from simulations.faults import FREEZES
+from simulations.queues.watch import fits_size
 from simulations.scenario import Fault, Job, Link, Scenario, Size
 
 NAME: Final = "queues"
@@ -29,7 +30,7 @@ def draw(seed: int) -> Scenario:
     rng = random.Random(f"queue {seed}")
     machines = [_machine(rng) for _ in range(rng.choice((1, 1, 2, 2, 2, 2, 3)))]
     jobs = tuple(_job(rng, number, machines) for number in range(rng.randint(7, 9)))
-    faults = tuple(_faults(rng))
+    faults = (*_faults(rng), *_absence(rng, jobs, machines))
     # The first job keeps a machine busy for long enough that others fall asleep.
     jobs = (replace(jobs[0], tasks=1, cpus=3, mean_s=8.0, timeout_s=0.0), *jobs[1:])
     return Scenario(
@@ -97,6 +98,24 @@ def _faults(rng: random.Random) -> list[Fault]:
     # Without `is_racy`, there would be faults whose checks expect the first job to be running.
     mixed = draw_faults(rng, is_racy=True)
     return rng.choice(([], [single], mixed, mixed, mixed))
+
+
+def _absence(rng: random.Random, jobs: tuple[Job, ...], machines: list[Size]) -> list[Fault]:
+    """Return a reboot or a rest of a machine that is the only one to fit some job, or nothing."""
+    fitting = [
+        [number for number, size in enumerate(machines, 1) if fits_size(job, size)] for job in jobs
+    ]
+    sole = [numbers[0] for numbers in fitting if len(numbers) == 1]
+    if not sole or rng.random() < 0.5:
+        return []
+    # The jobs are submitted between the first and the third second.
+    when = {"count": 1, "who": rng.choice(sole), "first": ["uniform", 0.9, 6]}
+    length = ["uniform", 5, 40]
+    return [
+        rng.choice(
+            (Fault("kill", {**when, "back": length}), Fault("pause", {**when, "last": length}))
+        )
+    ]
 
 
 def long_queue(jobs: int, machines: int, seed: int) -> Scenario:

@@ -20,7 +20,7 @@ from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from dht.core.membership import Certificate
 from grid.ipc.answers.machines import Gpu, Machine, Members, SlotUse
-from grid.peer.members.directory import MET_MAX, SAVE_S
+from grid.peer.members.directory import MET_MAX
 from grid.protocol import codec, features, policy, queueing
 from grid.protocol.job import JobSpec
 from grid.protocol.messages import Capacity, Offer
@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
     from grid.worker.workspace import Services
 
+SAVE_S: Final = 1.0
+"""The delay before changes are saved, which batches the writes when many machines connect."""
 OFFER_BYTES_MAX: Final = 8 << 10
 """A larger offer is not remembered, so that no member can fill this machine's memory or disk."""
 
