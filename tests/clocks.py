@@ -2,9 +2,9 @@
 
 A peer acts by itself when something takes too long: it replaces a silent leader, gives up the
 recorded order of a replay that stands still, starts a second copy of a late task, gives a slow
-helper fewer tasks, and prints the progress of a slow job. On a busy machine all of this happens to
-healthy jobs too. The real peers and commands of a test therefore run without these clocks, unless
-the test asks for them with a mark:
+helper fewer tasks, lends the slot of a waiting script, and prints the progress of a slow job. On a
+busy machine all of this happens to healthy jobs too. The real peers and commands of a test
+therefore run without these clocks, unless the test asks for them with a mark:
 
     @pytest.mark.clocks("failures")
     def test_job_outlives_its_leader(grid): ...
@@ -43,6 +43,10 @@ CLOCKS = {
     "speculation": {
         "grid.scheduler.tasks.speculation:Speculator.sweep": lambda *_: False,
         "grid.scheduler.helpers.forecast:Forecast.quotas": lambda *_: {},
+    },
+    "lending": {
+        "grid.worker.sharing.reservations:LEND_TO_TASKS_S": NEVER_S,
+        "grid.worker.sharing.reservations:LEND_TO_JOBS_S": NEVER_S,
     },
     "priority": {"grid.platform.priority:lower": lambda pid: True},
     "progress": {

@@ -21,11 +21,13 @@ from grid.replication.raft import base
 from grid.scheduler.replay import replayer
 from grid.scheduler.tasks.speculation import Speculator
 from grid.transport import link
+from grid.worker.sharing import reservations
 silences = base.ELECTION_S, repair.LOST_S, link.DEAD_S
 print(json.dumps({
     "failures": min(silences) < tests.clocks.SILENCE_S,
     "order": replayer.QUIET_SWEEPS_MAX < tests.clocks.SILENCE_S,
     "speculation": Speculator.sweep.__module__ == Speculator.__module__,
+    "lending": reservations.LEND_TO_TASKS_S < tests.clocks.NEVER_S,
     "priority": priority.lower.__module__ == priority.__name__,
     "progress": max(progress.LINE_INTERVAL_S, progress.LONG_S) < tests.clocks.NEVER_S,
 }))

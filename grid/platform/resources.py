@@ -110,6 +110,19 @@ def tree(pid: int) -> Iterator[int]:
             pending += map(int, read_kernel_file(f"/proc/{pid}/task/{thread}/children").split())
 
 
+def tree_cpu_s(pid: int) -> float:
+    """Return the processor time of a process and its descendants, including the reaped ones."""
+    if HAS_PROC:
+        # The slice runs from utime to cstime.
+        ticks = sum(int(field) for each in tree(pid) for field in stat_fields(each)[11:15])
+        return ticks / os.sysconf("SC_CLK_TCK")
+    cpu_s = 0.0
+    for each in tree(pid):
+        with suppress(psutil.Error):
+            cpu_s += sum(psutil.Process(each).cpu_times()[:4])
+    return cpu_s
+
+
 def newest_process() -> bytes:
     """Return a value that changes whenever a process or a thread starts on this machine."""
     # The file's last field is the most recently assigned process id.

@@ -24,6 +24,7 @@ from within another call of `fill`.
   job instead, a delay of milliseconds could cost a turn of hours. Each `fill` works the promises
   out again.
 - If the winner needs more slots than are free, the free ones are *held back* until it has enough.
+- The slots that idle scripts *lend* count as free (see `sharing/reservations.py`).
 
 For example, job A fills all four slots when job B queues a task. Once a task of A ends, B wins the
 slot, because it holds less. B has no worker yet, so the slot is promised to it while one starts,
@@ -56,7 +57,7 @@ from grid.worker.sharing import idle
 from grid.worker.sharing.bids import Bid
 from grid.worker.sharing.gpus import Gpus
 from grid.worker.sharing.meter import Meter
-from grid.worker.sharing.reservations import Reservations, State
+from grid.worker.sharing.reservations import Lent, Reservations, State
 from grid.worker.sharing.turns import Demand, Party, Turns
 from grid.worker.throttle import Throttle, balance
 from grid.worker.tracing import TaskTotals, WorkerTracer
@@ -75,6 +76,7 @@ COUNTED: Final = ("gpus", "memory_bytes", "cpus")
 """The fields of `Resources` that are shared out, in the order in which tasks compete for them."""
 ONE_SLOT: Final = Resources()
 """The needs of an ordinary task, which asks for no GPU and declares no memory."""
+NONE_LENT: Final = Lent()
 _BUSY: Callable[[Runner], int] = attrgetter("busy")
 _PARTY: Callable[[Demand], Party] = attrgetter("party")
 
@@ -191,6 +193,8 @@ class Slots:
         self._fill_again = False
         self._promised: dict[Party, int] = {}
         """The slots that the last `fill` has kept free for each job."""
+        self._lent = NONE_LENT
+        """The slots that idle scripts were lending at the last `fill`."""
         self._is_holding_back = False
         """True if the last `fill` has kept all free slots for a task that needs more of them."""
         self._turns: dict[str, Turns] = {}
@@ -225,30 +229,40 @@ class Slots:
 
     @property
     def busy(self) -> int:
-        """The number of slots in use, including the reserved ones."""
-        busy = sum(map(_BUSY, self.runners))
+        """The number of slots in use, including the reserved ones. A borrowed slot counts once."""
+        held = self._held
+        borrowed = min(self._lent.to_tasks, max(0, held - self.total))
+        return held - borrowed
+
+    @property
+    def _held(self) -> int:
+        """The sum of the slots of all tasks and granted reservations."""
+        held = sum(map(_BUSY, self.runners))
         if self.reservations.by_job:
-            busy += sum(each.needs.cpus for each in self.reservations.in_state(State.GRANTED))
-        return busy
+            held += self.reservations.slots
+        return held
 
     @property
     def room(self) -> Resources:
         """The resources that a further reservation could get now."""
         free_bytes = self._free_memory_bytes()
-        free_slots = 0 if self.draining else max(0, self.free - sum(self._promised.values()))
+        claimed = sum(self._promised.values()) + self._lent.only_to_tasks
+        free_slots = 0 if self.draining else max(0, self.free - claimed)
         return Resources(
             free_slots, UNLIMITED_BYTES if free_bytes is None else free_bytes, self.gpus.room
         )
 
     @property
     def free(self) -> int:
-        """The number of slots not in use."""
-        return max(0, self.total - self.busy)
+        """The number of slots not in use, or lent and not yet borrowed."""
+        return max(0, self.total + self._lent.to_tasks - self._held)
 
     @property
     def spare(self) -> int:
-        """The number of free slots that no waiting task has a claim to."""
-        return 0 if self._is_holding_back else max(0, self.free - sum(self._promised.values()))
+        """The number of free slots that no waiting task or job has a claim to."""
+        if self._is_holding_back or self.reservations.is_settling:
+            return 0
+        return max(0, self.free - sum(self._promised.values()))
 
     def open_to(self, party: Party) -> int:
         """Return the number of free slots that a job could fill if it had more tasks here."""
@@ -342,6 +356,8 @@ class Slots:
         # Step 1: count and collect.
         self._promised = {}
         self._is_holding_back = False
+        self._lent = NONE_LENT
+        has_coreless = False
         queued: _Queued = {}
         in_use: dict[Party, Resources] = {}
         free_slots = self.total
@@ -363,6 +379,7 @@ class Slots:
         if self.reservations.by_job:
             # The counts above cover only tasks. The new ones cover the granted reservations too.
             free_slots, free_bytes = self._add_reservations(queued, in_use)
+            has_coreless = any(not each.needs.cpus for each in queued)
         bids = self._open_bids(queued, now_s)
         waiting = [*bids, *queued]
         # A lone job with one demand needs no order of turns.
@@ -376,10 +393,16 @@ class Slots:
                 _guarded(each, each.end_workers, busy_too=False)
         has_given_out_memory = False
         # Step 2: serve one winner at a time. The loop ends once only bids are waiting, because
-        # the slots that are left stay free for them anyway.
-        while free_slots > 0 and not queued.keys().isdisjoint(waiting):
+        # the slots that are left stay free for them anyway. A script with `--cpus 0` needs none.
+        while (free_slots > 0 or has_coreless) and not queued.keys().isdisjoint(waiting):
             if (demand := self._next(waiting, queued, free_slots, free_bytes)) is None:
-                break
+                if not self._awaits_lender(waiting, queued):
+                    break
+                # Holding slots back for that job could deadlock, because the idle script may be
+                # waiting for the very tasks that would use them.
+                waiting = [each for each in waiting if queued.get(each) is not self.reservations]
+                self._is_holding_back = False
+                continue
             promised_before = demand.promised
             if demand in bids:
                 # Hold the slot for the bid. `timed` makes `_enforce_limits` end an overdue hold.
@@ -440,6 +463,14 @@ class Slots:
         ):
             _guarded(only_runner, only_runner.feed_ahead, waiting[0].needs)
 
+    def _awaits_lender(self, waiting: list[Demand], queued: _Queued) -> bool:
+        """Return True if a script is idle, and a queued job can't fit however many tasks end."""
+        if not self._lent.to_tasks:
+            return False
+        attainable = self.total + self._lent.to_jobs - self.reservations.slots
+        jobs = [each for each in waiting if queued.get(each) is self.reservations]
+        return any(each.needs.cpus > attainable for each in jobs)
+
     def _in_use_by(self, party: Party) -> Resources:
         return reduce(Resources.plus, [each.in_use for each in self.runners if each.party == party])
 
@@ -447,11 +478,13 @@ class Slots:
         """Add the granted reservations to `in_use`, and the pending ones to `queued`.
 
         Return the slots and the bytes of memory that neither tasks nor granted reservations hold.
+        The slots include those that are lent to tasks.
         """
         # A job that has tasks here by now gives up its reservation, so that they can use it.
         self.reservations.yield_to(queued)
         for each in self.reservations.in_state(State.GRANTED):
             in_use[each.party] = each.needs
+        self._lent = self.reservations.lent(self.total)
         room = self.room
         # A job is *starved* if it has tasks here that would fit, but runs none. `demands` leaves
         # out the reservations of an owner with `STARVED_MAX` such jobs. A queued job holds nothing
@@ -460,7 +493,7 @@ class Slots:
         starved = {party for party in runnable_parties if not in_use[party].cpus}
         if not self.draining:
             queued |= dict.fromkeys(self.reservations.demands(room, starved), self.reservations)
-        return self.total - self.busy, room.memory_bytes
+        return self.total + self._lent.to_tasks - self._held, room.memory_bytes
 
     def _open_bids(self, queued: Iterable[Demand], now_s: float) -> dict[Demand, Bid]:
         """Return a demand for each job that bids against the queued tasks of other jobs."""
@@ -501,14 +534,20 @@ class Slots:
         `free_slots` and `free_bytes` are what is neither in use nor promised. This method also sets
         `_is_holding_back` if it returns None because the next task needs more slots than are free.
         """
-        if not self._turns and waiting[0].needs == ONE_SLOT:
+        if not self._turns and waiting[0].needs == ONE_SLOT and not self._lent.to_tasks:
             return waiting[0]  # It has no rival, and a free slot is all that it needs.
+
+        def has_slots(demand: Demand) -> bool:
+            is_job = queued.get(demand) is self.reservations
+            usable = free_slots - self._lent.only_to_tasks if is_job else free_slots
+            return min(demand.needs.cpus, self.total) <= usable
+
         fits: dict[str, Callable[[Demand], bool]] = {
             "gpus": lambda demand: queued[demand].has_gpus_for(demand),
             "memory_bytes": lambda demand: (
                 not self.memory_bytes or demand.needs.memory_bytes <= free_bytes
             ),
-            "cpus": lambda demand: min(demand.needs.cpus, self.total) <= free_slots,
+            "cpus": has_slots,
         }
         # A task that takes over its job's reservation has won its turn already.
         for demand in filter(self.reservations.is_owed, waiting):

@@ -15,25 +15,57 @@ kept while its script starts up, and pass to its first task on this machine.
 - `turns.py` prefers the job that holds least, and a queued job holds nothing. An owner's queued
   jobs would thus all start, while the started ones got no slots for their tasks and *starved*. An
   owner with `STARVED_MAX` starved jobs therefore can't start another.
+
+A script keeps its reservation until its first call. It may be waiting for another job meanwhile,
+which could never start if the script held the last slot. An idle script therefore *lends* its
+slots: to tasks after `LEND_TO_TASKS_S`, and to queued jobs after `LEND_TO_JOBS_S`.
+
+- Each slot is lent once. At most twice as much therefore runs as the machine has slots.
+- Memory and GPUs are never lent, because an idle script still occupies them.
+- If the script wakes up, it shares its cores with the borrower until that has ended.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Final
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 from grid.protocol.resources import Resources
 from grid.worker.sharing.gpus import Gpus, Lease
+from grid.worker.sharing.idleness import Idleness
 from grid.worker.sharing.turns import Demand, Party
 
 OVERTAKES_MAX: Final = 8
 """The number of later jobs that may start here before a job for which there is no room yet."""
 STARVED_MAX: Final = 4
 """An owner's next job waits while this many of their started jobs have no slot for their tasks."""
+LEND_TO_TASKS_S: Final = 15.0
+"""Tasks may borrow the slots of a script that has been idle for this long. Most tasks end soon, so
+little is lost if the script has only paused.
+"""
+LEND_TO_JOBS_S: Final = 180.0
+"""Queued jobs may borrow them after this long. Such a job may run for days, so it must not start
+merely because a script loads its data.
+"""
+CORELESS_MAX: Final = 32
+"""The most scripts with `--cpus 0` that run here at once. Each still takes memory and processes."""
 NOTHING: Final = Resources(cpus=0)
+
+
+class Lent(NamedTuple):
+    """The numbers of slots that idle scripts lend. `to_tasks` includes `to_jobs`."""
+
+    to_tasks: int = 0
+    to_jobs: int = 0
+
+    @property
+    def only_to_tasks(self) -> int:
+        """The lent slots that no queued job may take yet."""
+        return self.to_tasks - self.to_jobs
 
 
 class State(Enum):
@@ -66,6 +98,8 @@ class Reservation:
     """
     granted_s: float = 0.0
     """The time at which the reservation was granted."""
+    idleness: Idleness = field(default_factory=Idleness)
+    """The idleness of the job's script. It is measured only while that runs on this machine."""
 
 
 class Reservations:
@@ -73,6 +107,8 @@ class Reservations:
 
     def __init__(self, gpus: Gpus) -> None:
         self.by_job: dict[bytes, Reservation] = {}
+        self.is_settling = False
+        """True while nothing is granted, because more urgent requests may still be on their way."""
         self._gpus = gpus
 
     def in_state(self, state: State) -> list[Reservation]:
@@ -83,6 +119,31 @@ class Reservations:
         """Return the resources that are kept for a job."""
         reservation = self.by_job.get(job)
         return reservation.needs if reservation and reservation.state is State.GRANTED else NOTHING
+
+    def is_granted(self, job: bytes) -> bool:
+        """Return True if a job has a granted reservation, even one without a core."""
+        return job in self.by_job and self.by_job[job].state is State.GRANTED
+
+    @property
+    def slots(self) -> int:
+        """The number of slots that the granted reservations hold."""
+        return sum(each.needs.cpus for each in self.in_state(State.GRANTED))
+
+    def lent(self, total: int) -> Lent:
+        """Return how many of the machine's `total` slots are lent.
+
+        The slots belong to the reservations in the order of their grants. Any further reservations
+        are borrowers, which have nothing to lend until an earlier one ends.
+        """
+        to_tasks = to_jobs = 0
+        for each in sorted(self.in_state(State.GRANTED), key=attrgetter("granted_s")):
+            owned = min(each.needs.cpus, total)
+            total -= owned
+            if each.idleness.idle_s >= LEND_TO_TASKS_S:
+                to_tasks += owned
+            if each.idleness.idle_s >= LEND_TO_JOBS_S:
+                to_jobs += owned
+        return Lent(to_tasks, to_jobs)
 
     def devices_of(self, job: bytes) -> tuple[str, ...]:
         """Return the GPUs that are kept for a job's script."""
@@ -136,9 +197,14 @@ class Reservations:
         For example, two slots are free, and one owner's jobs A, B and C need 4, 1 and 1 slots. Only
         B competes. Once A has been overtaken `OVERTAKES_MAX` times, it competes too.
         """
+        if self.is_settling:
+            return []
+        coreless = sum(not each.needs.cpus for each in self.in_state(State.GRANTED))
         # Leave out the jobs whose owner has too many starved jobs of at least the same priority.
         pending = []
         for each in sorted(self.in_state(State.PENDING), key=lambda each: each.rank):
+            if coreless >= CORELESS_MAX and not each.needs.cpus:
+                continue
             starved_by_owner = Counter(
                 party.owner for party in starved if party.priority >= each.party.priority
             )
@@ -149,8 +215,11 @@ class Reservations:
         if fitting:
             pending = [each for each in pending if each in fitting or _holds_back(each, fitting)]
         # Only an owner's first fitting job competes, because `turns.py` knows no order of arrival.
-        # The list is reversed so that the first job overwrites the others in the dictionary.
-        first_per_owner = {each.party.owner: each for each in reversed(fitting)}.values()
+        # The list is reversed so that the first job overwrites the others in the dictionary. A job
+        # that needs no core doesn't wait behind one that does.
+        first_per_owner = {
+            (each.party.owner, each.needs.cpus > 0): each for each in reversed(fitting)
+        }.values()
         return [
             Demand(each.party, each.needs, tasks=1)
             for each in pending
