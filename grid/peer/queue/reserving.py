@@ -13,11 +13,18 @@ For example, peer A has queued job J, which needs 4 slots, and sends `Reserve` f
 comes back lists J as pending. When `Slots` has set 4 slots aside, A at once gets an offer that
 lists J as granted, and can start J. The reservation is removed when A's next request leaves J out,
 when A disconnects, or when A stops repeating its request (`LEASE_S`).
+
+A machine that has just come up hears from the peers in an arbitrary order. When it first meets a
+job that was queued before its start, it therefore collects requests for `SETTLE_S`, and only then
+grants the most urgent ones. Jobs that are submitted to a running machine never cause that pause.
+
+This module also measures the scripts that run on a reservation, so that idle ones lend their slots.
 """
 
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
@@ -26,6 +33,7 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.ticks import next_tick
+from grid.platform import resources
 from grid.protocol import limits, queueing
 from grid.protocol.job import JobId, JobSpec, SignedSpec
 from grid.protocol.messages import RESERVATIONS_MAX, Offer, Reserve
@@ -39,6 +47,10 @@ if TYPE_CHECKING:
 
 LEASE_S: Final = 20.0
 """A request lapses if it is not repeated for this long, because its sender may be frozen."""
+SETTLE_S: Final = 5.0
+"""The time in which all peers with queued jobs notice a machine that has come up, and ask it."""
+MEASURE_S: Final = 2.0
+"""The interval between measurements of scripts, which is short beside `LEND_TO_TASKS_S`."""
 
 
 @dataclass
@@ -78,12 +90,18 @@ class Reserving:
     _until_requested: trio.lowlevel.ParkingLot = field(
         default_factory=trio.lowlevel.ParkingLot, init=False
     )
+    _started_s: float = field(default=0.0, init=False)
+    """The Unix time at which this peer started."""
+    _met_older_job: trio.Event = field(default_factory=trio.Event, init=False)
 
     def declare(self, wiring: Wiring) -> None:
         """Handle requests, and report grants at once and other changes regularly."""
+        self._started_s = time.time()
         wiring.message(Reserve, self.reserve)
         wiring.on_down.append(self._forget)
         wiring.task(self._run)
+        wiring.task(self._settle)
+        wiring.task(self._measure_scripts)
         self.services.slots.on_free.append(self._report_grants)
 
     def reserve(self, peer: PeerId, message: Reserve) -> None:
@@ -98,6 +116,9 @@ class Reserving:
                 # jobs, by priority and then by age.
                 needs = queueing.needs_of(spec).within(slots.total)
                 reservations[job] = Reservation(Party.of(job, spec), needs, queueing.rank_of(spec))
+                if spec.created_s < self._started_s and not self._met_older_job.is_set():
+                    self._met_older_job.set()
+                    slots.reservations.is_settling = True
         # This peer's own scripts keep their reservations even if the peer stalls.
         lease_s = math.inf if peer == self.services.me and message.jobs else LEASE_S
         self._requests[peer] = _Request(message.jobs, trio.current_time() + lease_s)
@@ -129,6 +150,36 @@ class Reserving:
                 if request.until_s < trio.current_time():
                     self._forget(peer)
             self._report(to_all=True)
+
+    async def _settle(self) -> None:
+        """Begin to grant reservations again, once the other peers have had time to ask."""
+        await self._met_older_job.wait()
+        await trio.sleep(SETTLE_S)
+        self.services.slots.reservations.is_settling = False
+        self._update_reservations()
+
+    async def _measure_scripts(self) -> None:
+        """Keep the `idleness` of the granted reservations up to date."""
+        slots = self.services.slots
+        while True:
+            if not slots.reservations.by_job:
+                await self._until_requested.park()
+            await next_tick(MEASURE_S)
+            lent_before = slots.reservations.lent(slots.total)
+            for reservation in slots.reservations.in_state(State.GRANTED):
+                self._measure(reservation)
+            if slots.reservations.lent(slots.total) != lent_before:
+                self._update_reservations()
+
+    def _measure(self, reservation: Reservation) -> None:
+        """Measure the job's script, if one runs here. A batch job has no such script."""
+        run = self.profile.jobs.run_of(JobId(reservation.party.job))
+        if run is None or run.script is None or not queueing.is_placed_script(run.spec):
+            return
+        driver = run.script.driver
+        # The script's parent is the job's fork server, which also adopts the script's orphans.
+        if driver.pid and not driver.exited.is_set() and (root := resources.parent_of(driver.pid)):
+            reservation.idleness.measured(trio.current_time(), resources.tree_cpu_s(root))
 
     def _report_grants(self) -> None:
         """Send the offer if any reservation has changed its state since the last report."""
