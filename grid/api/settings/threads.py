@@ -19,22 +19,8 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final
 
+from grid.ipc.thread_variables import DEFAULT_TO_OMP, OMP, OTHERS
 from grid.platform.processes import loaded_libraries
-
-OMP: Final = "OMP_NUM_THREADS"
-DEFAULT_TO_OMP: Final = (
-    "OPENBLAS_NUM_THREADS",
-    "MKL_NUM_THREADS",
-    "BLIS_NUM_THREADS",
-    "NUMEXPR_NUM_THREADS",
-)
-"""The variables of libraries that fall back on `OMP_NUM_THREADS` if their own variable is unset."""
-OTHERS: Final = (
-    "VECLIB_MAXIMUM_THREADS",
-    "NUMBA_NUM_THREADS",
-    "RAYON_NUM_THREADS",
-    "POLARS_MAX_THREADS",
-)
 
 LOADED: Final = {
     "openblas": (
