@@ -109,6 +109,7 @@ def submit(flags: SubmitFlags, line: Sequence[str]) -> None:
             job = _job_of(flags, options, line)
             # `paced` applies `--jobs` and `--fail-fast`.
             job = replace(job, command=command_jobs.paced(job.command, flags))
+            command_jobs.check_cpus(job.command, flags)
             reusing.check_programs(job.command, job.reuse, job.kept, job.notes)
             status = _dry_run(job) if flags.dry_run else _submit(job, flags.local, flags.notify)
     except KeyboardInterrupt:

@@ -125,6 +125,15 @@ def paced(command: Command | None, flags: SubmitFlags) -> Command | None:
     return None
 
 
+def check_cpus(command: Command | None, flags: SubmitFlags) -> None:
+    """Raise UsageError if a command was given `--cpus 0`."""
+    if command is not None and flags.cpus == 0:
+        raise UsageError(
+            f"--cpus 0 is only for a Python script, but {command.name} runs as a command",
+            "leave out --cpus 0: each command takes at least one core",
+        )
+
+
 def print_commands(command: Command) -> None:
     """Print a job's commands in the form that a shell reads. Raises PackError before the first."""
     from grid.packing.commands.pack import calls_of

@@ -74,7 +74,12 @@ class SubmitFlags(Flags, frozen=True):
     network: bool = _need(
         help="Give the job network access. It then runs only on machines that allow this."
     )
-    cpus: int | None = _need(metavar="N", min=1, max=4096, help="CPU cores per task (default 1).")
+    cpus: int | None = _need(
+        metavar="N",
+        min=0,
+        max=4096,
+        help="CPU cores per task (default 1). With -d and 0, the script itself holds none.",
+    )
     memory: str | None = _need(metavar="SIZE", help="Memory per task, e.g. 4G.")
     gpus: str | None = _need(metavar="N", help="GPUs per task, or a part of one, e.g. 0.5.")
     tag: Repeated = _need(metavar="T", help="Use only machines with this tag. Repeatable.")
@@ -206,6 +211,11 @@ class SubmitFlags(Flags, frozen=True):
                 "with --replicas 1 the script can't move",
                 "leave out --replicas 1 or --script-on any",
             )
+        if self.cpus == 0 and not self.detach:
+            raise UsageError(
+                "--cpus 0 is only for a detached script, because one that you watch holds no core",
+                "leave out --cpus 0, or add -d",
+            )
         if self.json and not self.detach:
             raise UsageError(
                 "--json needs --detach, because otherwise stdout carries the script's output",
@@ -267,6 +277,8 @@ class SubmitFlags(Flags, frozen=True):
             "task-timeout": parse_duration(self.task_timeout) if self.task_timeout else None,
             "retries": self.retries,
             "cpus": self.cpus,
+            # A Slurm script's lines may set "cpus" later. As in Slurm, they limit no threads.
+            "limit-threads": self.cpus is not None or None,
             "memory": parse_size(self.memory) if self.memory else None,
             "gpus": None if self.gpus is None else _gpus(self.gpus),
             "priority": self.priority,

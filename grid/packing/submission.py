@@ -92,6 +92,8 @@ def with_header(
     """
     merged = header.options | {key: value for key, value in line.items() if value is not None}
     merged["env"] = {**header.options.get("env", {}), **(line.get("env") or {})}
+    if "cpus" in header.options:
+        merged["limit-threads"] = True
     if merged.get("stdin") and "stdin" not in line:
         merged["stdin"] = str(folder / merged["stdin"])
     specs = [(spec, Path.cwd()) for spec in line.get("files") or ()]

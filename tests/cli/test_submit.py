@@ -99,7 +99,7 @@ def test_options_arrive(peer: Grid) -> None:
     assert json.loads(done.stdout) == {
         "files": ["a", "b/*.txt"], "with": ["numpy"], "env": {"A": "1=2", "HOME": os.environ["HOME"]}, "stdin": "given",
         "timeout": 7200.0, "task-timeout": 90.0, "retries": 2, "seed": 7, "cpus": 2,
-        "memory": 1 << 30, "tags": ["gpu", "big"], "replicas": 3, "strict": True,
+        "memory": 1 << 30, "tags": ["gpu", "big"], "replicas": 3, "strict": True, "limit-threads": True,
     }  # fmt: skip
 
 
