@@ -248,6 +248,12 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """
     is_unreserved: bool = False
     """True for a detached script that skips the queue, because no member has its resources."""
+    limits_threads: bool = False
+    """True if the user has chosen `options.cpus`. See `grid.worker.thread_limits`."""
+    is_coreless: bool = False
+    """True for `--cpus 0`. `options.cpus` is then 1, because it is what each task takes. A release
+    that doesn't know this field reserves that one core for the script.
+    """
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

@@ -82,7 +82,7 @@ def is_placed_script(spec: JobSpec) -> bool:
 
 
 def needs_of(spec: JobSpec) -> Resources:
-    """Return the resources that the job reserves, which are those of one of its tasks."""
+    """Return the resources of one of the job's tasks."""
     options = spec.options
     return Resources(max(1, options.cpus), options.memory_bytes, spec.gpus, frozenset(options.tags))
 
@@ -112,6 +112,12 @@ def _has_share(shares: Collection[str], wanted: str) -> bool:
         if has_rights and f"{wanted.removesuffix(':rw')}/".startswith(f"{folder}/"):
             return True
     return False
+
+
+def reserved_for(spec: JobSpec) -> Resources:
+    """Return the resources that the job reserves: those of one task, or these without the core."""
+    needs = needs_of(spec)
+    return needs._replace(cpus=0) if spec.is_coreless else needs
 
 
 def rank_of(spec: JobSpec) -> tuple[int, float]:

@@ -31,11 +31,13 @@ from grid.platform import resources
 from grid.platform.memory import has_memfd
 from grid.protocol import limits
 from grid.protocol.errors import NotLeadingError, RefusedError
+from grid.protocol.queueing import is_placed_script
 from grid.scheduler.extension import Extension, RequestHandler
 from grid.scheduler.producer import PROTOCOL_HINT, Producer, post_body
+from grid.worker import thread_limits
 
 if TYPE_CHECKING:
-    from grid.protocol.job import BlobRef
+    from grid.protocol.job import JobSpec
     from grid.replication.replica import Replica
     from grid.scheduler.recorder import EventRecorder
     from grid.scheduler.scheduler import Scheduler
@@ -50,15 +52,12 @@ STORAGE_REQUESTS: Final = *WORKSPACE_REQUESTS, wire.Files
 """The requests that the job's storage answers, unless an extension declares them."""
 
 
-async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, list[int]]:
-    """Start the script. Return its process, and the reading ends of its stdout and stderr pipes.
-
-    `stdin` is the blob that the script gets as its standard input, if any.
-    """
+async def start_driver(place: Workspace, spec: JobSpec) -> tuple[Child, list[int]]:
+    """Start the script. Return its process, and the reading ends of its stdout and stderr pipes."""
     stdin_fd = None
     # The child gets copies of `child_fds`. The caller gets `read_fds`, unless the start fails.
     with contextlib.ExitStack() as child_fds, contextlib.ExitStack() as read_fds:
-        if stdin is not None:
+        if (stdin := spec.stdin) is not None:
             path, exchange = await place.data.path(stdin.id, stdin.size), place.spool.exchange
             # `hostile` means that the script is sandboxed. Through an open descriptor, it could
             # modify the stored blob despite the read-only mounts, so it gets a copy.
@@ -70,7 +69,11 @@ async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, 
         for read, write in pipes:
             read_fds.callback(os.close, read)
             child_fds.callback(os.close, write)
-        setup = msgspec.structs.replace(place.setup, shared_bytes=shared_bytes())
+        env = place.setup.env
+        # Tasks get only the script's changes to its environment, and so not these limits.
+        if is_placed_script(spec):
+            env = thread_limits.added_to(env, spec, place.runner.slots.total)
+        setup = msgspec.structs.replace(place.setup, env=env, shared_bytes=shared_bytes())
         # These are the GPUs that are reserved for the job on this machine.
         devices = place.runner.slots.reservations.devices_of(place.job)
         child = await place.processes.start_driver(

@@ -399,7 +399,7 @@ class Execution:
         for extension in self.extensions:
             await extension.prepare()
         if self.script is None:
-            self.script = Script(self._tenancy, *await start_driver(place, self._run.spec.stdin))
+            self.script = Script(self._tenancy, *await start_driver(place, self._run.spec))
         return self.script
 
     async def _serve(self, script: Script, place: Workspace, scheduler: Scheduler) -> str:

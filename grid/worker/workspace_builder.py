@@ -57,7 +57,7 @@ from grid.storage.blobs.blob import StoreFull
 from grid.storage.filling import Filler
 from grid.storage.hard_links import HardLinks
 from grid.storage.job_blobs import JobData, Quota
-from grid.worker import gpu_devices, model_cache
+from grid.worker import gpu_devices, model_cache, thread_limits
 from grid.worker.in_place.lease import FolderLease
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.processes.sandbox_spec import SandboxSpec
@@ -299,7 +299,10 @@ class _Builder:
         if self._models is not None:
             await model_cache.fill(self._models, self._data, self._services.name)
             variables |= model_cache.variables(self._models, spec.options.network)
-        return variables | dict(spec.env) | decrypted
+        variables |= dict(spec.env) | decrypted
+        if kind_of(spec) is JobKind.COMMANDS:
+            return thread_limits.added_to(variables, spec, self._services.slots.total)
+        return variables
 
     async def setup_message(
         self, epoch: int, caller: Caller | None, variables: _Variables, decrypted: _Variables

@@ -450,6 +450,8 @@ class Submissions:
             kind=msgspec.convert(submission.get("kind"), JobKind | None),
             stdin_path=str(options.get("stdin-path") or ""),
             arguments=str(submission.get("arguments", "")),
+            limits_threads=bool(options.get("limit-threads")),
+            is_coreless=options.get("cpus") == 0,
         )
         return spec, blobs
 

@@ -295,8 +295,7 @@ class JobQueue:
         """
         job = held.job
         placer = self._placer
-        # This machine has granted the job a reservation if it has set CPUs aside for it.
-        is_reserved = placer.services.slots.reservations.held_by(job).cpus > 0
+        is_reserved = placer.services.slots.reservations.is_granted(job)
         if not is_reserved or job not in self.starts.waiters or job in self._entries:
             return False
         self._offers.renew(self._jobs.me)
@@ -358,7 +357,7 @@ class JobQueue:
             return
         if machines:
             rank = queueing.rank_of(spec)
-            needs = queueing.needs_of(spec)
+            needs = queueing.reserved_for(spec)
             if job not in self._entries:
                 self._planned_each_round[job] = None
             self._entries[job] = Entry(rank, job, spec.owner, needs, machines)

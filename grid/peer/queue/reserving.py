@@ -114,7 +114,7 @@ class Reserving:
                 # `within` caps the cores at this machine's number of slots. `Party` identifies the
                 # job and its owner, among whom the slots are shared. The rank orders one owner's
                 # jobs, by priority and then by age.
-                needs = queueing.needs_of(spec).within(slots.total)
+                needs = queueing.reserved_for(spec).within(slots.total)
                 reservations[job] = Reservation(Party.of(job, spec), needs, queueing.rank_of(spec))
                 if spec.created_s < self._started_s and not self._met_older_job.is_set():
                     self._met_older_job.set()

@@ -170,3 +170,38 @@ def test_laptop_that_restarts_alone_runs_only_the_job_that_its_user_insists_on(g
     assert laptop("start", "--json", jobs[1]).json["was_held"]
     runs(laptop("result", jobs[1]), "yes\n")
     assert laptop.show(jobs[0])["state"] == "pending"
+
+
+def test_script_without_a_core_starts_beside_another_and_its_tasks_take_one(grid, sweep):
+    desk = grid.home().start(slots=1)
+    for words in (["--cpus", "0", desk.script(TRAIN)], ["-d", "--cpus", "0", "--", "true"]):
+        refused = desk("submit", *words)
+        assert (refused.status, "--cpus 0 is only for" in refused.err) == (2, True)
+    sweep.submit(desk, 0, "--cpus", "0")
+    sweep.submit(desk, 1)
+    sweep.submit(desk, 2, "--cpus", "0")
+    assert sorted(sweep.started(3)) == [0, 1, 2]
+    mapper = desk.script("import grid; print(sum(grid.map(abs, range(4))))")
+    job = desk("submit", "-d", "--cpus", "0", mapper).out.strip()
+    until(lambda: "slot" in desk("explain", job).out, "the tasks wait for the only slot")
+    sweep.release()
+    runs(desk("result", job), "6\n")
+
+
+def test_explicit_cpus_limit_the_threads_of_scripts_and_commands_but_not_of_tasks(grid):
+    desk = grid.home().start(slots=64)
+    script = """
+        import grid, os, subprocess
+
+        def limit():
+            return subprocess.getoutput("echo $OMP_NUM_THREADS")
+
+        print(os.environ.get("OMP_NUM_THREADS"), int(grid.options(cpus=3).submit(limit).result()) % 3)
+    """
+    for options, expected in ((["--cpus", "1"], "1 0\n"), ([], "None 0\n")):
+        job = desk("submit", "-d", *options, desk.script(dedent(script))).out.strip()
+        runs(desk("result", job), expected)
+    runs(desk("submit", "--cpus", "2", "--", "printenv", "OPENBLAS_NUM_THREADS"), "2\n")
+    sbatch = "#!/bin/sh\n#SBATCH -c 2 -o /dev/null\ntest -z $OMP_NUM_THREADS\n"
+    (desk.folder / "job.sh").write_text(sbatch)
+    assert desk("submit", "job.sh").status == 0
