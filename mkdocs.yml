@@ -55,6 +55,7 @@ nav:
       - use/commands.md
       - use/slurm.md
       - use/queue.md
+      - use/stopping.md
       - use/steps.md
       - use/in-place.md
       - use/workflows.md

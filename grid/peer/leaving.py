@@ -25,6 +25,7 @@ from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.kept.repair import Repair
 from grid.peer.members.membership import forget_grid
 from grid.peer.members.profile import Profile
+from grid.peer.queue.capacities import Capacities
 from grid.peer.rest.departure import Leave
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.usage.exchange import LedgerExchange
@@ -53,6 +54,7 @@ class Leaving:
     ledgers: LedgerExchange
     repair: Repair
     leave_filesystem: Leave
+    capacities: Capacities
 
     async def hand_over_files(self, note: SendNote, strict: bool) -> None:
         """Hand over this machine's last copies of ended jobs, and its part of grid://.
@@ -91,6 +93,7 @@ class Leaving:
                     run.replica.resign()
             raise
         if forget:
+            self.capacities.withdraw()
             forget_grid(self.home)
 
     async def stop_programs(self, note: SendNote) -> None:

@@ -62,7 +62,13 @@ class Parts:
         wall_s = local.machine.wall_s
         self._ledgers = LedgerExchange(local.home, profile, net.members, node, mesh, wall_s)
         self.leaving = Leaving(
-            local.home, profile, lead.hosted, self._ledgers, lead.repair, work.files.leave
+            local.home,
+            profile,
+            lead.hosted,
+            self._ledgers,
+            lead.repair,
+            work.files.leave,
+            lead.capacities,
         )
         self.grid_commands = GridCommands(
             node,

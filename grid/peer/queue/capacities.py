@@ -4,7 +4,8 @@ A job must not start without its GPU merely because the machine that has one is 
 therefore tells the others its `Capacity` when it connects, and whenever that changes. They save it
 in their homes. For a peer of an earlier release, its latest offer to this peer's queue is saved.
 
-A revoked machine doesn't count, and neither does a borrowed one whose time is up.
+A machine doesn't count once it is revoked, has left with `--forget`, or was borrowed for a time
+that is up.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from grid.ipc.answers.machines import Gpu, Machine, Members, SlotUse
 from grid.peer.members.directory import MET_MAX
 from grid.protocol import codec, features, policy, queueing
 from grid.protocol.job import JobSpec
-from grid.protocol.messages import Capacity, Offer
+from grid.protocol.messages import Capacity, Offer, encode
 from grid.protocol.resources import GPUS_MAX
 from grid.replication import aside, placement
 from grid.storage.disk import write_file
@@ -99,6 +100,12 @@ class Capacities:
     def _tell(self, peer: PeerId) -> None:
         if self._mesh.supports(peer, features.ORDERLY):
             self._outgoing.post(peer, Capacity(self.own(), self._profile.options.until_s or 0.0))
+
+    def withdraw(self) -> None:
+        """Tell the connected peers not to wait for this machine, which is leaving for good."""
+        for peer in self._mesh.connected():
+            if self._mesh.supports(peer, features.ORDERLY):
+                self._mesh.post(peer, encode(Capacity(Offer(), 0.0)))
 
     def note_offer(self, peer: PeerId, offer: Offer) -> None:
         """Remember the total in the offer of a peer that is too old to tell its capacity."""

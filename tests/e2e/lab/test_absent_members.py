@@ -1,0 +1,103 @@
+"""A queued job waits for the member that fits it, while that machine is off or rests."""
+
+import pytest
+
+from tests.e2e.grids import runs, until
+from tests.e2e.lab.labs import lab, queue
+from tests.e2e.lab.test_queue import Sweep, has_phase, join_laptop, sandboxed
+
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
+
+
+def remarks(peer, job):
+    return {each["code"]: each["text"] for each in peer.show(job).get("remarks", [])}
+
+
+def waits_for(peer, job, words):
+    until(lambda: words in " ".join(peer("status", job).out.split()), f"the status says {words}")
+
+
+def gpu_lab(grid):
+    desk = grid.found()
+    gpu = grid.join(desk, "--gpus", "0", "--name", "gpu1")
+    until(lambda: b"gpu1" in _capacities(desk), "the desk has saved what gpu1 offers")
+    return desk, gpu
+
+
+def _capacities(peer):
+    path = peer.home / "capacities"
+    return path.read_bytes() if path.exists() else b""
+
+
+def test_script_waits_for_a_gpu_that_is_off_unless_its_user_insists(grid, tmp_path):
+    desk, gpu = gpu_lab(grid)
+    gpu.stop()
+    desk.stop()
+    desk.start()
+    sweep = Sweep(tmp_path)
+    sweep.release()
+    options = "--gpus", "1", "--script-on", "any", "--alone-after", "1s"
+    patient, hasty = (sweep.submit(desk, seed, *options)[0] for seed in range(2))
+    waits_for(desk, patient, "waits for gpu1, which has been away since")
+    has_phase(desk, hasty, "awaiting-machine")
+    assert desk("start", "--json", hasty).json["is_started"]
+    assert desk("result", hasty).out in ("1 None\n", "1 ''\n")
+    assert "without 1 GPU" in remarks(desk, hasty)["without-resources"]
+    assert desk.show(patient)["state"] == "pending"
+    gpu.start()
+    runs(desk("result", patient), "0 '0'\n")
+    assert not remarks(desk, patient)
+
+
+def test_job_names_the_resting_machine_and_slurm_script_is_accepted_while_it_is_off(grid):
+    desk, gpu = gpu_lab(grid)
+    assert gpu("pause").status == 0
+    first = queue(desk, "--gpus", "1", "--", "echo", "first")
+    waits_for(desk, first, "waits for gpu1, which has rested since")
+    gpu.stop()
+    second = queue(desk, desk.script("#!/bin/bash\n#SBATCH --gres=gpu:1\ntrue\n", "train.sh"))
+    waits_for(desk, second, "waits for gpu1, which has been away since")
+    assert gpu.start()("resume").status == 0
+    assert desk("wait", first, second).status == 0
+
+
+@pytest.mark.parametrize("how", ["revoke", "forget"])
+def test_script_does_not_wait_for_a_machine_that_is_out_for_good(grid, tmp_path, how):
+    desk, gpu = gpu_lab(grid)
+    if how == "revoke":
+        gpu.stop()
+        assert desk("revoke", "gpu1", "--yes").status == 0
+    else:
+        assert gpu("leave", "--forget").status == 0
+    until(lambda: not desk("status", "--json").json["peers"][1:], "the desk is alone")
+    sweep = Sweep(tmp_path)
+    job, _ = sweep.submit(desk, 0, "--gpus", "1", "--script-on", "any")
+    sweep.started(1)
+    assert "without 1 GPU" in desk("jobs").out + desk("status", job).out
+    sweep.release()
+    assert "without 1 GPU" in " ".join(desk("result", job).err.split())
+
+
+@sandboxed
+def test_script_that_fails_without_its_shared_folder_waits_for_the_machine_that_has_it(
+    grid, tmp_path
+):
+    (tmp_path / "data").mkdir()
+    desks = lab(grid, 2)
+    laptop = join_laptop(grid, desks, "--share", str(tmp_path / "data"))
+    assert laptop("pause").status == 0
+    # The tests' sandboxes show all temporary folders, so the script looks at its machine instead.
+    needy = f"import grid; assert grid.context().peer == {laptop.id!r}, 'no data'; print('read')"
+    failing = queue(laptop, laptop.script(needy, "needy.py"))
+    accepted = queue(laptop, "needy.py")
+    modest = queue(laptop, laptop.script("print('done')", "modest.py"))
+    laptop.stop()
+    runs(desks[0]("result", modest), "done\n")
+    assert str(tmp_path / "data") in remarks(desks[0], modest)["without-shared-folders"]
+    for job in failing, accepted:
+        until(lambda job=job: "failed-once" in remarks(desks[0], job), "the job is queued again")
+    assert "AssertionError: no data" in remarks(desks[0], failing)["failed-once"]
+    assert desks[0]("cancel", "--force", accepted).status == 0
+    assert laptop.start()("resume").status == 0
+    runs(laptop("result", failing), "read\n")
+    assert "failed-once" not in remarks(laptop, failing)
