@@ -50,6 +50,8 @@ class Size(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     memory_bytes: int = 8 << 30
     gpus: int = 0
     tags: tuple[str, ...] = ()
+    is_too_old: bool = False
+    """True if every task dies of SIGILL here. Only `simulations.queues` uses this."""
 
 
 class Link(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

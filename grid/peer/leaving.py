@@ -11,6 +11,7 @@ itself before its time is up.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -55,6 +56,8 @@ class Leaving:
     repair: Repair
     leave_filesystem: Leave
     capacities: Capacities
+    announce: Callable[[], None]
+    """Tells the connected peers whether this machine is leaving."""
 
     async def hand_over_files(self, note: SendNote, strict: bool) -> None:
         """Hand over this machine's last copies of ended jobs, and its part of grid://.
@@ -80,7 +83,6 @@ class Leaving:
 
         `note` shows progress to the user. If `forget` is true, the membership is deleted too.
         """
-        self.profile.leaving = True
         try:
             await self.stop_programs(note)
             await self._hand_over_work(note)
@@ -91,6 +93,7 @@ class Leaving:
             for run in self.hosted.jobs.runs():
                 if run.replica and run.script and run.script.is_stopped and not run.is_ending:
                     run.replica.resign()
+            self.announce()
             raise
         if forget:
             self.capacities.withdraw()
@@ -101,6 +104,8 @@ class Leaving:
 
         They get time to save their state (see `grid.worker.stopping`).
         """
+        self.profile.leaving = True
+        self.announce()
         services = self.hosted.led.services
         services.slots.draining = True
         runners = [place.runner for job in services.open for place in services.workspaces_of(job)]

@@ -93,7 +93,10 @@ it.
 """
 
 ORDERLY: Final = "orderly"
-"""The peer understands the messages `Capacity` and `StopCommands`, and the question "start"."""
+"""The peer understands the messages `Capacity` and `StopCommands`, and the question "start". It
+lists running commands in `Claims`, charges their lost runs to no retry, and asks and answers
+`wire.MayRetry`. No job needs this feature.
+"""
 
 PYTHON_315: Final = "python-3.15"
 """The peer can run scripts and tasks on Python 3.15."""

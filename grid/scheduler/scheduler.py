@@ -28,7 +28,7 @@ set. A retired stage is not kept for display, but removed as soon as it is finis
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -107,6 +107,8 @@ class Scheduler(Dispatcher):
         """The results of this machine's workers that the log has not committed yet. If another peer
         becomes the leader, they are sent to it. It is None if the job has no log.
         """
+        self.notes: Mapping[str, bytes] = {}
+        """The notes in the job's log, in which a leader leaves facts to its successors."""
         self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
         """The producer of each task that makes calls. See `relay_from` for the keys."""
@@ -138,6 +140,7 @@ class Scheduler(Dispatcher):
         """
         self.recorder = recorder
         self.granted.leaders = leaders
+        self.notes = job_state.notes
         self.reruns.inherit(job_state.notes)
         dropped = job_state.dropped
         self.ledger.dropped = RemovedStages(dropped.first, dropped.done, dropped.failed)
@@ -325,6 +328,7 @@ class Scheduler(Dispatcher):
     def began(self) -> None:
         """Note which tasks run here, so that a later leader counts them as attempts."""
         self.reruns.running(self.runner.running())
+        self.hooks.began()
 
     @property
     def results_outlast_term(self) -> bool:
@@ -409,6 +413,9 @@ class Scheduler(Dispatcher):
         with that peer's token for the worker. `post` sends answers to the process, and `end` kills
         it.
         """
+        if isinstance(message, wire.MayRetry):
+            self.hooks.may_retry(key[0] if isinstance(key, tuple) else self.me, message, post)
+            return
         producer = self._children.get(key)
         if producer is None:
             producer = self._children[key] = Producer(

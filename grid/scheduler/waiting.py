@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final
 from dht.core.callbacks import NamesOf
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Reason
+from grid.scheduler.helpers.retries import BANNED
 from grid.scheduler.obstacles import Machines, in_words
 from grid.scheduler.output import pauses
 
@@ -128,6 +129,10 @@ def explain(
         Reason("peer", f"{names([peer])} can't run the job: {why}")
         for peer, why in (list(helpers.reasons.items())[:PEERS_MAX] if helpers is not None else ())
     ]
+    peer_reasons += [
+        Reason("peer", f"{names([peer])} gets no more of the job: {BANNED}")
+        for peer in (helpers.retries.banned[:PEERS_MAX] if helpers is not None else ())
+    ]
     # `fenced` lists peers on which the job may still be running. Their tasks may run again only
     # once their processes are sure to have stopped.
     if fenced := run.scheduler.claims.fenced:
@@ -185,8 +190,11 @@ def _unqueued_reasons(
     # `shortage` is a sentence about the kind of machine that those checks lack, or "".
     if scheduler.gate.shortage:
         yield Reason("too-few-owners", scheduler.gate.shortage)
+    if parked := len(helpers.retries.parked) if helpers is not None else 0:
+        what = "for another machine, on which to run again"
+        yield _reason_with_count("queued", parked, f"waits {what}", f"wait {what}")
     # The remaining unfinished (`unsettled`) tasks must have been handed out.
-    if (elsewhere := scheduler.unsettled - runner.queue.total - running - unchecked) > 0:
+    if (elsewhere := scheduler.unsettled - runner.queue.total - running - unchecked - parked) > 0:
         yield _handed_out_reason(elsewhere, scheduler, helpers, names)
 
 

@@ -129,6 +129,8 @@ class TaskRunner:
         """True in a job of shell commands. A task's attempt then counts only its failures, because
         a command compares that number with its retries.
         """
+        self.shunned: set[Resources] = set()
+        """The needs of the queued tasks that this machine must leave to others, as after SIGILL."""
         self._stores_results = stores_results
         self.checkpoints = CheckpointCourier(spool, nursery)
         """Carries the checkpoints that long tasks save, and from which they resume."""
@@ -275,11 +277,11 @@ class TaskRunner:
     def running(self) -> list[tuple[int, int, int]]:
         """Return the stage, number and attempt of the task that each busy worker has begun.
 
-        The leader uses this to count the attempts that are lost with a machine. A job of shell
-        commands doesn't count those, so its list is empty.
+        The leader uses this to count the attempts that are lost with a machine, and to tell the
+        restarts of commands.
         """
         runs = []
-        for worker in () if self.runs_commands else self.workers:
+        for worker in self.workers:
             if (bundle := worker.running) is not None and bundle.at < bundle.hi:
                 stage, index = worker.child.running()
                 # Results are sent in batches, so the worker may be past its first unreported task.
@@ -289,7 +291,7 @@ class TaskRunner:
 
     def task_begins(self) -> None:
         """Tell the scheduler at once that a task has begun, unless that happens too often."""
-        if not self.runs_commands and self._start_notice_rate.allows(None, trio.current_time()):
+        if self._start_notice_rate.allows(None, trio.current_time()):
             self.scheduler.began()
 
     @property
@@ -411,7 +413,8 @@ class TaskRunner:
         return [
             Demand(self.party, needs, tasks)
             for needs, tasks in self._waiting().items()
-            if needs == ONE_SLOT or self.slots.offer.covers(needs)
+            if (needs == ONE_SLOT or self.slots.offer.covers(needs))
+            and not (self.shunned and needs in self.shunned)
         ]
 
     def _waiting(self) -> dict[Resources, int]:

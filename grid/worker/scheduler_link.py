@@ -18,7 +18,7 @@ class SchedulerLink(Protocol):
     """A receiver of task results. Its methods never block, and it handles calls in order."""
 
     def began(self) -> None:
-        """Report that a task has begun. `TaskRunner.running` lists it."""
+        """Report that `TaskRunner.running` has changed: a task began, or a command was stopped."""
 
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """Report that the tasks [lo, hi) have finished. `body` holds their pickled results."""

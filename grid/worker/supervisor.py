@@ -493,6 +493,9 @@ class WorkerSupervisor:
                 self._requeue(bundle, index + 1, bundle.hi)
             else:
                 self._requeue(bundle, bundle.at, bundle.hi)
+        if bundles and self._runner.runs_commands and not counts_as_failure:
+            # The command may start again before the next heartbeat, which would hide its restart.
+            self._runner.scheduler.began()
         if culprit is not None and worker.may_blame_leak(culprit, index):
             self._rerun_in_fresh_worker(worker, culprit, index)
         elif culprit is not None and death is not None:

@@ -24,6 +24,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
+from typing import Protocol
 
 from grid.ipc.ranges import Range, RangeSet, StageRange, StageTasks, TaskRange, joined, size_of
 
@@ -38,6 +39,16 @@ SECONDS_MIN = 1e-9
 estimate of 0, so its tasks get this duration instead. If no stage has been timed, all tasks count
 equally, and the queue is divided by the number of tasks.
 """
+
+
+class Steering(Protocol):
+    """Makes exceptions for single tasks that should run on certain machines."""
+
+    def pushed(self, work: TaskRange) -> None:
+        """Note that tasks have been queued. The method may remove some of them again."""
+
+    def first(self, stage: int, queued: RangeSet) -> int | None:
+        """Return the queued task that this machine should run before the stage's others, if any."""
 
 
 class TaskQueue:
@@ -59,6 +70,8 @@ class TaskQueue:
         While that room is finite, the stage's tasks leave the queue in their order, even if they
         are `placed` or stolen.
         """
+        self.steering: Steering | None = None
+        """It is set only while some task prefers certain machines."""
         self._stages: OrderedDict[int, RangeSet] = OrderedDict()
         """The queued tasks of each stage, from head to tail. No stage's set is empty."""
 
@@ -73,6 +86,8 @@ class TaskQueue:
         if ranges and (existing is None or not first):
             self._stages[work.stage] = ranges
             self._stages.move_to_end(work.stage, last=not first)
+        if self.steering is not None:
+            self.steering.pushed(work)
 
     def room(self, stage: int) -> float:
         """Return how many more tasks of a stage may start. It is usually infinite."""
@@ -87,6 +102,11 @@ class TaskQueue:
         for stage, ranges in self._stages.items():
             room = self.room(stage) if self.limits else math.inf
             count = count_of(stage) if room > 0 else 0
+            if count > 0 and self.steering is not None:
+                task = self.steering.first(stage, ranges)
+                if task is not None:
+                    self.remove(stage, task, task + 1)
+                    return TaskRange(stage, task, task + 1)
             # A placed stage's callback may choose no task, and the next stage then has its turn.
             if count > 0 and stage in self.placed and room == math.inf:
                 if chosen := self.placed[stage](stage, ranges, count):
@@ -175,6 +195,10 @@ class TaskQueue:
         """Return the number of queued tasks of a stage."""
         ranges = self._stages.get(stage)
         return ranges.count if ranges is not None else 0
+
+    def has(self, stage: int, task: int) -> bool:
+        """Return True if the task is queued."""
+        return task in self._stages.get(stage, ())
 
     def of(self, stage: int) -> RangeSet:
         """Return the queued tasks of a stage, which must have some. Do not modify the result."""

@@ -297,6 +297,8 @@ class _Driver:
         """Check that a result which the script receives is the right one for its task."""
         if isinstance(value, TaskFailedError) and NO_NETWORK in str(value):
             raise UncaughtError(NO_NETWORK)
+        if isinstance(value, TaskFailedError) and "signal 4" in str(value):
+            raise UncaughtError(str(value))
         found = None if isinstance(value, TaskFailedError) else value
         wanted = value_of(function, argument)
         if self.got is not None:

@@ -20,6 +20,7 @@ from grid.ipc.control_client import ControlError
 from grid.peer.queue import job_queue
 from grid.protocol.job import CANCELLED, FAILED, FINISHED, JobId
 from simulations import faults, outages, world
+from simulations.queues import old_processor
 from simulations.queues.watch import Watch, fits
 from simulations.scenario import Scenario
 from simulations.scene import SimJob
@@ -175,6 +176,13 @@ class QueueWorld(world.World):
         if job.spec.timeout_s and "time limit" in error:
             is_slowed = any(fault.kind in SLOWING for fault in self.scenario.fault)
             return is_slowed or bool(self.watch.troubled_s) or not self._can_run(job)
+        runs = (each for (number, _), each in self.watch.runs.items() if number == job.number)
+        ran_on = [run.host for each in runs for run in each]
+        fitting = [host for host in self.hosts if fits(job.spec, host)]
+        if job.spec.program != "alone" and old_processor.may_fail(
+            ran_on, fitting, self.watch.troubled_s
+        ):
+            return True
         # A job fails if all machines have tried to start it, and none has ever been able to.
         return "can be had" in error and bool(self.watch.unable)
 

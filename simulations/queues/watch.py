@@ -37,6 +37,7 @@ from simulations.doubles.processes import SimChild
 from simulations.doubles.sources import here
 from simulations.host import Host
 from simulations.programs import Function
+from simulations.queues import old_processor
 from simulations.scenario import Job, Size
 from simulations.scene import Scene
 
@@ -197,7 +198,7 @@ class Watch:
         last = earlier[-1]
         since_s = last.began_s - NOTICED_S
         troubled = [host for host, at_s in self.troubled_s.items() if at_s >= since_s]
-        if last.has_crashed or last.host in troubled:
+        if last.has_crashed or last.host in troubled or last.host.size.is_too_old:
             return True
         # A machine that was out of touch may not know of the earlier run.
         if run.host in troubled:
@@ -315,4 +316,7 @@ class _WatchedWorker(children._Worker):
     async def _task(self, function: Function, argument: int) -> int:
         with self.watch.running(self.child, argument):
             await self.watch.gate.wait()
+            if cast("Host", here.get()).size.is_too_old:
+                is_command = self.watch._specs[_number(self.child.name)].is_command
+                await old_processor.crash(self.child, self.session, is_command)
             return await super()._task(function, argument)

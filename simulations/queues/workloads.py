@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from simulations.drawn import draw_faults
 from simulations.faults import FREEZES
+from simulations.queues import old_processor
 from simulations.queues.watch import fits_size
 from simulations.scenario import Fault, Job, Link, Scenario, Size
 
@@ -37,7 +38,7 @@ def draw(seed: int) -> Scenario:
         NAME,
         ABOUT,
         peers=1 + len(machines),
-        machine=(LAPTOP, *machines),
+        machine=(LAPTOP, *old_processor.draw(machines, seed)),
         faults_s=rng.choice((15.0, 25.0)),
         settle_s=400.0,
         link=Link(latency_s=rng.choice((0.001, 0.005, 0.03))),

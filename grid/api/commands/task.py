@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable
@@ -45,6 +46,8 @@ FETCHES_MAX: Final = 100
 """The most times that an input is fetched for one command. A machine that is short of room may
 delete the file again before the task has opened it.
 """
+SIGILL_STATUS: Final = 128 + signal.SIGILL
+"""The status of a command that has died of SIGILL, and of a shell that passes that on."""
 
 
 class Result(NamedTuple):
@@ -59,8 +62,8 @@ def run(settings: plan.Settings, line: str) -> Result:
     """Run the command that this line of the plan describes.
 
     A failure is returned as a result, so that the command's output and files arrive whole. If the
-    command has retries left, GridError is raised instead, which makes the grid run it again. Raises
-    GridError or OSError if an input can't be fetched or copied.
+    command has retries left, or gets a trial on another machine, GridError is raised instead, which
+    makes the grid run it again. Raises GridError or OSError if an input can't be fetched or copied.
     """
     call = plan.read_call(line)
     created_folders: list[str] = []
@@ -112,12 +115,26 @@ def run(settings: plan.Settings, line: str) -> Result:
                 os.rmdir(folder)
     if ended.status and not ended.is_unfinished:
         why = ended.why or f"exit status {ended.status}"
-        # `task` is (stage, index, attempt), and the first attempt is 0.
-        if current().task[2] < settings.retries:
+        if _runs_again(ended.status, settings.retries):
             raise GridError(why)
         current().trace_failure(why)
     report_system()
     return Result(ended, removed_inputs)
+
+
+def _runs_again(status: int, retries: int) -> bool:
+    """Return True if the running command, which has failed with `status`, will run again."""
+    session = current()
+    # The first attempt is 0.
+    stage, index, attempt = session.task
+    is_sigill = status == SIGILL_STATUS
+    if is_sigill or attempt >= max(1, retries):
+        with contextlib.suppress(GridError):
+            session.requests.ask(
+                partial(wire.MayRetry, stage=stage, index=index, is_sigill=is_sigill)
+            )
+            return True
+    return attempt < retries
 
 
 def report_system() -> None:

@@ -127,6 +127,8 @@ class Leadership:
             Candidates(jobs, mesh, self._may_replicate, lambda: self.submissions.connect_widely()),
             lambda: self.admission,
             work.helper,
+            self.rest_controller.neighbours,
+            lambda: self.offers,
         )
         # Commands about existing jobs, such as `grid show`, `cancel`, `retry` and `jobs`.
         self.file_servers = FileServers(work.services, mesh, work.services.name_of)
@@ -156,7 +158,7 @@ class Leadership:
         self.reserving = Reserving(
             work.services, local.profile, self.queries.open_old_spec, self._send
         )
-        self.offers = Offers(
+        self.offers: Offers = Offers(
             jobs,
             mesh,
             net.inventory,

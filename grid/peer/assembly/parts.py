@@ -69,6 +69,7 @@ class Parts:
             lead.repair,
             work.files.leave,
             lead.capacities,
+            lead.rest_controller.apply,
         )
         self.grid_commands = GridCommands(
             node,

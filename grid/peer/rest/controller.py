@@ -145,7 +145,8 @@ class RestController:
         # It reports a rest, because leaders would otherwise still count on its former slots.
         rests = bool(reason.text) or (self._slots.was_resized and not self._slots.total)
         self._profile.is_draining = bool(self._reasons.departure.text)
-        self.neighbours.announce(Resting(rests, self._profile.is_draining))
+        departs = self._profile.is_draining or self._profile.leaving
+        self.neighbours.announce(Resting(rests or self._profile.leaving, departs))
         # The blobs that a job has on departing machines are copied to others. A job with replicas
         # also learns who rests. If this machine does, it offers the job to one of those replicas.
         for run in self._jobs.runs():

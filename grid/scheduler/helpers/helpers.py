@@ -39,6 +39,8 @@ For example, a helper H with four slots (room for four tasks at once) joins a jo
     _referrals          tracks the helpers' spare tasks; its `heard` recounts those of one peer
     _speculator         finds late tasks, and chooses duplicates of them to run elsewhere
     _reclaimer          takes queued tasks back from helpers
+    retries             chooses the machines for tasks that run again, and shuns broken machines
+    _command_runs       tells the restarts of a batch job's commands
     _completions        receives results
     _calls              serves the nested calls of tasks that run on helpers
 
@@ -51,16 +53,17 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
 import trio
 
 from dht.core.bounded import BoundedTable
-from dht.core.callbacks import NameOf, PeerPredicate
-from dht.core.identity import Identity, PeerId, short_id
+from dht.core.callbacks import PeerPredicate
+from dht.core.identity import Identity, PeerId
 from dht.ticks import next_tick
+from grid.ipc import wire
 from grid.ipc.ranges import Range, RangeSet, StageRange, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import FencedError, RefusedError
@@ -87,16 +90,19 @@ from grid.protocol.signed import (
     Signed,
     sign,
 )
+from grid.scheduler.helpers.command_runs import CommandRuns
 from grid.scheduler.helpers.completions import Completions
 from grid.scheduler.helpers.forecast import Forecast
 from grid.scheduler.helpers.idle_peers import IdlePeers
+from grid.scheduler.helpers.machines import MachineFacts
 from grid.scheduler.helpers.placement import Placement
 from grid.scheduler.helpers.reclaim import Reclaimer, Request
 from grid.scheduler.helpers.referrals import Referrals
 from grid.scheduler.helpers.remote_calls import RemoteCalls
+from grid.scheduler.helpers.retries import Retries
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.tasks.dispatcher import HelperHooks, NeedHandler, allow_feature
-from grid.scheduler.tasks.reruns import NOTED_MAX
+from grid.scheduler.tasks.reruns import NOTED_MAX, Run
 from grid.scheduler.tasks.result_gate import GateContext, ResultGate
 from grid.scheduler.tasks.speculation import Speculator
 from grid.storage.copies import CopyManager
@@ -107,6 +113,7 @@ from grid.worker.task_queue import by_stage
 
 if TYPE_CHECKING:
     from grid.scheduler.extension import MessageHandler
+    from grid.storage.stored_blobs import Task
     from grid.transport.outgoing import OutgoingQueue
 
 BEAT_MS = round(limits.HEARTBEAT_S * 1e3)
@@ -138,8 +145,7 @@ class HelperPolicy:
     """Called when the job begins to use an optional protocol feature."""
     on_blocked: Callable[[PeerId, str], None] = lambda peer, reason: None
     """Called with a peer that can't run the job's tasks, and with the reason."""
-    name_of: NameOf = short_id
-    """A function that returns a machine's name for a message to the user."""
+    machines: MachineFacts = field(default_factory=MachineFacts)
     open_gate: Callable[[GateContext], ResultGate] = lambda context: ResultGate(context.scheduler)
     """Builds the gate through which the job's results reach the scheduler. With `--verify`, the
     gate checks them first.
@@ -234,10 +240,19 @@ class Helpers:
             self._record_task_time,
         )
         self._calls = RemoteCalls(scheduler, data, outgoing, epoch)
+        self.retries = Retries(
+            scheduler,
+            policy.machines,
+            self._placement.asked,
+            self.reasons,
+            self.wake_idle_peers,
+            nursery,
+        )
+        self._command_runs = CommandRuns(scheduler, policy.machines, self.retries)
         # The scheduler knows nothing of this class, and reaches its parts through these callbacks.
         hooks = HelperHooks(
             speculator=self._speculator,
-            in_transit=self.granter.held,
+            in_transit=lambda: self.granter.held() + self.retries.held(),
             will_read=self._placement.declare,
             redeclared=self._completions.redeclared,
             retired=self._completions.replay_ended,
@@ -245,6 +260,11 @@ class Helpers:
             need=policy.need,
             running=self._count_running,
             is_installing=lambda: bool(self.installing),
+            excuses=self.retries.excuses,
+            retried=self._on_retry,
+            may_retry=self.retries.ask,
+            lost=self._command_runs.requeued,
+            began=self._command_runs.changed_here,
         )
         context = GateContext(scheduler, self._speculator, self._placement.asked, self._wake_peer)
         scheduler.connect(hooks, policy.open_gate(context))
@@ -271,6 +291,11 @@ class Helpers:
     def _is_barred(self, peer: PeerId) -> bool:
         """Return True if the peer is quarantined: it gets no tasks, and we refuse its messages."""
         return self.scheduler.gate.has_caught(peer) or self._policy.is_barred(peer)
+
+    def _on_retry(self, peer: PeerId, task: Task, failure: wire.Failed) -> None:
+        self.retries.failed(peer, task, failure)
+        if self.scheduler.runner.runs_commands:
+            self._command_runs.retried(peer, task, failure)
 
     # ---- stealing ----
 
@@ -369,12 +394,15 @@ class Helpers:
     ) -> tuple[Give, list[TaskRange]] | None:
         """Grant a peer its share of the queue, or duplicates of late tasks if it gets no share.
 
-        The queue is divided among all peers that are looking for tasks. Return the message and the
-        granted tasks, or None if there is nothing to grant.
+        The queue is divided among all peers that are looking for tasks. Tasks that prefer this peer
+        come first. Return the message and the granted tasks, or None if there is nothing to grant.
         """
+        if preferring := self.retries.take(thief, steal):
+            return await self.granter.give(thief, steal, preferring)
         competitor_count = self._idle.competitors(thief)
-        grant = await self.granter.give(thief, steal, thieves=competitor_count, room=quota_left)
-        if grant is not None or is_full:
+        avoiding = self.retries.avoiding(thief)
+        grant = await self.granter.give(thief, steal, None, competitor_count, quota_left, avoiding)
+        if grant is not None or is_full or avoiding:
             return grant
         # A duplicate would waste a slot while the helpers have plenty of tasks that haven't begun.
         has_plenty = self._spare_task_count > len(self._slots_and_interval)
@@ -383,12 +411,19 @@ class Helpers:
 
     def hints(self, thief: PeerId) -> tuple[PeerId, ...]:
         """Return some helpers that have queued tasks, so that `thief` can ask them for work."""
-        if not self.scheduler.gate.allows_referrals:
+        if not self.scheduler.gate.allows_referrals or thief in self.retries.shunned:
             return ()
-        # A helper is `suspect` if it is silent, or if its queued tasks are being duplicated.
-        return self._referrals.choose(
-            thief, trio.current_time(), lambda peer: not self._speculator.suspect(peer)
-        )
+        avoiding = self.retries.avoiding(thief)
+
+        def is_suitable(peer: PeerId) -> bool:
+            held = self.scheduler.claims.table(peer)
+            # A helper knows no preferences, and would hand over a task that avoids the thief.
+            if any(task in held.get(stage, ()) for stage, task, _ in avoiding):
+                return False
+            # A helper is `suspect` if it is silent, or if its queued tasks are being duplicated.
+            return not self._speculator.suspect(peer)
+
+        return self._referrals.choose(thief, trio.current_time(), is_suitable)
 
     def _slots_of(self, peer: PeerId) -> int:
         """Return how many tasks a peer runs at once. Before its first heartbeat, we assume one."""
@@ -405,11 +440,16 @@ class Helpers:
         counts = Counter[int]()
         for peer in claims.peers():
             counts.update(stage for stage, _, _ in self._speculator.running_on(peer))
-            # A batch job's heartbeats don't say which tasks run, so assume one for each slot.
-            if self.scheduler.runner.runs_commands:
+            # An earlier release doesn't say which commands run, so assume one for each slot.
+            if self._hides_commands(peer):
                 for stage, held in claims.table(peer).items():
                     counts[stage] += min(held.count, self._slots_of(peer))
         return counts
+
+    def _hides_commands(self, peer: PeerId) -> bool:
+        """Return True if the peer's heartbeats don't list the commands that it runs."""
+        runs_commands = self.scheduler.runner.runs_commands
+        return runs_commands and not self._policy.machines.reports_commands(peer)
 
     def _surplus(self, peer: PeerId) -> int:
         """Return how many more tasks the peer holds than it can run at once."""
@@ -419,7 +459,7 @@ class Helpers:
         """Notify waiting peers that there are tasks.
 
         At most one peer is notified for each queued task. A waiting peer is also notified if it
-        already has the data for a queued task.
+        already has the data for a queued task, or if a task prefers it.
         """
         if not self._idle.parked:
             return
@@ -430,6 +470,9 @@ class Helpers:
         # peer that is among the best places for one of those tasks.
         if queue.placed:
             for peer in self._idle.unpark_if(self._placement.locality.wants):
+                self._wake_peer(peer)
+        if queue.steering is not None:
+            for peer in self._idle.unpark_if(lambda peer: bool(self.retries.awaiting(peer))):
                 self._wake_peer(peer)
 
     def _wake_peer(self, peer: PeerId) -> None:
@@ -457,6 +500,8 @@ class Helpers:
 
     def _working_slots(self, peer: PeerId) -> int:
         """Return the slots that a forecast counts on: 0 for a lost, resting or blocked helper."""
+        if peer in self.retries.shunned:
+            return 0
         if peer == self.scheduler.me:
             # `width` is the number of the job's tasks that this machine runs at once just now.
             return self.scheduler.runner.width
@@ -467,7 +512,7 @@ class Helpers:
             self._forecast(stage).record(peer, task_s, size, trio.current_time())
 
     def _quotas(self) -> Iterator[tuple[int, dict[PeerId, int]]]:
-        """Yield each stage that has open tasks, with the quotas of the machines that are slow."""
+        """Yield each stage that has open tasks, with the quotas of slow and shunned machines."""
         ledger = self.scheduler.ledger
         # The number of stages and their number of tasks (`declared`) change when the job gets new
         # tasks. A forecast renews its quotas when this value changes.
@@ -476,10 +521,11 @@ class Helpers:
         now_s = trio.current_time()
         for stage in ledger.live:
             if stage.unsettled and self.scheduler.gate.allows_referrals:
-                yield (
-                    stage.index,
-                    self._forecast(stage.index).quotas(open_task_count, version, now_s),
-                )
+                quotas = self._forecast(stage.index).quotas(open_task_count, version, now_s)
+                for peer in self.retries.shunned:
+                    if self.retries.shuns(peer, stage.options.needs):
+                        quotas = {**quotas, peer: 0}
+                yield stage.index, quotas
 
     def _enforce_quotas(self, reclaimer: Reclaimer) -> None:
         """Take back the tasks that slow helpers hold beyond their quotas.
@@ -546,9 +592,10 @@ class Helpers:
                     self.scheduler.print_from(peer, stage, index, fd, data)
                 if dropped > 0 and lines:
                     stage, index, _, _ = lines[-1]
+                    name = self._policy.machines.name_of(peer)
                     text = (
-                        f"({dropped} bytes of output on {self._policy.name_of(peer)} were left "
-                        "out: its tasks print too fast; print less, or write to a file)\n"
+                        f"({dropped} bytes of output on {name} were left out: "
+                        "its tasks print too fast; print less, or write to a file)\n"
                     )
                     self.scheduler.print_from(peer, stage, index, 2, text.encode())
             # The peer has these blobs. If its own tasks have stored them, `tasks` has the pair
@@ -587,6 +634,7 @@ class Helpers:
         scheduler = self.scheduler
         scheduler.reruns.running(message.running)
         scheduler.claims.claim(scheduler.me, dict(message.held), trio.current_time())
+        self._command_runs.heard_here(message.running)
         if tasks_to_drop := tuple(self._finished_tasks(message)):
             self._outgoing.post(scheduler.me, Drop(scheduler.job, self.epoch, tasks_to_drop))
 
@@ -617,6 +665,8 @@ class Helpers:
         self.scheduler.reruns.running(running)
         self._speculator.heard(peer, running)
         self.scheduler.claims.claim(peer, dict(held), trio.current_time())
+        if self.scheduler.runner.runs_commands:
+            self._hear_commands(peer, running, message.slots)
         if message.returned:
             self._requeue(previous_claims, message.returned)
         # 2. Update the peer's slots and whether it seeks work. The interval between heartbeats
@@ -646,6 +696,14 @@ class Helpers:
         if tasks_to_drop := (*self._finished_tasks(message), *unproven):
             self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, tasks_to_drop))
 
+    def _hear_commands(self, peer: PeerId, running: list[Run], slots: int) -> None:
+        """Pass on the commands that a helper runs, or infer them if it doesn't list them."""
+        if self._hides_commands(peer):
+            claims = self.scheduler.claims
+            self._command_runs.infer(peer, claims.table(peer), claims.total(peer) <= slots)
+        else:
+            self._command_runs.heard(peer, running)
+
     def _requeue(self, claimed: Mapping[int, RangeSet], returned: Iterable[StageRange]) -> None:
         """Queue the tasks that a helper had `claimed` and has `returned`.
 
@@ -670,6 +728,7 @@ class Helpers:
                 # Count a lost attempt for each task that had begun, queue the tasks, and tell the
                 # gate, which under `--verify` must find another machine for them.
                 scheduler.reruns.lost([work])
+                self._command_runs.requeued([work])
                 scheduler.run_again(work)
                 scheduler.gate.declined(work)
 
@@ -678,6 +737,7 @@ class Helpers:
         self._idle.remove(peer)
         self._placement.asked.pop(peer, None)
         self.resting[peer] = None
+        self._command_runs.note_rest(peer)
 
     def take_back(self, peer: PeerId, held: Iterable[tuple[int, Iterable[Range]]]) -> None:
         """Tell a peer to drop the `held` tasks, and run all of its tasks elsewhere.
@@ -726,6 +786,7 @@ class Helpers:
             self._speculator.late
             and runner.has_no_backlog
             and (free_slots := slots.open_to(runner.party)) > 0
+            and not (runner.shunned or self.retries.avoiding(self.scheduler.me))
         ):
             # Offer this machine's resources, but only the slots that this job (`party`) may take.
             for work in self._speculator.copies(
@@ -810,6 +871,8 @@ class Helpers:
             self.granter.expire(now_s)
             self.scheduler.sweep(now_s)
             self._placement.sweep()
+            self._command_runs.sweep()
+            self.retries.sweep()
             for stage in self.scheduler.ledger.live:
                 self.scheduler.granted.trim(stage.index, stage.settled)
             # 2. Deal with late tasks and slow helpers.

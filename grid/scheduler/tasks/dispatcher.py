@@ -170,6 +170,19 @@ def allow_feature(request: wire.Need, post: Callable[[wire.ToChild, Payload], No
     post(wire.Reply(request.id), b"")
 
 
+def refuse_retry(
+    peer: PeerId, question: wire.MayRetry, post: Callable[[wire.ToChild, Payload], None]
+) -> None:
+    """Tell a failed command that it won't run again, because the job has no other machine."""
+    post(wire.Reply(question.id, "the failure is final"), b"")
+
+
+class Preferences(Protocol):
+    """Follows the tasks that prefer certain machines. See `grid.scheduler.helpers.retries`."""
+
+    def completed(self, peer: PeerId, stage: int, lo: int, hi: int) -> None: ...
+
+
 @dataclass(frozen=True, slots=True)
 class HelperHooks:
     """The dispatcher's only interface to the job's helpers. The defaults suit a job without any."""
@@ -177,7 +190,7 @@ class HelperHooks:
     speculator: Speculator | None = None
     """Learns how long tasks take, in order to find the late ones."""
     in_transit: Callable[[], list[TaskRange]] = lambda: []
-    """Returns the tasks that were sent to a helper which has not yet confirmed receiving them."""
+    """Returns the tasks that were sent to a helper without a confirmation, or wait for one."""
     will_read: Callable[[int, tuple[wire.Read, ...]], None] = lambda stage, reads: None
     """Called before a stage's next tasks are queued, with the large blobs that they will read."""
     redeclared: Callable[[int], None] = lambda stage: None
@@ -191,6 +204,17 @@ class HelperHooks:
     """Returns the number of tasks that the helpers are running, by stage."""
     is_installing: Callable[[], bool] = lambda: False
     """Returns True while a helper installs the job's packages, and so will add its slots."""
+    excuses: Callable[[PeerId, Task, wire.Failed], bool] = lambda peer, task, failure: False
+    """Returns True if a failure may be the machine's fault, and so uses up no retry."""
+    retried: Callable[[PeerId, Task, wire.Failed], None] = lambda peer, task, failure: None
+    """Called before a task that has failed on this peer is queued again."""
+    may_retry: Callable[[PeerId, wire.MayRetry, Callable[[wire.ToChild, Payload], None]], None] = (
+        refuse_retry
+    )
+    lost: Callable[[list[TaskRange]], None] = lambda works: None
+    """Called before tasks are queued again because no peer holds them."""
+    began: Callable[[], None] = lambda: None
+    """Called when a task on this machine has begun, or a command was stopped."""
 
 
 class Dispatcher:
@@ -222,6 +246,8 @@ class Dispatcher:
         self.hooks = HelperHooks()
         self.reuser: Reuser | None = None
         """The object that answers calls from an earlier job, if this job has `--reuse`."""
+        self.preferences: Preferences | None = None
+        """It is set only while some task prefers certain machines."""
         self.commands: wire.CommandCounts | None = None
         """The latest counts of the script, if this is a batch job."""
         self.gpus_max = GPUS_MAX
@@ -500,6 +526,8 @@ class Dispatcher:
             self._settled(stage, part_lo, part_hi, peer)
             count += part_hi - part_lo
         tally.done += count
+        if self.preferences is not None:
+            self.preferences.completed(peer, index, lo, hi)
         return count
 
     def recorded(
@@ -563,7 +591,7 @@ class Dispatcher:
         stage = self.ledger.stage(index)
         self.tallies[peer].executed += 1
         # `index` is the number of the stage, and `failure.index` is that of the task.
-        should_retry = self.ledger.fail(index, function, failure.index, failure.kind)
+        should_retry = self._count_failure(peer, stage, function, failure)
         if should_retry is None:  # The task was settled already.
             return
         # A worker adds a note to the error that names the task and its arguments. Workers of an
@@ -574,10 +602,14 @@ class Dispatcher:
             attempt = self.ledger.attempt(index, failure.index)
             if self.runner.runs_commands:
                 # A shell command compares its attempt number with its limit of retries. A worker's
-                # death uses up no retry, so count only the command's own failures.
-                attempt = stage.attempts.get(failure.index, 0)
+                # death uses up no retry, so count only the command's own failures. After an excused
+                # one, it must not look like a first attempt (see `wire.MayRetry`).
+                attempt = stage.attempts.get(
+                    failure.index, 1 if failure.index in stage.reruns else 0
+                )
             # The retry will run under this attempt number.
             self.runner.store.stages[index].attempts[failure.index] = attempt
+            self.hooks.retried(peer, (index, failure.index), failure)
             self.runner.push([TaskRange(index, failure.index, failure.index + 1)], head=True)
             return
         # The estimate of the time left ignores failures that come this quickly.
@@ -588,6 +620,18 @@ class Dispatcher:
             stage, failure.index, failure.index + 1, Item(None, 0, failure, exception)
         )
         self._settled(stage, failure.index, failure.index + 1, peer)
+
+    def _count_failure(
+        self, peer: PeerId, stage: StageState, function: bytes, failure: wire.Failed
+    ) -> bool | None:
+        """Do what `Ledger.fail` does, but count an excused failure as a lost run."""
+        task = failure.index
+        is_open = stage.has(task, task + 1) and task not in stage.settled
+        is_valid = is_open and function == stage.function
+        if is_valid and self.hooks.excuses(peer, (stage.index, task), failure):
+            stage.reruns[task] = stage.reruns.get(task, 0) + 1
+            return True
+        return self.ledger.fail(stage.index, function, task, failure.kind)
 
     def cancel(self, index: int, lo: int, hi: int, record: bool = False) -> None:
         """Cancel tasks [lo, hi), or the whole rest of the stage if `hi` is -1.
@@ -676,6 +720,7 @@ class Dispatcher:
         requeued = [TaskRange(*lost) for lost in self.claims.sweep(missing, leader_tasks, now_s)]
         if requeued:
             self.reruns.lost(requeued)
+            self.hooks.lost(requeued)
             self.runner.push(requeued, head=True)
             self._wake_helpers()
         return requeued

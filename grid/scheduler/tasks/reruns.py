@@ -104,7 +104,8 @@ class Reruns:
     def _record_begun(self, runs: Iterable[Run]) -> None:
         """Record runs that have begun. One that was presumed lost gets its attempt number back."""
         ledger = self._scheduler.ledger
-        for run in runs:
+        # A command compares its attempt number with its retries, so its lost runs must not count.
+        for run in () if self._scheduler.runner.runs_commands else runs:
             stage, task, attempt = run
             attempt_by_task = self._begun.setdefault(stage, {})
             if attempt > attempt_by_task.get(task, -1):

@@ -125,6 +125,7 @@ class Granter:
         works: list[TaskRange] | None = None,
         thieves: int = 1,
         room: Room | None = None,
+        withheld: Sequence[TaskRange] = (),
     ) -> tuple[Give, list[TaskRange]] | None:
         """Return a grant for the thief and the ranges in it, or None if there is nothing to give.
 
@@ -133,7 +134,8 @@ class Granter:
         Shares are measured in estimated run time, counting only tasks that the thief can run.
         `thieves` is the number of peers that are looking for work. The thief's share of the queue
         is 1/(1+thieves). If needed, the share is raised to give the thief one task for each of its
-        slots (cores). The share never exceeds half of the queue, or the thief's `room`.
+        slots (cores). The share never exceeds half of the queue, or the thief's `room`. It leaves
+        out the single tasks in `withheld`.
 
         If `works` is given, those ranges are granted instead, and the queue is not touched. If
         building the grant fails or is cancelled, its tasks are put into this peer's queue.
@@ -144,10 +146,15 @@ class Granter:
             works, _ = self._split_at_size_limit(works)
         else:
             room = room or {}
+            withheld = [work for work in withheld if self._runner.queue.has(work.stage, work.lo)]
+            for work in withheld:
+                self._runner.queue.remove(*work)
             works, stay_s = self._choose(thief, steal, room)
             works, rest = self._split_at_size_limit(works or self._take(steal, thieves, room))
             for work in rest:
                 self._runner.queue.push(work)
+            for work in withheld:
+                self._runner.put_back(work)
         if not works:
             return None
         # Record the grant before `_pack` awaits, so that heartbeats keep claiming its tasks.

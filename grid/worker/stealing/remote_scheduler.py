@@ -180,6 +180,8 @@ class RemoteScheduler:
         """The sender of batches waits here while more results gather (`_collect_results`)."""
         self._has_actor_answers = False
         """True if the current leader has told a task here something that may depend on an actor."""
+        self._hides_commands = False
+        """True if the leader lacks `ORDERLY`, which can't be asked during a disconnection."""
         self._relays = Relays(data, self._relay, self._end_worker)
         """Takes the leader's answers to nested calls, and downloads their bodies if needed."""
 
@@ -260,6 +262,7 @@ class RemoteScheduler:
         self.forget_answers()
         self.disconnected()
         self._interval_s = limits.HEARTBEAT_S
+        self._hides_commands = False
         self.leader = leader
         self.branch = branch
         self.epoch = epoch
@@ -419,7 +422,7 @@ class RemoteScheduler:
     # ---- reports from the runner ----
 
     def began(self) -> None:
-        """Report a task's start with an early heartbeat, unless the leader has asked for fewer."""
+        """Send an early heartbeat with the running tasks, unless the leader has asked for fewer."""
         if not self.is_crowded:
             self._claim()
 
@@ -483,7 +486,8 @@ class RemoteScheduler:
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
         """Forward a worker's message about its nested calls to the leader."""
-        if isinstance(message, wire.Need) and self._lacks(self.leader, features.NEEDS):
+        required = features.ORDERLY if isinstance(message, wire.MayRetry) else features.NEEDS
+        if isinstance(message, wire.Need) and self._lacks(self.leader, required):
             feature = in_words([message.feature])
             error = f"the machine that leads the job lacks {feature}: update peergrid there"
             worker.post(wire.Reply(message.id, error))
@@ -708,6 +712,12 @@ class RemoteScheduler:
         runner = self.runner
         # The load is (this job's tasks that can run here at once, the slots that all jobs use).
         load = runner.width, runner.slots.busy
+        running = [run for remote in (self, *self._siblings) for run in remote.runner.running()]
+        # An earlier leader would charge a command's lost runs to its retries.
+        if runner.runs_commands and (
+            self._hides_commands or self._lacks(self.leader, features.ORDERLY)
+        ):
+            self._hides_commands, running = True, []
         self._post(
             Claims(
                 self.job,
@@ -717,9 +727,7 @@ class RemoteScheduler:
                 tuple(new_blobs),
                 NO_ROOM if runner.room.is_short else "",
                 returned=tuple(returned),
-                running=tuple(
-                    run for remote in (self, *self._siblings) for run in remote.runner.running()
-                ),
+                running=tuple(running),
             )
         )
 
