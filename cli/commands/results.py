@@ -280,6 +280,8 @@ def _result(selection: Selection, into: Path | None, now: bool, json: bool, job_
             report_end(client, job_id, outcome)
             if not selection.is_many:
                 _point_to_stderr(job_id, outcome)
+        else:
+            _describe_with_remarks(client, job_id)
         if files and into is None:
             file_list = FileList(client, job_id, files)
             console.say_line(
@@ -356,12 +358,7 @@ def report_end(
     If `output` is true, also print the command that fetches the job's output and files. A `label`
     tells the job from others of its name.
     """
-    description = Description()
-    # The reply to "show" only adds details, so the outcome is reported even if this request fails.
-    with suppress(ControlError):
-        description = client.ask(Description, "show", job=job)
-    for remark in description.remarks or ():
-        console.alert(clean(remark.text))
+    description = _describe_with_remarks(client, job)
     if description.failed_alone:
         console.alert(
             "the job has failed here without most of the machines that keep it, and may still be "
@@ -386,6 +383,17 @@ def report_end(
         console.say(
             f"  get its output{' and files' if files else ''}:  grid result {short(job)}{files}"
         )
+
+
+def _describe_with_remarks(client: Client, job: str) -> Description:
+    """Print the remarks about how a job has run, and return its description."""
+    description = Description()
+    # The reply to "show" only adds details, so the outcome is reported even if this request fails.
+    with suppress(ControlError):
+        description = client.ask(Description, "show", job=job)
+    for remark in description.remarks or ():
+        console.alert(clean(remark.text))
+    return description
 
 
 def end_line(name: str, outcome: Ending, description: Description) -> Line:

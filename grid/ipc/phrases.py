@@ -21,6 +21,11 @@ class WarningNote(str):
     __slots__ = ()
 
 
+TAIL_BYTES = 1 << 16
+LINE_CHARS_MAX = 300
+"""`last_line` searches the last `TAIL_BYTES` of the output, and cuts its line to this length."""
+
+
 def warning_note(text: str) -> str:
     """Return a `WarningNote` that begins with "warning:"."""
     return WarningNote(f"warning: {text}")
@@ -111,3 +116,10 @@ def progress_words(
     if left_s:
         words.append(f"{format_duration(round(left_s))} left")
     return words
+
+
+def last_line(stderr: bytes) -> str:
+    """Return the start of the last line that a program itself has written to its stderr, or ""."""
+    lines = bytes(stderr[-TAIL_BYTES:]).decode(errors="replace").splitlines()
+    own_lines = [line for line in lines if line.strip() and not line.startswith("grid: ")]
+    return own_lines[-1][:LINE_CHARS_MAX] if own_lines else ""

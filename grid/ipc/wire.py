@@ -976,17 +976,19 @@ class MayRetry(Need, FromChild, tag=140, frozen=True):
     """Asks whether a failed command will run again. An error in the reply means that it won't.
 
     A command's last failure must be sent as a result, which has its output and files. Only the
-    leader knows whether another machine can try the command after SIGILL. A command also asks after
-    any attempt but the first if it has no retries left. That attempt may have been such a trial,
-    whose failure the leader could not tell from a success.
+    leader knows whether another machine can try the command, after SIGILL or because this one lacks
+    a shared folder. The question also tells the leader of the failure, which it could otherwise not
+    tell from a success.
 
     As a `Need`, the question is repeated to a new leader, and refused for an earlier one.
     """
 
-    feature: str = "command-runs"
+    feature: str = "orderly"
     stage: int = 0
     index: int = 0
     is_sigill: bool = False
+    error: str = ""
+    """The failure in one line, for the job's status."""
 
 
 class Resume(FromChild, tag=45, frozen=True):

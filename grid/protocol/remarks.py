@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from dht.core.identity import short_id
 from grid.ipc.answers.jobs import Remark
 from grid.protocol import restarts
 
@@ -32,3 +33,12 @@ def of(notes: Mapping[str, bytes]) -> list[Remark]:
     }
     texts[RESTARTED] = restarts.summary(restarts.read_note(notes))
     return [Remark(code, text) for code, text in texts.items() if text]
+
+
+def failed_once(job: bytes, what: str, machine: str, folders: str, error: str) -> str:
+    """Return the text of `FAILED_ONCE`. `what` is the program, such as "the script"."""
+    return (
+        f"{what} has failed on {machine}, which doesn't share {folders}: {error}. It is queued "
+        "again for a machine that does. "
+        f"To accept the failure and end the job, type: grid cancel {short_id(job)}"
+    )

@@ -35,6 +35,7 @@ from grid.api.folders import large_files, observer, opens, outside_writes
 from grid.api.patches import exists
 from grid.api.session.current import current
 from grid.ipc import wire
+from grid.ipc.phrases import last_line
 from grid.platform.files import copy_range
 from grid.platform.host import is_macos
 
@@ -115,25 +116,28 @@ def run(settings: plan.Settings, line: str) -> Result:
                 os.rmdir(folder)
     if ended.status and not ended.is_unfinished:
         why = ended.why or f"exit status {ended.status}"
-        if _runs_again(ended.status, settings.retries):
+        if _runs_again(ended, why, settings.retries):
             raise GridError(why)
         current().trace_failure(why)
     report_system()
     return Result(ended, removed_inputs)
 
 
-def _runs_again(status: int, retries: int) -> bool:
-    """Return True if the running command, which has failed with `status`, will run again."""
+def _runs_again(ended: process.Ended, why: str, retries: int) -> bool:
+    """Return True if the running command, which has failed, will run again."""
     session = current()
     # The first attempt is 0.
     stage, index, attempt = session.task
-    is_sigill = status == SIGILL_STATUS
-    if is_sigill or attempt >= max(1, retries):
-        with contextlib.suppress(GridError):
-            session.requests.ask(
-                partial(wire.MayRetry, stage=stage, index=index, is_sigill=is_sigill)
-            )
-            return True
+    question = partial(
+        wire.MayRetry,
+        stage=stage,
+        index=index,
+        is_sigill=ended.status == SIGILL_STATUS,
+        error=last_line(ended.err) or why,
+    )
+    with contextlib.suppress(GridError):
+        session.requests.ask(question)
+        return True
     return attempt < retries
 
 

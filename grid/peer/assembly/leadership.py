@@ -129,6 +129,7 @@ class Leadership:
             work.helper,
             self.rest_controller.neighbours,
             lambda: self.offers,
+            lambda: self.capacities,
         )
         # Commands about existing jobs, such as `grid show`, `cancel`, `retry` and `jobs`.
         self.file_servers = FileServers(work.services, mesh, work.services.name_of)

@@ -37,6 +37,7 @@ from dht.core.callbacks import NameOf
 from dht.core.identity import Identity, PeerId
 from dht.supervision import Nursery
 from grid.ipc import wire
+from grid.ipc.phrases import series
 from grid.peer.asking import request
 from grid.peer.home import parse_address
 from grid.peer.rest.neighbours import WORKING, Neighbours
@@ -63,6 +64,7 @@ if TYPE_CHECKING:
     from grid.peer.jobs.verification import Verification
     from grid.peer.members.profile import Profile
     from grid.peer.policy.access import Access
+    from grid.peer.queue.capacities import Capacities
     from grid.peer.queue.offers import Offers
     from grid.peer.takeover.readiness import Readiness
     from grid.peer.takeover.successors import Candidates
@@ -116,7 +118,8 @@ class LedJobs:
     neighbours: Neighbours
     """Knows which machines rest."""
     offers: Callable[[], Offers]
-    """A function, because the table of the machines' resources is built after this object."""
+    capacities: Callable[[], Capacities]
+    """These are functions, because the tables of resources are built after this object."""
 
     def __post_init__(self) -> None:
         self.loopback = Loopback(self.identity.id, self.outgoing, self.mesh, self.nursery)
@@ -219,7 +222,7 @@ class LedJobs:
             # `wire.Need`, and the function that posts the reply.
             need=lambda *request: nursery.start_soon(self._answer_feature_request, run, *request),
             on_blocked=run.report_blocked,
-            machines=self._facts(run.spec, lambda peer: members.names([peer])),
+            machines=self._facts(run.job, run.spec, lambda peer: members.names([peer])),
             # Results reach the scheduler through a gate, which checks them under `--verify`.
             open_gate=partial(open_gate, run, members),
         )
@@ -235,13 +238,21 @@ class LedJobs:
             run.copies,
         )
 
-    def _facts(self, spec: JobSpec, name_of: NameOf) -> MachineFacts:
+    def _facts(self, job: JobId, spec: JobSpec, name_of: NameOf) -> MachineFacts:
         """Return the functions by which a run chooses the machines for tasks that run again."""
         me = self.identity.id
 
         def offers() -> dict[PeerId, Resources]:
             latest = self.offers().latest
             return {peer: latest[peer].total for peer in self.access.runners(latest, spec)}
+
+        def absent() -> dict[PeerId, Resources]:
+            members = self.capacities().fitting(spec).items()
+            return {
+                peer: member.capacity.offer.total
+                for peer, member in members
+                if self.mesh.hello(peer) is None
+            }
 
         def state_of(peer: PeerId) -> Resting | None:
             is_present = peer == me or self.access.runs(peer, spec)
@@ -256,10 +267,13 @@ class LedJobs:
         return MachineFacts(
             lambda: self.offers().survey(),
             offers,
+            absent,
+            lambda peer: series(self.capacities().missing_shares(peer, spec)),
             state_of,
             is_steady,
             lambda peer: peer == me or self.mesh.supports(peer, features.ORDERLY),
             name_of,
+            job,
         )
 
     def _warn_if_outdated(self, run: JobRun, peer: PeerId) -> None:

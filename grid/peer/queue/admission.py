@@ -50,6 +50,7 @@ class Admission:
 
     async def review(self, run: ReplicatedRun, outcome: Outcome) -> None:
         """Return unless the script has failed, and goes back to the queue for that."""
+        await shared_folders.note_end(run, self.queue.starts.placer)
         await shared_folders.requeue_if_lacking(run, outcome, self.queue.starts.placer)
 
     def obstacle(self, job: JobId) -> str:

@@ -157,6 +157,15 @@ class Capacities:
             and policy.refusal(member.certificate, placement.policy(member.info), spec) is None
         }
 
+    def missing_shares(self, peer: PeerId, spec: JobSpec) -> list[str]:
+        """Return the submitter's shared folders that a machine is known to lack."""
+        if peer == self._mesh.id:
+            return queueing.missing_shares(spec.placement, self.own().shares)
+        member = self._members.get(peer)
+        return (
+            queueing.missing_shares(spec.placement, member.capacity.offer.shares) if member else []
+        )
+
     async def capacities(self, call: Call) -> Members:
         """Return the resources of this machine and of all members that have slots."""
         offers = {peer: member.capacity.offer for peer, member in self._current()}

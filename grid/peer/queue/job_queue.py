@@ -163,21 +163,13 @@ class JobQueue:
             start = self.starts.under_way.get(run.job)
             reserved = start and start.machine
             started = _note(queueing.read_note(notes), Phase.STARTING, reserved or self._jobs.me)
-            lacks = "" if reserved else self._without_resources(run, is_insisted=start is None)
+            # Only `insist` admits a job that isn't under way.
+            resources = "" if start else in_words(queueing.needs_of(run.spec))
+            lacks = resources and f"the job was started without {resources}, by grid start"
             await run.log.commit([started, *run.log.remark(remarks.UNRESERVED, lacks)])
         # Backdate the run's start by the part of `--timeout` that the job has already used up.
         if (note := queueing.read_note(notes)).phase is not None:
             run.began_s = time.time() - note.elapsed_s(time.time())
-
-    def _without_resources(self, run: ReplicatedRun, *, is_insisted: bool) -> str:
-        """Return the remark about a job that starts without a reservation, or "" if it needs
-        none.
-        """
-        resources = in_words(queueing.needs_of(run.spec))
-        if not resources or not (is_insisted or queueing.is_placed_script(run.spec)):
-            return ""
-        why = "by grid start" if is_insisted else "because no machine with that could start it"
-        return f"the job was started without {resources}, {why}"
 
     async def insist(self, run: ReplicatedRun) -> bool:
         """Start a job here if no working machine fits it. Return False for any other job."""

@@ -21,11 +21,10 @@ machines that share /data too. A script without a placement doesn't queue, and s
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 from msgspec.structs import replace
@@ -56,6 +55,12 @@ RESTS_MAX: Final = 2
 NO_NOTES: Final[Notes] = {}
 
 
+class _Failure(NamedTuple):
+    until_s: float
+    """The machine is passed over until this time."""
+    reason: str
+
+
 @dataclass
 class Placer:
     """Matches jobs with the machines' offers."""
@@ -71,10 +76,10 @@ class Placer:
     may_help: MayRun
     """A function that returns True if a peer may run a job's tasks."""
     capacities: Capacities
-    _unable_until_s: BoundedTable[Hashable, float] = field(
+    _failures: BoundedTable[Hashable, _Failure] = field(
         default_factory=lambda: BoundedTable(limits.JOBS_KNOWN_MAX), init=False
     )
-    """The time until which a machine is passed over, by (peer, `trial_key` of the job)."""
+    """The latest failure of a machine to start a job, by (peer, `trial_key` of the job)."""
 
     async def place(self, spec: JobSpec, script_on: str) -> JobSpec:
         """Return a new detached job's spec with its placement, given the value of `--script-on`.
@@ -89,8 +94,10 @@ class Placer:
         await self.offers.survey()
         if kind_of(spec) is JobKind.COMMANDS:
             must_stay_here = spec.options.distrusts_leaders or script_on == "here"
+            # Commands may run without these folders, but get a second chance if they fail there.
+            shares = () if script_on == "any" else tuple(each.text for each in self.services.shares)
             # A spec that is returned unchanged has no placement.
-            return spec if must_stay_here else replace(spec, placement=Placement())
+            return spec if must_stay_here else replace(spec, placement=Placement(shares=shares))
         spec_with_placement = replace(spec, placement=self._script_placement(spec, script_on))
         if not self._could_hold(spec_with_placement):
             # Only connected machines make offers, so connect to more before giving up.
@@ -127,7 +134,7 @@ class Placer:
         return shows_secrets and queueing.meets(peer, member.capacity.offer, placement)
 
     def awaited(self, held: HostedJob) -> str:
-        """Say which members a job waits for, if all that fit it are off, rest or are too old.
+        """Say which members a job waits for, if all that fit it are off, rest or can't start it.
 
         An example is "waits for gpu1, which has been away since 14:02". Otherwise return "".
         """
@@ -135,9 +142,14 @@ class Placer:
             return ""
         rests_since_s = self.neighbours.since_s
         fitting = self.fitting(held.spec, held.notes)
-        if any(peer not in rests_since_s for peer in fitting):
-            return ""
-        why_by_peer = {peer: f"has rested since {_moment(rests_since_s[peer])}" for peer in fitting}
+        why_by_peer = {}
+        for peer in fitting:
+            if peer in rests_since_s:
+                why_by_peer[peer] = f"has rested since {_moment(rests_since_s[peer])}"
+            elif failure := self._recent_failure(peer, trial_key(held.spec)):
+                why_by_peer[peer] = f"can't start the job: {failure.reason}"
+            else:
+                return ""
         why_by_peer |= self._absent(held.spec)
         phrases = [
             f"{self.services.name_of(peer)}, which {why}" for peer, why in why_by_peer.items()
@@ -231,7 +243,6 @@ class Placer:
         submitter = first_leader(spec)
         # Jobs with the same `trial_key` need the same software and sandbox to start.
         key = trial_key(spec)
-        now_s = trio.current_time()
 
         def order(peer: PeerId) -> tuple[int, ...]:
             # A detached job avoids its submitter, whose user may switch it off. Any other job
@@ -248,14 +259,17 @@ class Placer:
                 -self.offers.latest[peer].free_slots,
             )
 
-        able_peers = [
-            peer for peer in peers if self._unable_until_s.get((peer, key), -math.inf) < now_s
-        ]
+        able_peers = [peer for peer in peers if not self._recent_failure(peer, key)]
         return tuple(sorted(able_peers, key=order))
 
-    def note_unable(self, peer: PeerId, spec: JobSpec) -> None:
+    def _recent_failure(self, peer: PeerId, key: Hashable) -> _Failure | None:
+        failure = self._failures.get((peer, key))
+        return failure if failure and failure.until_s >= trio.current_time() else None
+
+    def note_unable(self, peer: PeerId, spec: JobSpec, reason: str = "") -> None:
         """Record that a machine can't start the job."""
-        self._unable_until_s.renew((peer, trial_key(spec)), trio.current_time() + UNABLE_S)
+        failure = _Failure(trio.current_time() + UNABLE_S, reason or "it doesn't answer")
+        self._failures.renew((peer, trial_key(spec)), failure)
 
     def _has_same_owner(self, peer: PeerId, spec: JobSpec) -> bool:
         return self.candidates.mesh.owner_of(peer) == spec.owner

@@ -3,29 +3,26 @@
 When the submitter is away, a script may start on a machine that lacks the submitter's shared
 folders. Most scripts don't use them, and must not wait for a closed laptop. Nobody knows beforehand
 which ones do, so we try. A script that succeeds is done. One that fails goes back to the queue
-once, and then waits for a member that has the folders.
+once, and then waits for a member that has the folders. Commands get the same chance one by one,
+from the job's leader (see `grid.scheduler.helpers.retries`).
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import trio
 
-from dht.core.identity import short_id
-from grid.ipc.phrases import series
+from grid.ipc.phrases import last_line, series
 from grid.peer.takeover.leader_log import YES
 from grid.protocol import queueing, remarks
-from grid.protocol.job import FAILED, JobSpec, Outcome
+from grid.protocol.job import FAILED, JobKind, JobSpec, Outcome, kind_of
 from grid.replication.state.events import Noted
 
 if TYPE_CHECKING:
     from grid.peer.queue.placement import Placer
     from grid.peer.takeover.replicated_run import ReplicatedRun
     from grid.worker.workspace import Services
-
-ERROR_CHARS_MAX: Final = 300
-"""The line with the script's error is cut to this length."""
 
 
 def lacking_here(spec: JobSpec, services: Services) -> str:
@@ -37,10 +34,33 @@ def lacking_here(spec: JobSpec, services: Services) -> str:
 
 async def note_start(run: ReplicatedRun, services: Services) -> None:
     """Bring the job's remarks up to date, because its script is about to start here."""
+    if not queueing.is_placed_script(run.spec):
+        return
     text = ""
     if folders := lacking_here(run.spec, services):
         text = f"the script was started on {services.name}, which doesn't share {folders}"
-    events = run.log.remark(remarks.WITHOUT_SHARES, text) + run.log.remark(remarks.FAILED_ONCE, "")
+    await _set_remarks(run, text)
+
+
+async def note_end(run: ReplicatedRun, placer: Placer) -> None:
+    """Bring the remarks of a batch job up to date, because all its commands have ended."""
+    if kind_of(run.spec) is not JobKind.COMMANDS or run.scheduler is None or run.is_ending:
+        return
+    machines = [peer for peer, tally in run.scheduler.tallies.items() if tally.done]
+    lacking = {peer: placer.capacities.missing_shares(peer, run.spec) for peer in machines}
+    names = [placer.services.name_of(peer) for peer in machines if lacking[peer]]
+    folders = sorted({folder for missing in lacking.values() for folder in missing})
+    text = (
+        f"commands ran on {series(names)}, without the shared folders {series(folders)}"
+        if names
+        else ""
+    )
+    await _set_remarks(run, text)
+
+
+async def _set_remarks(run: ReplicatedRun, absent_folders: str) -> None:
+    events = run.log.remark(remarks.WITHOUT_SHARES, absent_folders)
+    events += run.log.remark(remarks.FAILED_ONCE, "")
     if events:
         await run.log.commit(events)
 
@@ -57,14 +77,9 @@ async def requeue_if_lacking(run: ReplicatedRun, outcome: Outcome, placer: Place
     ):
         return
     output = run.execution.script_output
-    lines = output.last_stderr.decode(errors="replace").splitlines() if output else []
-    own_lines = [line for line in lines if line.strip() and not line.startswith("grid: ")]
-    error = outcome.error or "".join(own_lines[-1:]) or f"exit status {outcome.exit_code}"
-    text = (
-        f"the script has failed on {services.name}, which doesn't share {folders}: "
-        f"{error[:ERROR_CHARS_MAX]}. It is queued again for a machine that does. "
-        f"To accept the failure and end the job, type: grid cancel {short_id(run.job)}"
-    )
+    said = last_line(output.last_stderr) if output else ""
+    error = outcome.error or said or f"exit status {outcome.exit_code}"
+    text = remarks.failed_once(run.job, "the script", services.name, folders, error)
     run.execution.files.discard(outcome.files)
     await run.end_attempt(f"lacked {folders}")
     await run.log.commit(

@@ -39,6 +39,7 @@ from dht.core.backoff import Backoff
 from dht.core.identity import PeerId
 from dht.supervision import Nursery
 from grid.peer.asking import try_request
+from grid.peer.takeover.leader_log import STARTABLE, YES, note_startable
 from grid.peer.takeover.readiness import PREPARING, READY, trial_key
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.successors import ANSWER_S, PAUSE_S_MIN, RECRUIT_S, SILENT_S
@@ -46,6 +47,7 @@ from grid.protocol import limits, queueing
 from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, kind_of
 from grid.protocol.lifecycle import BEGUN, Phase
 from grid.protocol.messages import Prepare, Prepared
+from grid.scheduler.obstacles import in_words
 
 if TYPE_CHECKING:
     from grid.peer.hosted_job import HostedJob
@@ -125,12 +127,24 @@ class Starts:
     def begin_unreserved(self, hosted: HostedJob) -> None:
         """Start a job here, after all machines with enough resources have failed to prepare it.
 
-        The job then runs, or fails with their reasons. Jobs that need the same software and sandbox
-        (an equal `trial_key`) are started in this way one at a time.
+        The job then runs, or fails with their reasons. A script never runs without its resources,
+        however, so it keeps waiting once some machine is known to be able to start it. Jobs that
+        need the same software and sandbox (an equal `trial_key`) are started one at a time.
         """
+        if _needs_reservation(hosted.spec) and hosted.notes.get(STARTABLE) == YES:
+            return
         others = [start.hosted.spec for start in self.under_way.values() if start.machine is None]
         if self.budget > 0 and trial_key(hosted.spec) not in map(trial_key, others):
             self.begin(hosted, None)
+
+    async def _can_start_here(self, run: ReplicatedRun) -> bool:
+        """Run a trial on this machine, and return True if it succeeds or the run is over."""
+        pause = _pauses()
+        while not _is_over(run):
+            if (answer := run.readiness.check(run.job, run.spec, run.key)) != PREPARING:
+                return answer == READY
+            await pause()
+        return True
 
     def moves_to(self, machine: PeerId, spec: JobSpec) -> bool:
         """Return True if a job whose reservation is on `machine` must be led there."""
@@ -158,7 +172,11 @@ class Starts:
             run.queued(Phase.STARTING)
             # Steps 2 and 3: have the machine prepare, and move the job there if it must be led
             # there. A job without a reservation skips both, and its user may get a warning.
-            if machine is None:
+            if machine is None and _needs_reservation(run.spec):
+                if await self._can_start_here(run):
+                    note_startable(run.replica)
+                    return
+            elif machine is None:
                 # The warning says that the script runs here. It is left out if a start here has
                 # failed too, or is still being tried (`is_in_doubt`).
                 if kind_of(run.spec) is JobKind.SCRIPT and not run.readiness.is_in_doubt(run.job):
@@ -227,7 +245,7 @@ class Starts:
             if answer == PREPARING:
                 heard_s = trio.current_time()
             elif answer is not None or trio.current_time() > heard_s + SILENT_S:
-                self.placer.note_unable(machine, run.spec)
+                self.placer.note_unable(machine, run.spec, answer.reason if answer else "")
                 return False
             await pause()
         return False
@@ -252,7 +270,11 @@ class Starts:
         # 1. Wait until `grid submit -d` is done with the job, and other replicas have its files.
         while run.job in self.detaching and self._is_led_and_reserved(run, machine):
             await pause()
-        await run.log.await_copies()
+        while self._is_led_and_reserved(run, machine):
+            # The copies of a run that has lost its leadership are never reported.
+            with trio.move_on_after(limits.HEARTBEAT_S):
+                await run.log.await_copies()
+                break
         # 2. Transfer the leadership. Success sets `run.abandoned`, which ends the loop.
         deadline_s = trio.current_time() + RECRUIT_S
         pause = _pauses()
@@ -317,7 +339,7 @@ class Starts:
                 return
             # The machine has reported that it can't run the job's tasks.
             if run.helpers is not None and machine in run.helpers.reasons:
-                self.placer.note_unable(machine, run.spec)
+                self.placer.note_unable(machine, run.spec, run.helpers.reasons[machine])
                 return
             await pause()
 
@@ -330,6 +352,11 @@ def _pauses() -> Callable[[], Awaitable[None]]:
         await trio.sleep(backoff.take())
 
     return pause
+
+
+def _needs_reservation(spec: JobSpec) -> bool:
+    """Return True for a queued script that has asked for more than a core."""
+    return queueing.is_placed_script(spec) and bool(in_words(queueing.needs_of(spec)))
 
 
 def _is_over(run: ReplicatedRun) -> bool:

@@ -25,6 +25,10 @@ class MachineFacts:
     """Brings `offers` up to date, which takes a few seconds at most."""
     offers: Callable[[], Mapping[PeerId, Resources]] = dict
     """Returns the resources of the connected machines that may run the job, as far as known."""
+    absent: Callable[[], Mapping[PeerId, Resources]] = dict
+    """Returns the resources of the members that are off, but could run the job."""
+    missing_shares: Callable[[PeerId], str] = lambda peer: ""
+    """Names the submitter's shared folders that a machine lacks, or returns ""."""
     state_of: Callable[[PeerId], Resting | None] = lambda peer: Resting(rests=False)
     """Returns None for a machine that is not connected."""
     is_steady: PeerPredicate = lambda peer: True
@@ -32,3 +36,5 @@ class MachineFacts:
     reports_commands: PeerPredicate = lambda peer: True
     """Returns False for a machine without the feature `ORDERLY`."""
     name_of: NameOf = short_id
+    job: bytes = b""
+    """The job's id, for messages."""

@@ -9,6 +9,8 @@ work stealing, it would take most tasks, and then use up their retries.
 - SIGILL usually means that a processor is too old for a program. The task then gets one *trial* on
   another machine, which uses no retry. If it succeeds there, the first machine is *banned* from the
   job. Other signals depend on the input, and ban no machine.
+- A queued command that fails on a machine without its submitter's shared folders runs once on a
+  member that has them. That uses no retry either.
 - A command that rests have stopped repeatedly prefers machines that don't rest.
 
 If the leader is among the preferred machines, the task is the next to leave its queue. Otherwise it
@@ -16,8 +18,8 @@ is *parked* outside the queue. In both cases, a preferred helper gets it with it
 
 **The invariant.** No task waits for a machine that won't take it. Each sweep derives the
 preferences anew from the machines that fit the task, and an empty one means any machine. Only a
-trial waits without a time limit, because the alternative is to fail. A ban likewise applies only to
-tasks that another machine fits.
+trial and a command that lacks folders wait without a time limit, because the alternative is to
+fail. A ban likewise applies only to tasks that another machine fits.
 
 For example, task 7 dies of SIGILL on the leader A while B is busy. It is parked until B asks for
 work. B's result bans A, whose remaining tasks all go to B. Had B died of SIGILL too, that would
@@ -39,8 +41,9 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
+from grid.ipc.phrases import LINE_CHARS_MAX
 from grid.ipc.ranges import RangeSet, TaskRange
-from grid.protocol import codec, limits
+from grid.protocol import codec, limits, remarks
 from grid.worker.task_queue import STEAL_RANGES_MAX
 
 if TYPE_CHECKING:
@@ -59,8 +62,6 @@ waits longer only if its machine has failed several tasks and finished none.
 """
 STEADY_WAIT_S: Final = 600.0
 """A command waits this long for a machine that doesn't rest. One that rests may still finish it."""
-AWAY_S: Final = 300.0
-"""Trials and bans count on a disconnected machine for this long, which is enough for a reboot."""
 TRIALS_MAX: Final = 8
 """A machine that has caused this many open trials is treated as banned until some have ended. It
 could otherwise crash a million tasks during the first trial.
@@ -88,6 +89,8 @@ class _Preference:
     """Those of them on which it has died of SIGILL."""
     has_failed: bool = False
     """True if the task is a command that has been told to report its failure as a result."""
+    wants_shares: bool = False
+    """True if the task is a command that has failed on a machine without the shared folders."""
     wants_steady: bool = False
     is_surveying: bool = False
     """True while the machines are being asked what they offer."""
@@ -133,9 +136,8 @@ class Retries:
         self._nursery = nursery
         self._preferences: dict[Task, _Preference] = {}
         self._offers: dict[PeerId, Resources] = {}
-        """The resources of each machine that can run the job, now or after a short absence."""
-        self._seen_s: dict[PeerId, float] = {}
-        """The last time at which each of those machines was found to be connected."""
+        """The resources of each machine that can run the job, now or when it is back."""
+        self._has_surveyed = False
         self._trials = Counter[PeerId]()
         """The number of open trials that each machine has caused."""
         self._covered: set[Resources] = set()
@@ -147,8 +149,21 @@ class Retries:
     # ---- runs that end ----
 
     def excuses(self, peer: PeerId, task: Task, failure: wire.Failed) -> bool:
-        """Return True if a failure is a SIGILL that uses up none of the task's retries."""
-        return self._is_sigill(failure) and self._can_move(peer, task)
+        """Return True if a failure may be the machine's fault, and so uses up no retry."""
+        if self._is_sigill(failure):
+            return self._can_move(peer, task)
+        return failure.kind != wire.DIED and self._lacks_shares(peer, task[0])
+
+    def _lacks_shares(self, peer: PeerId, stage: int) -> bool:
+        """Return True if `peer` lacks shared folders that another machine for this stage has."""
+        is_movable = self._runner.runs_commands and self._scheduler.gate.allows_referrals
+        if not (is_movable and self._facts.missing_shares(peer)):
+            return False
+        self._look_at_machines()
+        return bool(self._with_shares(self._fitting(self._runner.store.stages[stage].needs)))
+
+    def _with_shares(self, peers: list[PeerId]) -> list[PeerId]:
+        return [peer for peer in peers if not self._facts.missing_shares(peer)]
 
     def _is_sigill(self, failure: wire.Failed) -> bool:
         if failure.kind == wire.DIED:
@@ -171,7 +186,9 @@ class Retries:
         self._nursery.start_soon(self._answer, peer, question, post)
 
     async def _answer(self, peer: PeerId, question: wire.MayRetry, post: Post) -> None:
-        if question.is_sigill:
+        is_first_lack = self._facts.missing_shares(peer) and not self._has_surveyed
+        if question.is_sigill or is_first_lack:
+            self._has_surveyed = True
             await self._facts.survey()
         error = "" if self._will_retry(peer, question) else "the failure is final"
         post(wire.Reply(question.id, error), b"")
@@ -184,8 +201,11 @@ class Retries:
             return False
         if question.is_sigill and self._can_move(peer, task):
             return True
+        if not question.is_sigill and self._lacks_shares(peer, index):
+            self._tell_lack(peer, question)
+            return True
         preference = self._preferences.get(task)
-        if preference is None or not preference.crashed_on:
+        if preference is None or not (preference.crashed_on or preference.wants_shares):
             return False
         # A trial has raised the command's attempt number, but has used no retry.
         stage = scheduler.ledger.stage(index)
@@ -195,14 +215,27 @@ class Retries:
         preference.has_failed = True
         return False
 
+    def _tell_lack(self, peer: PeerId, question: wire.MayRetry) -> None:
+        """Show the first failure for lack of folders in the job's status and its stderr."""
+        key = remarks.key(remarks.FAILED_ONCE)
+        if not any(each.wants_shares for each in self._preferences.values()):
+            machine, folders = self._facts.name_of(peer), self._facts.missing_shares(peer)
+            error = question.error[:LINE_CHARS_MAX]
+            text = remarks.failed_once(self._facts.job, "a command", machine, folders, error)
+            self._scheduler.recorder.note(key, text.encode(errors="backslashreplace"))
+            self._scheduler.recorder.tell(key, text)
+
     def failed(self, peer: PeerId, task: Task, failure: wire.Failed) -> None:
         """Give a preference to a task that is about to be queued again after a failure."""
         is_sigill = self._is_sigill(failure)
         # The crashes of a shunned machine need no further trials.
         if is_sigill and self.shuns(peer, self._runner.store.stages[task[0]].needs):
             return
-        if is_sigill or task in self._preferences or len(self._preferences) < PREFERENCES_MAX:
+        is_excused = self.excuses(peer, task, failure)
+        has_room = task in self._preferences or len(self._preferences) < PREFERENCES_MAX
+        if is_sigill or is_excused or has_room:
             preference = self._renew(task, needs_survey=is_sigill)
+            preference.wants_shares |= is_excused and not is_sigill
             preference.failed_on = [*(each for each in preference.failed_on if each != peer), peer]
             if is_sigill and peer not in preference.crashed_on:
                 preference.crashed_on.append(peer)
@@ -272,20 +305,21 @@ class Retries:
 
     def _look_at_machines(self) -> None:
         """Update which machines can run the job, and which of them are shunned."""
-        now_s = trio.current_time()
         me = self._scheduler.me
         requested = {peer: steal.offer for peer, steal in self._asked.items()}
         offers = {**self._offers, **requested, **self._facts.offers(), me: self._runner.slots.offer}
-        self._offers = {}
-        for peer, offer in offers.items():
-            state = self._facts.state_of(peer)
-            seen_s = self._seen_s[peer] = now_s if state else self._seen_s.get(peer, now_s)
-            if offer.cpus and now_s <= seen_s + AWAY_S and peer not in self._unable:
-                self._offers[peer] = offer
-        self._seen_s = {peer: self._seen_s[peer] for peer in self._offers}
+        present = {peer: offer for peer, offer in offers.items() if self._facts.state_of(peer)}
+        self._offers = {
+            peer: offer
+            for peer, offer in {**self._facts.absent(), **present}.items()
+            if offer.cpus and peer not in self._unable
+        }
         trials = (each for each in self._preferences.values() if each.is_trial)
         self._trials = Counter(each.crashed_on[0] for each in trials)
         suspects = self.banned + [peer for peer, n in self._trials.items() if n >= TRIALS_MAX]
+        # Such machines could otherwise fail a million commands, and each would need a preference.
+        if sum(each.wants_shares for each in self._preferences.values()) >= PREFERENCES_MAX:
+            suspects += filter(self._facts.missing_shares, self._offers)
         others = [offer for peer, offer in self._offers.items() if peer not in suspects]
         self._covered = {
             needs
@@ -317,6 +351,8 @@ class Retries:
         if preference.is_surveying or stage not in self._scheduler.ledger:
             return None
         places = self._fitting(self._runner.store.stages[stage].needs)
+        if preference.wants_shares and (sharers := self._with_shares(places)):
+            return sharers
         if preference.is_trial:
             places = [peer for peer in places if peer not in preference.crashed_on]
         else:

@@ -20,7 +20,7 @@ def waits_for(peer, job, words):
 def gpu_lab(grid):
     desk = grid.found()
     gpu = grid.join(desk, "--gpus", "0", "--name", "gpu1")
-    until(lambda: b"gpu1" in _capacities(desk), "the desk has saved what gpu1 offers")
+    until(lambda: bytes.fromhex(gpu.id) in _capacities(desk), "the desk has saved what gpu1 offers")
     return desk, gpu
 
 
@@ -79,25 +79,28 @@ def test_script_does_not_wait_for_a_machine_that_is_out_for_good(grid, tmp_path,
 
 
 @sandboxed
-def test_script_that_fails_without_its_shared_folder_waits_for_the_machine_that_has_it(
-    grid, tmp_path
+@pytest.mark.parametrize("form", [(), ("--", "python")], ids=["script", "command"])
+def test_job_that_fails_without_a_shared_folder_waits_for_the_machine_that_has_it(
+    grid, tmp_path, form
 ):
-    (tmp_path / "data").mkdir()
     desks = lab(grid, 2)
-    laptop = join_laptop(grid, desks, "--share", str(tmp_path / "data"))
+    laptop = join_laptop(grid, desks, "--share", "/usr/share")
     assert laptop("pause").status == 0
-    # The tests' sandboxes show all temporary folders, so the script looks at its machine instead.
-    needy = f"import grid; assert grid.context().peer == {laptop.id!r}, 'no data'; print('read')"
-    failing = queue(laptop, laptop.script(needy, "needy.py"))
-    accepted = queue(laptop, "needy.py")
-    modest = queue(laptop, laptop.script("print('done')", "modest.py"))
+    # Every sandbox shows that folder, so a file stands in for the data.
+    data = tmp_path / "data"
+    needy = laptop.script(f"print(open({str(data)!r}).read())", "needy.py")
+    failing, accepted = (queue(laptop, *form, needy) for _ in range(2))
+    anywhere = queue(laptop, "--script-on", "any", *form, needy)
+    modest = queue(laptop, *form, laptop.script("print('done')", "modest.py"))
     laptop.stop()
     runs(desks[0]("result", modest), "done\n")
-    assert str(tmp_path / "data") in remarks(desks[0], modest)["without-shared-folders"]
+    assert "/usr/share" in remarks(desks[0], modest)["without-shared-folders"]
+    assert desks[0]("wait", anywhere).status == 1
     for job in failing, accepted:
         until(lambda job=job: "failed-once" in remarks(desks[0], job), "the job is queued again")
-    assert "AssertionError: no data" in remarks(desks[0], failing)["failed-once"]
+    assert "FileNotFoundError" in remarks(desks[0], failing)["failed-once"]
     assert desks[0]("cancel", "--force", accepted).status == 0
-    assert laptop.start()("resume").status == 0
+    data.write_text("read")
+    assert laptop.start("--share", "/usr/share")("resume").status == 0
     runs(laptop("result", failing), "read\n")
-    assert "failed-once" not in remarks(laptop, failing)
+    assert not remarks(laptop, failing)

@@ -78,7 +78,7 @@ def test_cancelled_command_keeps_its_files_aside_and_is_not_done(grid, training,
     training.reaches("start", "signal")
     training.allow("exit")
     assert cancelling.finish().status == 0
-    done = desk("result", job)
+    done = desk("result", job, "-o", ".")
     assert (desk.show(job)["state"], done.out) == ("cancelled", "training\n")
     assert "unfinished" in done.err
     assert (desk.folder / "model").read_text() == "mine"
@@ -112,8 +112,8 @@ def test_program_is_stopped_in_order_and_its_restart_is_told(grid, training, for
     why = {"pause": "first began to rest", "leave": "first left the grid"}[event]
     until(lambda: why in said(laptop("status", job)), "the status has the restart")
     training.allow("finish")
-    done = laptop("result", job)
-    runs(done, "training\ntrained\n")
+    runs(laptop("result", job, "-o", "."), "training\ntrained\n")
+    done = laptop("logs", job)
     assert f"starts again, because {why}" in said(done)
     assert ("catching up" in said(done)) == (form == AS_SCRIPT)
     assert (laptop.folder / "model").read_text() == "whole"

@@ -5,7 +5,7 @@ import trio
 from msgspec.structs import replace
 
 from grid.protocol import restarts
-from grid.scheduler.helpers import command_runs, retries
+from grid.scheduler.helpers import command_runs
 from grid.scheduler.helpers.machines import MachineFacts
 from grid.scheduler.helpers.retries import Retries
 from simulations.doubles import children
@@ -98,16 +98,17 @@ def test_trial_waits_for_the_only_other_machine(obstacle):
     tell(plot, [OLD, replace(NEW, tags=("ssd",))], [COMMAND, other], drains=False)
 
 
-def test_trial_stops_waiting_for_a_machine_that_never_returns(monkeypatch):
-    monkeypatch.setattr(retries, "AWAY_S", 10.0)
-
+def test_trial_waits_for_a_member_that_is_off():
     async def plot(world, old, new, laptop):
-        await new.ask("pause", {})
+        await trio.sleep(3)
+        await new.kill()
         world.watch.gate.set()
         await world.submit()
-        await trio.sleep(10)
-        await new.kill()
-        await finish(world, "failed")
+        await trio.sleep(400)
+        assert hosts_of(world) == [old]
+        new.start(world.nursery)
+        await finish(world)
+        assert hosts_of(world) == [old, new]
 
     tell(plot, [OLD, NEW, LAPTOP], [COMMAND], drains=False)
 
