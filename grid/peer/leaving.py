@@ -12,6 +12,7 @@ itself before its time is up.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -28,9 +29,11 @@ from grid.peer.members.membership import forget_grid
 from grid.peer.members.profile import Profile
 from grid.peer.queue.capacities import Capacities
 from grid.peer.rest.departure import Leave
+from grid.peer.takeover.attempts import SAVE_S
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.usage.exchange import LedgerExchange
 from grid.protocol import restarts
+from grid.protocol.errors import NotLeadingError
 from grid.protocol.job import FINAL
 from grid.protocol.limits import STOP_S
 from grid.worker.runner import stop_commands
@@ -122,6 +125,8 @@ class Leaving:
                 for run in runs:
                     nursery.start_soon(run.stop_script, restarts.LEFT)
             telling.cancel_scope.cancel()
+        # The jobs' next leaders tell the restarts, so the logs must have them.
+        await for_each(_flush_log, runs, SAVE_S)
 
     async def _hand_over_work(self, note: SendNote) -> None:
         """Transfer the leadership of jobs, return the tasks, and send the usage records."""
@@ -149,3 +154,9 @@ class Leaving:
         for job_id in [*helper.jobs, *helper.retired.values()]:
             helper.over(job_id)
         await self.ledgers.send()
+
+
+async def _flush_log(run: ReplicatedRun) -> None:
+    if (recorder := run.execution.recorder) is not None:
+        with suppress(NotLeadingError):
+            await recorder.flushed(patient=False)

@@ -123,6 +123,8 @@ class Placer:
             can_run = self.may_lead(peer, spec) if is_script else self.may_help(peer, spec)
             if mesh.hello(peer) is None:
                 absent[peer] = f"has been away since {_moment(member.seen_s)}"
+            elif can_run and peer not in self.offers.latest:
+                absent[peer] = "doesn't answer"
             # A script that needs only a core loses nothing by starting beside older helpers.
             elif not can_run and (not is_script or in_words(queueing.needs_of(spec))):
                 absent[peer] = "needs an upgrade of peergrid"

@@ -350,6 +350,9 @@ class ReplicatedRun(JobRun):
         if self.is_ending or not orderly_stop.running_script(self):
             return False
         is_stopped = await orderly_stop.stop_script(self, self._services)
+        if is_stopped:
+            self._services.slots.reservations.take_back(self.job)
+            self._services.slots.fill()
         await self.end_attempt(why)
         return is_stopped
 

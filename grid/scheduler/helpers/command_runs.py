@@ -231,10 +231,17 @@ class CommandRuns:
         self.heard(scheduler.me, [*scheduler.runner.running(), *self._inherited])
 
     def _save_runs(self) -> None:
-        """Note the runs in the log if they have changed. The briefest ones are left out."""
+        """Note the runs in the log if they have changed. Brief ones are left out, unless their
+        machine is stopping them.
+        """
         now_s = time.time()
         is_over = self._scheduler.is_over
-        runs = [run for run in self._runs.values() if now_s - run.began_s >= limits.HEARTBEAT_S]
+        runs = [
+            run
+            for run in self._runs.values()
+            if now_s - run.began_s >= limits.HEARTBEAT_S
+            or run.why in (restarts.LEFT, restarts.RESTED)
+        ]
         rested = [(task, count) for task, count in self._rested.items() if not is_over(*task)]
         noted = _Noted(now_s, runs[:NOTED_MAX], rested[:NOTED_MAX])
         content = codec.encode((noted.runs, noted.rested))

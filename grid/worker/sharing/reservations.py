@@ -154,6 +154,13 @@ class Reservations:
         """End a job's reservation, whatever its state."""
         self._release_gpus(self.by_job.pop(job))
 
+    def take_back(self, job: bytes) -> None:
+        """Make a job's reservation compete again, so that it no longer draws the job here."""
+        if reservation := self.by_job.get(job):
+            self._release_gpus(reservation)
+            reservation.state = State.PENDING
+            reservation.idleness = Idleness()
+
     def _release_gpus(self, reservation: Reservation) -> None:
         if reservation.lease is not None:
             self._gpus.release([reservation.lease])

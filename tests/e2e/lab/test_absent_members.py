@@ -66,7 +66,7 @@ def test_script_does_not_wait_for_a_machine_that_is_out_for_good(grid, tmp_path,
     desk, gpu = gpu_lab(grid)
     if how == "revoke":
         gpu.stop()
-        assert desk("revoke", "gpu1", "--yes").status == 0
+        assert desk("revoke", "gpu1").status == 0
     else:
         assert gpu("leave", "--forget").status == 0
     until(lambda: not desk("status", "--json").json["peers"][1:], "the desk is alone")

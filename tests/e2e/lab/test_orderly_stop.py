@@ -41,11 +41,12 @@ class Training:
 
     def __init__(self, folder):
         self._folder = folder
+        self.options = "--env", f"CONTROL={folder}"
         (folder / "events").touch()
 
     def begin(self, peer, *words):
         peer.script(TRAIN, "train.py")
-        job = queue(peer, "--env", f"CONTROL={self._folder}", *words)
+        job = queue(peer, *self.options, *words)
         self.reaches("start")
         return job
 
@@ -84,7 +85,8 @@ def test_cancelled_command_keeps_its_files_aside_and_is_not_done(grid, training,
     assert (desk.folder / "model").read_text() == "mine"
     assert (desk.folder / f"grid-{job[:8]}/unfinished/model").read_text() == "partial"
     training.allow("finish")
-    runs(desk("retry", job), "training\ntrained\n")
+    assert desk("retry", job, *training.options).status == 0
+    assert (desk.folder / "model").read_text() == "whole"
 
 
 def test_cancelled_script_saves_its_state_and_has_not_succeeded(grid, training):
