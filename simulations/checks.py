@@ -41,6 +41,12 @@ a peer finds when it restarts stay pinned for some minutes.
 """
 
 
+RESTART_LINE = re.compile(
+    rb"grid: (the \w+ starts again, because|[\d,]+ finished calls? ran again when) .*\n"
+)
+"""Matches the lines in which the grid tells a restart, and the results that it has cost."""
+
+
 class Shown:
     """The bytes of one output stream that have been observed. A snapshot can leave gaps in them."""
 
@@ -124,8 +130,10 @@ class Checks:
         if job.expected.any_order if fd == 1 else has_notes:
             return
         if fd == 2:
-            # A restarted script ends with a line about the results that were lost with a machine.
-            data = re.sub(rb"grid: [\d,]+ finished calls? ran again when .*\n\Z", b"", data)
+            # The lines about restarts shift the script's own, so the stream is compared as a whole.
+            if (whole := seen.whole()) is None:
+                return
+            at, data = 0, RESTART_LINE.sub(b"", whole)
         if wanted[at : at + len(data)] != data:
             self._scene.violation(
                 f"{who} shows {data!r} at byte {at} of job {job.number}'s fd {fd}, which no serial run prints"

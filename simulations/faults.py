@@ -224,7 +224,7 @@ async def pause(fault: Fault) -> None:
     async def act() -> None:
         if (host := fault.victim()) is not None:
             fault.scene.count("pauses")
-            # The pause has an end, so it needs no repair, even if the machine restarts meanwhile.
+            # The pause has an end, so that it also passes while the machine is off.
             with suppress(ControlError):
                 await host.ask(
                     "pause", {"until_s": host.wall_s() + fault.draw("last", ["exp", 20])}

@@ -338,6 +338,7 @@ class Host(Machine):
             assert self.peer is not None
             devices = map(str, range(self.size.gpus))
             self.peer.services.slots.gpus.devices = tuple(devices)
+            self.peer.capacities.announce()
             self.ready.set()
 
     def crash(self, *, power: bool = False, silent: bool | None = None) -> None:

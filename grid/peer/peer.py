@@ -247,6 +247,7 @@ class Peer:
         leadership = Leadership(local, net, work)
         self.files, self.services, self.helper = work.files, work.services, work.helper
         self.replicas = leadership.replicas
+        self.capacities = leadership.capacities
         parts = Parts(local, self.router, net, work, leadership, self.stop.cancel)
         for part in parts.in_order:
             part.declare(wiring)

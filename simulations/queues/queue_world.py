@@ -70,6 +70,11 @@ class QueueWorld(world.World):
         await faults.heal(self)
         self.healed = True
         await self._start_all()
+        # A pause may outlast its fault, if the machine's clock has jumped back.
+        for host in self.hosts:
+            if host.peer and host.peer.services.slots.rests_because:
+                with suppress(ControlError):
+                    await host.ask("resume", {})
 
     async def enqueue(self, number: int, delay_s: float = 0.0) -> None:
         """Submit a job, and cancel it when its time has come."""

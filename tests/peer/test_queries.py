@@ -57,7 +57,7 @@ class Lead:
         self.life.advance(Event.SCRIPT_STARTED)
         self.output.version = 0  # The tests poll as followers that have seen the start.
         self.scheduler = object()
-        self.abandoned = False
+        self.abandoned, self.script = False, None
         self.replica = SimpleNamespace(
             branch=Branch(), voters=(peer.id,), job_state=JobState(), revoked=tuple
         )
@@ -111,6 +111,7 @@ class Peer:
             Any,
             SimpleNamespace(
                 job_state=JobState(),
+                leads=lambda: True,
                 term=1,
                 leader=None,
                 voters=tuple(IDS[:3]),

@@ -141,7 +141,7 @@ def test_later_leader_fails_the_job_when_it_catches_a_peer_that_an_earlier_one_t
     failures: list[str] = []
 
     def lead(state: JobState) -> Findings:
-        recorder = SimpleNamespace(again=state.apply, tell=lambda key, text: None)
+        recorder = SimpleNamespace(record=state.apply, tell=lambda key, text: None)
         return Findings(
             state.notes,
             cast(Any, recorder),
@@ -170,7 +170,7 @@ def test_difference_that_may_have_grown_from_rounding_is_no_lie_but_fails_a_job_
         differences.explain(probed((1, 0.5)), probed(other)) for other in ((1, 0.7), (2, 0.7))
     ] == [differences.DRIFT, ""]
     failures: list[str] = []
-    findings = Findings({}, cast(Any, SimpleNamespace(again=id, tell=max)), str, failures.append)
+    findings = Findings({}, cast(Any, SimpleNamespace(record=id, tell=max)), str, failures.append)
     panel = Panel(ME, A, B, share=0.1, trust=findings.trust, cause=differences.DRIFT)
     assert findings.record_decisions(
         "f", [panel.decide(A, A), *(panel.decide(A) for _ in range(2 * TRUST_RESULTS))]

@@ -13,6 +13,7 @@ from dht.core.identity import PeerId
 from grid.protocol import limits
 from grid.protocol.job import FINISHED, PENDING, Outcome
 from grid.protocol.lifecycle import Event
+from grid.scheduler.job_life import JobLife
 from grid.storage.job_output import (
     CHUNK_BYTES_MAX,
     PRINT_ENTRY_BYTES,
@@ -25,8 +26,8 @@ P = PeerId(b"p" * 20)
 
 
 @pytest.fixture
-def output(tmp_path: Path) -> JobOutput:
-    made = JobOutput(tmp_path)
+def life(tmp_path: Path) -> JobLife:
+    made = JobLife(tmp_path)
     made.advance(Event.SCRIPT_STARTED)
     return made
 
@@ -34,8 +35,8 @@ def output(tmp_path: Path) -> JobOutput:
 class Follower:
     """Polls for output repeatedly, from the position that it has reached."""
 
-    def __init__(self, output: JobOutput) -> None:
-        self.output = output
+    def __init__(self, life: JobLife) -> None:
+        self.life = life
         self.at: dict[str, Any] = {"stdout": 0, "stderr": 0, "print": 0, "seen": -1}
         self.out = b""
         self.err = b""
@@ -63,30 +64,30 @@ class Follower:
         return answer
 
 
-async def test_follower_gets_every_byte_once(output: JobOutput) -> None:
-    follower = Follower(output)
+async def test_follower_gets_every_byte_once(life: JobLife) -> None:
+    follower = Follower(life)
     expected = {1: b"", 2: b""}
     for number in range(50):
         fd = 1 + number % 2
         data = bytes([number]) * 20_000
-        output.write_at(fd, output.log(fd).length, data)
+        life.output.write_at(fd, life.output.log(fd).length, data)
         expected[fd] += data
         if number % 5 == 0:
-            output.prints.add(P, 0, number, 1, b"print %d" % number)
+            life.output.prints.add(P, 0, number, 1, b"print %d" % number)
         if number % 7 == 0:
             answer = await follower.ask()
             assert sum(size for _, size in (answer.stdout, answer.stderr)) <= CHUNK_BYTES_MAX
-    output.finish(Outcome(FINISHED, 0))
+    life.finish(Outcome(FINISHED, 0))
     while not follower.final:
         await follower.ask(1.0)
     assert (follower.out, follower.err) == (expected[1], expected[2])
     assert follower.prints == [b"print %d" % number for number in range(0, 50, 5)]
 
 
-async def test_answer_is_final_only_with_the_last_byte(output: JobOutput) -> None:
-    follower = Follower(output)
-    output.write_at(1, output.log(1).length, b"x" * (CHUNK_BYTES_MAX + 1))
-    output.finish(Outcome(FINISHED, 3))
+async def test_answer_is_final_only_with_the_last_byte(life: JobLife) -> None:
+    follower = Follower(life)
+    life.output.write_at(1, life.output.log(1).length, b"x" * (CHUNK_BYTES_MAX + 1))
+    life.finish(Outcome(FINISHED, 3))
     answer = await follower.ask()
     assert answer.state == FINISHED
     assert answer.exit_code == 3
@@ -94,57 +95,57 @@ async def test_answer_is_final_only_with_the_last_byte(output: JobOutput) -> Non
     assert (await follower.ask()).final
 
 
-async def test_prints_too_must_be_had_before_an_answer_is_final(output: JobOutput) -> None:
-    follower = Follower(output)
+async def test_prints_too_must_be_had_before_an_answer_is_final(life: JobLife) -> None:
+    follower = Follower(life)
     for number in range(3):
-        output.prints.add(P, 0, number, 1, b"x" * (CHUNK_BYTES_MAX // 2))
-    output.finish(Outcome(FINISHED, 0))
+        life.output.prints.add(P, 0, number, 1, b"x" * (CHUNK_BYTES_MAX // 2))
+    life.finish(Outcome(FINISHED, 0))
     assert not (await follower.ask()).final
     assert (await follower.ask()).final
     assert len(follower.prints) == 3
 
 
-async def test_what_is_not_wanted_is_not_waited_for(output: JobOutput) -> None:
-    output.write_at(1, output.log(1).length, b"x")
-    output.finish(Outcome(FINISHED, 0))
-    answer, body = await output.poll({})
+async def test_what_is_not_wanted_is_not_waited_for(life: JobLife) -> None:
+    life.output.write_at(1, life.output.log(1).length, b"x")
+    life.finish(Outcome(FINISHED, 0))
+    answer, body = await life.poll({})
     assert answer.final
     assert body == b""
 
 
 async def test_output_ends_a_long_poll_at_once(
-    output: JobOutput, autojump_clock: trio.testing.MockClock
+    life: JobLife, autojump_clock: trio.testing.MockClock
 ) -> None:
-    follower = Follower(output)
+    follower = Follower(life)
     await follower.ask()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(follower.ask, 10.0)
         await trio.sleep(3.0)
-        output.write_at(2, output.log(2).length, b"oh")
+        life.output.write_at(2, life.output.log(2).length, b"oh")
     assert trio.current_time() < 3.0 + 2 * PROGRESS_S
     assert follower.err == b"oh"
 
 
 async def test_end_of_the_job_ends_a_long_poll(
-    output: JobOutput, autojump_clock: trio.testing.MockClock
+    life: JobLife, autojump_clock: trio.testing.MockClock
 ) -> None:
-    follower = Follower(output)
+    follower = Follower(life)
     await follower.ask()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(follower.ask, 10.0)
         await trio.sleep(3.0)
-        output.finish(Outcome(FINISHED, 0))
+        life.finish(Outcome(FINISHED, 0))
     assert trio.current_time() < 3.0 + 2 * PROGRESS_S
     assert follower.final
 
 
 async def test_progress_alone_ends_a_poll_after_a_moment(
-    output: JobOutput, autojump_clock: trio.testing.MockClock
+    life: JobLife, autojump_clock: trio.testing.MockClock
 ) -> None:
-    follower = Follower(output)
+    follower = Follower(life)
     await follower.ask()
     began_s = trio.current_time()
-    output.changed()
+    life.output.changed()
     await follower.ask(10.0)
     assert PROGRESS_S <= trio.current_time() - began_s <= 3 * PROGRESS_S
     began_s = trio.current_time()
@@ -152,10 +153,8 @@ async def test_progress_alone_ends_a_poll_after_a_moment(
     assert trio.current_time() - began_s == pytest.approx(10.0)
 
 
-async def test_long_poll_is_bounded(
-    output: JobOutput, autojump_clock: trio.testing.MockClock
-) -> None:
-    follower = Follower(output)
+async def test_long_poll_is_bounded(life: JobLife, autojump_clock: trio.testing.MockClock) -> None:
+    follower = Follower(life)
     await follower.ask()
     began_s = trio.current_time()
     await follower.ask(1e9)
@@ -163,9 +162,9 @@ async def test_long_poll_is_bounded(
     await follower.ask(-5.0)
 
 
-async def test_position_beyond_the_end(output: JobOutput) -> None:
-    output.write_at(1, output.log(1).length, b"abc")
-    answer, body = await output.poll({"stdout": 99, "print": 99})
+async def test_position_beyond_the_end(life: JobLife) -> None:
+    life.output.write_at(1, life.output.log(1).length, b"abc")
+    answer, body = await life.poll({"stdout": 99, "print": 99})
     assert answer.stdout == (99, 0)
     assert body == b""
 
@@ -173,16 +172,16 @@ async def test_position_beyond_the_end(output: JobOutput) -> None:
 def test_job_that_begins_anew_has_no_old_output(tmp_path: Path) -> None:
     JobOutput(tmp_path).write_at(1, 0, b"old")
     assert JobOutput(tmp_path).stdout.length == 3
-    fresh = JobOutput(tmp_path, clear=True)
-    assert fresh.stdout.length == 0
+    fresh = JobLife(tmp_path, clear=True)
+    assert fresh.output.stdout.length == 0
     assert fresh.state == PENDING
 
 
 def test_outcome_is_written_once(tmp_path: Path) -> None:
-    output = JobOutput(tmp_path)
-    output.finish(Outcome(FINISHED, 0))
+    life = JobLife(tmp_path)
+    life.finish(Outcome(FINISHED, 0))
     with pytest.raises(AssertionError):
-        output.finish(Outcome(FINISHED, 1))
+        life.finish(Outcome(FINISHED, 1))
 
 
 def test_ring_of_prints_is_bounded_and_keeps_its_numbers(monkeypatch: pytest.MonkeyPatch) -> None:

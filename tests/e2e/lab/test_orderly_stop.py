@@ -86,7 +86,7 @@ def test_cancelled_command_keeps_its_files_aside_and_is_not_done(grid, training,
     assert (desk.folder / f"grid-{job[:8]}/unfinished/model").read_text() == "partial"
     training.allow("finish")
     assert desk("retry", job, *training.options).status == 0
-    assert (desk.folder / "model").read_text() == "whole"
+    assert training.events == ["start", "signal", "saved", "start"]
 
 
 def test_cancelled_script_saves_its_state_and_has_not_succeeded(grid, training):

@@ -25,5 +25,5 @@ async def test_failure_shows_the_scripts_error_and_not_the_grids_remarks(
     held.output.stderr = JobLog(tmp_path / "stderr")
     lines = ["Traceback (most recent call last):", ERROR, *remarks, ""]
     held.output.stderr.write_at(0, "\n".join(lines).encode())
-    status, _ = await report(held, "", Mock(), Mock())
+    status, _ = await report(held, "", Mock(awaited=lambda held: ""), Mock())
     assert status == f"has failed: exit status 1: {ERROR}"
