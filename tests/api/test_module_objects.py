@@ -31,6 +31,31 @@ def output(folder, script, **modules):
 # ---- identity ----
 
 
+def test_early_change_outlasts_a_task_that_imports_its_module_through_another(tmp_path):
+    """The worker applies the change during the import of `first`, which must not get the credit."""
+    script = """
+        import lib
+        lib.TOLL[lib.NODES[0]] += 105
+        import grid
+        def through_first(_):
+            import first
+            return first.VALUE
+        print(*set(grid.map(through_first, range(8))))
+        import second, alias
+        def read(_): return second.VALUE, lib.toll(lib.TOLL), lib.toll(alias.TOLL)
+        print(*set(grid.map(read, range(8))))
+        """
+    library = """
+        class Node: pass
+        NODES = [Node(), Node()]
+        TOLL = {NODES[0]: 10}
+        def toll(table): return table[NODES[0]]
+        """
+    view = "import lib\nVALUE = lib.toll(lib.TOLL)"
+    modules = {"lib": library, "first": view, "second": view, "alias": "from lib import TOLL"}
+    assert output(tmp_path, script, **modules) == ["115", "(115, 115, 115)"]
+
+
 def test_copy_for_one_variable_leaves_the_objects_of_an_earlier_diff_alone(tmp_path):
     """Workers never import `holder`, so they load the new client from a copy."""
     library = """

@@ -207,7 +207,11 @@ class AppliedChanges:
             elif not source.is_begun:
                 is_early = any(module_of(owner) in self.history.early for owner, _ in targets)
                 source.is_undated = is_early and not self._agrees(source.diff.values)
-                self._undated += [source] if source.is_undated else []
+                if source.is_undated:
+                    self._undated.append(source)
+                    self._changed |= {
+                        each for each in source.diff.values if not self._agrees([each])
+                    }
                 self._due[source] = None
         # Loading a source may import modules, and so call this method again.
         for source in list(self._due):
