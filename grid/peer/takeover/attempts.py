@@ -76,13 +76,14 @@ class Attempts:
             earlier.why or (DEPOSED if was_up else restarts.LOST),
             0.0 if state.has_calls else max(earlier.seen_s - earlier.began_s, 0.0),
         )
-        text = restarts.sentence(restart)
-        if state.has_calls:
-            text += ". Its finished calls don't run again"
-        elif state.output_length[1]:
-            text += ". While it is catching up, the output that it repeats is not shown"
         self._recorder.note(restarts.NOTE, restarts.recorded(state.notes, restart))
-        self._recorder.tell(f"attempt {earlier.began_s}", text)
+        # A replay of calls loses no work, and promises the same stderr as an uninterrupted run. The
+        # job's status and summary tell it all the same.
+        if not state.has_calls:
+            text = restarts.sentence(restart)
+            if state.output_length[1]:
+                text += ". While it is catching up, the output that it repeats is not shown"
+            self._recorder.tell(f"attempt {earlier.began_s}", text)
 
     async def keep_current(self) -> None:
         """Renew the note until cancelled."""

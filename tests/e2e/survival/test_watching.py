@@ -26,6 +26,8 @@ output.
 """
 AT = 10
 SUM = sum(i * i for i in range(AT))
+RESTARTS = "the job has had "
+"""The start of the summary's line about restarts."""
 
 
 def heard(done: Done) -> list[str]:
@@ -36,7 +38,8 @@ def heard(done: Done) -> list[str]:
 def quiet(done: Done, out: str) -> None:
     """Check that the command succeeded with the output `out`, and printed little else."""
     assert (done.status, done.out) == (0, out), done.err
-    assert len(heard(done)) <= LINES_MAX, done.err
+    others = [line for line in heard(done) if not line.startswith(RESTARTS)]
+    assert len(others) <= LINES_MAX, done.err
 
 
 def test_members_follow_a_job_whose_leader_dies(grid: Grid) -> None:
@@ -81,4 +84,6 @@ def test_submit_goes_on_after_its_own_peer_slept_and_the_next_leader_died(grid: 
     job.goes_on()
     job.kill(leader)
     job.ends(OUT, COUNT)
-    quiet(attached.finish(), OUT)
+    done = attached.finish()
+    quiet(done, OUT)
+    assert done.err.count(RESTARTS) == 1
