@@ -58,6 +58,8 @@ TRACE_WAIT_S = 1.0
 then use the parts at hand.
 """
 RECOVERED = "yes: the job continued although most machines with a copy of it were gone"
+CANCELS_AT_ONCE_MAX = 64
+"""The number of running jobs that `grid cancel` stops at the same time."""
 
 
 def jobs(
@@ -259,7 +261,19 @@ def cancel(
     """Cancel jobs. With --json, each job gets one line."""
     from cli.selection import select
 
+    def begin_others(job: str) -> None:
+        """Cancel the further running jobs too, since each may take half a minute to stop."""
+        position = selection.jobs.index(job)
+        for other in selection.jobs[position + 1 : position + CANCELS_AT_ONCE_MAX]:
+            if other not in begun:
+                begun.add(other)
+                # A peer of an earlier release lacks this method, and stops programs at once.
+                with suppress(ControlError):
+                    selection.client.call("begin_cancel", job=other, force=force)
+
     def cancel_one(job: str) -> None:
+        if job not in queued:
+            begin_others(job)
         stream = selection.client.stream("cancel", job=job, force=force)
         show_notes(stream)
         answer = stream.result
@@ -268,6 +282,7 @@ def cancel(
         else:
             console.say(f"{selection.label(job)} is {typed(Cancelled, answer).state}")
 
+    begun: set[str] = set()
     with select("cancel", words, every, state) as selection:
         # Queued and later jobs go first, or they would start in the slots of the others.
         queued = {job for job, row in selection.rows.items() if row.state == "pending"}
@@ -302,8 +317,8 @@ def start(
                 console.record(answer)
             elif answer.is_started:
                 console.say(
-                    f"{text} starts without waiting for a machine that fits it. "
-                    f"See: grid status {short(job_id)}"
+                    f"{text} no longer waits for a machine that fits it, and gets none of the "
+                    f"GPUs, memory or tags that it asked for. See: grid status {short(job_id)}"
                 )
             elif answer.was_held:
                 console.say(
@@ -312,8 +327,8 @@ def start(
                 )
             else:
                 console.say(
-                    f"nothing has changed, because {text} was not waiting for machines that are "
-                    f"away. See: grid status {short(job_id)}"
+                    f"nothing has changed, because {text} has begun, or waits only for its turn. "
+                    f"See: grid status {short(job_id)}"
                 )
 
 

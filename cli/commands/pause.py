@@ -33,7 +33,8 @@ def pause(
     # A peer of an earlier release doesn't tell tasks from scripts.
     slots = rest.busy if rest.task_slots is None else rest.task_slots
     when = "" if until_s is None else f" until {in_words(until_s, time.time())}"
-    busy = f" Tasks are ending in {plural(slots, 'slot')}." if slots else ""
+    doing = "run to their end" if finish else "are ending"
+    busy = f" Tasks {doing} in {plural(slots, 'slot')}." if slots else ""
     console.say(f"This machine is paused{when}.{busy} To continue: grid resume")
     for script in rest.scripts:
         console.say(

@@ -18,6 +18,8 @@ RESTARTED: Final = "restarted"
 UNRESERVED: Final = "without-resources"
 WITHOUT_SHARES: Final = "without-shared-folders"
 FAILED_ONCE: Final = "failed-once"
+QUEUED_AGAIN: Final = ". It is queued again"
+"""The start of the part of `FAILED_ONCE` that no longer holds once the job has ended."""
 
 
 def key(code: str) -> str:
@@ -38,7 +40,7 @@ def of(notes: Mapping[str, bytes]) -> list[Remark]:
 def failed_once(job: bytes, what: str, machine: str, folders: str, error: str) -> str:
     """Return the text of `FAILED_ONCE`. `what` is the program, such as "the script"."""
     return (
-        f"{what} has failed on {machine}, which doesn't share {folders}: {error}. It is queued "
-        "again for a machine that does. "
+        f"{what} has failed on {machine}, which doesn't share {folders}: {error}"
+        f"{QUEUED_AGAIN} for a machine that does. "
         f"To accept the failure and end the job, type: grid cancel {short_id(job)}"
     )

@@ -109,12 +109,16 @@ def describe(
         uncopied_bytes=UNSET if outcome else known.uncopied_bytes or UNSET,
         paused=UNSET if outcome else known.paused,
         left_s=UNSET if outcome else known.left_s,
-        remarks=_remarks(spec, known) or UNSET,
+        remarks=_remarks(spec, known, has_ended=outcome is not None) or UNSET,
     )
 
 
-def _remarks(spec: JobSpec, known: Description) -> list[Remark]:
+def _remarks(spec: JobSpec, known: Description, *, has_ended: bool) -> list[Remark]:
     by_code = {each.code: each for each in known.remarks or ()}
+    if has_ended and (failure := by_code.get(remarks.FAILED_ONCE)):
+        by_code[failure.code] = replace(
+            failure, text=failure.text.partition(remarks.QUEUED_AGAIN)[0]
+        )
     if spec.is_unreserved:
         text = (
             f"the script was started without {in_words(queueing.needs_of(spec))}, because no "

@@ -114,7 +114,7 @@ def explain(
     if run.is_ending:
         text = (
             why_held(run, names, "the job's end becomes final")
-            or f"the job was stopped on {own_name}, but its log does not record that yet"
+            or f"the job is being stopped on {own_name}"
         )
         return [Reason("ending", text)]
     if run.scheduler is None or run.place is None:

@@ -34,6 +34,7 @@ def answers_of(
         may_be_behind=lambda held: False,
         snapshot=_absent,
         awaited=lambda held: "",
+        awaited_members=lambda held: "",
         insist=_absent,
     )
 

@@ -235,6 +235,7 @@ class Leadership:
             may_be_behind=lambda held: self.dormancy.may_be_behind(held),
             snapshot=Snapshots(self._local.jobs, services).answer,
             awaited=lambda held: self.placer.awaited(held),
+            awaited_members=lambda held: self.placer.awaited_members(held),
             insist=lambda run: self.job_queue.insist(run),
         )
 

@@ -114,7 +114,7 @@ class Commands:
         wiring.methods(self.result, self.result_file, self.output_files, self.snapshots)
         wiring.methods(self.download_early, self.download, self.downloaded)
         wiring.methods(self.jobs, self.show, self.resolve, self.explain, self.cancel, self.forget)
-        wiring.methods(self.all_jobs)
+        wiring.methods(self.all_jobs, self.begin_cancel)
 
     # ---- submitting ----
 
@@ -517,6 +517,10 @@ class Commands:
                 if error.code != STOPPING:
                     raise
                 await call.note(error.message)
+
+    async def begin_cancel(self, call: Call) -> None:
+        """Begin to cancel a job, so that its programs are stopped at the same time as others."""
+        self.cancellations.begin(job_in(call.params), bool(call.params.get("force")))
 
     async def forget(self, call: Call) -> Forgotten:
         """Remove this user's ended job from all machines, and report any that still have a copy."""

@@ -72,6 +72,15 @@ class Cancellations:
             raise ControlError(error.code, error.message, hint) from None
         return Cancelled(answer.state)
 
+    def begin(self, job: JobId, force: bool) -> None:
+        """Cancel a job in the background. A later `cancel` reports the result, or the error."""
+
+        async def cancel() -> None:
+            with suppress(ControlError):
+                await self.cancel(job, force)
+
+        self._nursery.start_soon(cancel)
+
     def heard_running(self, job: JobId, leader: PeerId) -> None:
         """Handle an announcement that `leader` runs a job, in whichever of its histories."""
         if job in self._force_by_job and job not in self._asking:

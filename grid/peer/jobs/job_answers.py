@@ -153,6 +153,8 @@ class JobAnswers:
     """The handler of the method "snapshot" (see `grid.peer.jobs.snapshots`)."""
     awaited: Callable[[HostedJob], str]
     """A function that names the machines for which a job waits, if they are off or rest."""
+    awaited_members: Callable[[HostedJob], str]
+    """The same for a job that has begun, and whose tasks no running machine fits."""
     insist: Callable[[ReplicatedRun], Awaitable[bool]]
     """The handler of the method "start", which returns True if the job has left the queue."""
 
@@ -312,6 +314,10 @@ class JobAnswers:
             machines = await self.machines(run, for_progress)
             # Tasks may have started or ended while the machines were asked.
             reasons = explain(run, own_name, self.jobs.names, machines)
+        hosted = self.jobs.hosted_job(run.job)
+        lacks_machine = any(reason.code == "no-machine" for reason in reasons)
+        if hosted and lacks_machine and (awaited := self.awaited_members(hosted)):
+            reasons.insert(0, Reason("absent-machine", f"the job {awaited}"))
         if (
             run.replica is not None
             and not for_progress
@@ -501,7 +507,9 @@ class JobAnswers:
                 with trio.move_on_after(limits.HEARTBEAT_S):
                     await run.output.updated.park()
         if run.life.outcome is None and running_script(run):
-            text = f"the job is being stopped, and its programs have {limits.STOP_S:g} s to save"
+            text = (
+                f"{run.spec.name} is being stopped, and has {limits.STOP_S:g} s to save its state"
+            )
             raise ControlError(STOPPING, text, "check the job's state with: grid show JOB")
         if run.life.outcome is None:
             text = "the job was stopped here, but its cancellation isn't final yet"

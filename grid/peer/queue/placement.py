@@ -142,6 +142,10 @@ class Placer:
         """
         if held.life.phase not in (Phase.QUEUED, Phase.AWAITING_MACHINE):
             return ""
+        return self.awaited_members(held)
+
+    def awaited_members(self, held: HostedJob) -> str:
+        """Do what `awaited` does, but also for the tasks of a job that has begun."""
         rests_since_s = self.neighbours.since_s
         fitting = self.fitting(held.spec, held.notes)
         why_by_peer = {}

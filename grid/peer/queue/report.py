@@ -114,7 +114,8 @@ def _ending(held: HostedJob, outcome: Outcome) -> str:
         lines = tail.decode(errors="replace").strip().splitlines()
     # The grid's own remarks may follow the script's error, so skip them. Only their prefix marks
     # them all: `JobState.told` lists the leader's remarks, but the script's process prints most.
-    lines = [line for line in lines if not line.startswith("grid: ")] or lines
+    own_lines = [line for line in lines if not line.startswith("grid: ")]
+    lines = own_lines or [line for line in lines if not line.startswith("grid: warning: ")]
     last_line = [line[:ERROR_CHARS_MAX] for line in lines[-1:]]
     why = outcome.error or ": ".join([f"exit status {outcome.exit_code}", *last_line])
     return f"has failed: {why}"
@@ -139,7 +140,9 @@ def _placement_notes(placer: Placer, spec: JobSpec, script_on: str, *, waits: bo
             "(see: grid status JOB)"
         )
         has_choice = any(peer != first_leader(spec) for peer in fitting_if_unrestricted)
-        return [warning_note(f"{text}. {ANYWHERE}" if has_choice else text)]
+        if has_choice:
+            text += f". Other machines fit it, but {_restriction(placer, spec)}. {ANYWHERE}"
+        return [warning_note(text)]
     # Otherwise, explain the placement only if the script is queued and more machines would fit.
     if not waits or len(fitting_if_unrestricted) <= len(placer.fitting(spec)):
         return []
@@ -154,3 +157,12 @@ def _placement_notes(placer: Placer, spec: JobSpec, script_on: str, *, waits: bo
     else:
         where = "a machine that has this one's shared folders and secrets"
     return [f"the script waits for {where}. {ANYWHERE}"]
+
+
+def _restriction(placer: Placer, spec: JobSpec) -> str:
+    """Say why a script may not run on every machine."""
+    if spec.options.distrusts_leaders:
+        return "the job has --verify"
+    if not placer.neighbours.profile.trust.policy.sandbox:
+        return "this machine has no sandbox"
+    return "lack this one's shared folders or secrets"

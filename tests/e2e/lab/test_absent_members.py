@@ -61,6 +61,14 @@ def test_job_names_the_resting_machine_and_slurm_script_is_accepted_while_it_is_
     assert desk("wait", first, second).status == 0
 
 
+def test_command_names_the_machine_that_has_left_while_it_ran(grid):
+    desk, gpu = gpu_lab(grid)
+    job = queue(desk, "--gpus", "1", "--", "sleep", "1000")
+    has_phase(desk, job, "running")
+    assert gpu("leave").status == 0
+    waits_for(desk, job, "waits for gpu1, which has been away since")
+
+
 @pytest.mark.parametrize("how", ["revoke", "forget"])
 def test_script_does_not_wait_for_a_machine_that_is_out_for_good(grid, tmp_path, how):
     desk, gpu = gpu_lab(grid)
@@ -100,6 +108,7 @@ def test_job_that_fails_without_a_shared_folder_waits_for_the_machine_that_has_i
         until(lambda job=job: "failed-once" in remarks(desks[0], job), "the job is queued again")
     assert "FileNotFoundError" in remarks(desks[0], failing)["failed-once"]
     assert desks[0]("cancel", "--force", accepted).status == 0
+    assert "queued again" not in remarks(desks[0], accepted)["failed-once"]
     data.write_text("read")
     assert laptop.start("--share", "/usr/share")("resume").status == 0
     runs(laptop("result", failing), "read\n")

@@ -181,3 +181,15 @@ def test_interrupted_leave_says_that_the_machine_stays_and_its_program_starts_ag
     training.allow("exit")
     training.allow("finish")
     runs(desk("result", job), "training\ntrained\n")
+
+
+def test_cancel_stops_all_of_its_jobs_at_once(grid, training):
+    desk = grid.found(slots=2)
+    first = training.begin(desk, *AS_SCRIPT)
+    second = queue(desk, *training.options, *AS_COMMAND)
+    training.reaches("start", "start")
+    cancelling = desk.begin("cancel", first, second)
+    training.reaches("start", "start", "signal", "signal")
+    training.allow("exit")
+    assert cancelling.finish().status == 0
+    assert training.events.count("saved") == 2
