@@ -156,6 +156,11 @@ class JobOptions(msgspec.Struct, array_like=True, frozen=True):
     """The value of `--verify`, which `grid.ipc.verification.parse_mode` parses."""
 
     @property
+    def compares_results(self) -> bool:
+        """True if some tasks run on several machines, whose results must agree."""
+        return bool(self.verify)
+
+    @property
     def distrusts_leaders(self) -> bool:
         """True if these options show that the user doesn't trust every machine with the script."""
         return bool(self.verify) or self.replicas == 1

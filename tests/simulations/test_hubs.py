@@ -52,7 +52,7 @@ def play(monkeypatch):
 
         job = Job("sums", 200, 0.4, submitter=0, replicas=1, verify=verify)
         made = Scenario("hubs", "", PEERS, followers=1, plain_links=True, job=(job,))
-        report = world.run(made, 1, make=Story)
+        report = world.run(made, 2, make=Story)
         assert report.violations == []
         assert worlds[0].outcome["state"] == "finished"
         return worlds[0].meter.kinds

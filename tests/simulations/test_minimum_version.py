@@ -284,6 +284,7 @@ def test_an_upgraded_leader_takes_the_old_machines_out_until_they_are_upgraded(p
         assert story.names(replica.members) == {new.name}
         await story.until(lambda: story.keepers() == {new.name})
         await story.use()
+        await story.until(lambda: "new" in story.ran)
         await trio.sleep(5)
         assert story.ran["new"] == {new.name}
         await story.upgrade(old)

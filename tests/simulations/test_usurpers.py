@@ -133,7 +133,11 @@ class Usurped(world.World):
     async def attack(self, job: JobId) -> None:
         peers = [host.peer for host in self.hosts if host.peer is not None]
         liar = next(
-            peer for peer in peers[1:] if (peer.replicas.get(job) is not None) == self.replica
+            peer
+            for peer in peers[1:]
+            if (peer.replicas.get(job) is not None) == self.replica
+            # The queue may have made that peer the leader, whose claims are true.
+            and peer.jobs.run_of(job) is None
         )
         peers.remove(liar)
         # Keep the liar out of elections, because its claims would be true if it were elected.

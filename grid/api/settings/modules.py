@@ -309,7 +309,11 @@ class Modules:
         return self.applied is not None and target in self.applied.targets
 
 
-_load_history = functools.lru_cache(2)(pickle.loads)
+@functools.lru_cache(2)
+def _load_history(data: bytes) -> Any:
+    return pickle.loads(data)
+
+
 """A history may be large, and usually stays the same while the script changes values."""
 
 

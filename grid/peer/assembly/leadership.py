@@ -46,6 +46,7 @@ from grid.peer.queue import admission
 from grid.peer.queue.capacities import Capacities
 from grid.peer.queue.dormancy import Dormancy
 from grid.peer.queue.job_queue import JobQueue
+from grid.peer.queue.machine_facts import machine_facts
 from grid.peer.queue.offers import Offers
 from grid.peer.queue.placement import Placer
 from grid.peer.queue.reserving import Reserving
@@ -127,9 +128,7 @@ class Leadership:
             Candidates(jobs, mesh, self._may_replicate, lambda: self.submissions.connect_widely()),
             lambda: self.admission,
             work.helper,
-            self.rest_controller.neighbours,
-            lambda: self.offers,
-            lambda: self.capacities,
+            lambda job, spec, name_of: machine_facts(self.placer, net.access, job, spec, name_of),
         )
         # Commands about existing jobs, such as `grid show`, `cancel`, `retry` and `jobs`.
         self.file_servers = FileServers(work.services, mesh, work.services.name_of)

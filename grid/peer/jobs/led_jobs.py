@@ -37,18 +37,15 @@ from dht.core.callbacks import NameOf
 from dht.core.identity import Identity, PeerId
 from dht.supervision import Nursery
 from grid.ipc import wire
-from grid.ipc.phrases import series
 from grid.peer.asking import request
 from grid.peer.home import parse_address
-from grid.peer.rest.neighbours import WORKING, Neighbours
 from grid.peer.takeover.kept_scripts import KeptScripts
 from grid.peer.takeover.replicated_run import Admitter, ReplicatedRun
 from grid.protocol import features
 from grid.protocol.gossip.announcements import sign_announcement
 from grid.protocol.gossip.needs import in_words
 from grid.protocol.job import JobId, JobSpec, SignedSpec, first_leader, job_id
-from grid.protocol.messages import Announcement, LoneFailure, Needs, Resting
-from grid.replication.placement import Tenure, tenure
+from grid.protocol.messages import Announcement, LoneFailure, Needs
 from grid.scheduler.helpers.helpers import HelperPolicy, Helpers
 from grid.scheduler.helpers.machines import MachineFacts
 from grid.scheduler.job_run import JobRun, Links
@@ -64,12 +61,9 @@ if TYPE_CHECKING:
     from grid.peer.jobs.verification import Verification
     from grid.peer.members.profile import Profile
     from grid.peer.policy.access import Access
-    from grid.peer.queue.capacities import Capacities
-    from grid.peer.queue.offers import Offers
     from grid.peer.takeover.readiness import Readiness
     from grid.peer.takeover.successors import Candidates
     from grid.peer.wiring import Wiring
-    from grid.protocol.resources import Resources
     from grid.replication.replica import Replica
     from grid.scheduler.job_life import JobLife
     from grid.scheduler.producer import Post
@@ -115,11 +109,8 @@ class LedJobs:
     """The part of this peer that runs other leaders' tasks. It may still be running some for a job
     of which this peer has just become the leader.
     """
-    neighbours: Neighbours
-    """Knows which machines rest."""
-    offers: Callable[[], Offers]
-    capacities: Callable[[], Capacities]
-    """These are functions, because the tables of resources are built after this object."""
+    machine_facts: Callable[[JobId, JobSpec, NameOf], MachineFacts]
+    """Describes the machines to a run. The tables behind it are built after this object."""
 
     def __post_init__(self) -> None:
         self.loopback = Loopback(self.identity.id, self.outgoing, self.mesh, self.nursery)
@@ -222,7 +213,7 @@ class LedJobs:
             # `wire.Need`, and the function that posts the reply.
             need=lambda *request: nursery.start_soon(self._answer_feature_request, run, *request),
             on_blocked=run.report_blocked,
-            machines=self._facts(run.job, run.spec, lambda peer: members.names([peer])),
+            machines=self.machine_facts(run.job, run.spec, lambda peer: members.names([peer])),
             # Results reach the scheduler through a gate, which checks them under `--verify`.
             open_gate=partial(open_gate, run, members),
         )
@@ -236,44 +227,6 @@ class LedJobs:
             partial(request, self.mesh),
             policy,
             run.copies,
-        )
-
-    def _facts(self, job: JobId, spec: JobSpec, name_of: NameOf) -> MachineFacts:
-        """Return the functions by which a run chooses the machines for tasks that run again."""
-        me = self.identity.id
-
-        def offers() -> dict[PeerId, Resources]:
-            latest = self.offers().latest
-            return {peer: latest[peer].total for peer in self.access.runners(latest, spec)}
-
-        def absent() -> dict[PeerId, Resources]:
-            members = self.capacities().fitting(spec).items()
-            return {
-                peer: member.capacity.offer.total
-                for peer, member in members
-                if self.mesh.hello(peer) is None
-            }
-
-        def state_of(peer: PeerId) -> Resting | None:
-            is_present = peer == me or self.access.runs(peer, spec)
-            return self.neighbours.states.get(peer, WORKING) if is_present else None
-
-        def is_steady(peer: PeerId) -> bool:
-            if peer == me:
-                return self.profile.tenure != Tenure.WORKSTATION
-            hello = self.mesh.hello(peer)
-            return hello is not None and tenure(hello.info) != Tenure.WORKSTATION
-
-        return MachineFacts(
-            lambda: self.offers().survey(),
-            offers,
-            absent,
-            lambda peer: series(self.capacities().missing_shares(peer, spec)),
-            state_of,
-            is_steady,
-            lambda peer: peer == me or self.mesh.supports(peer, features.ORDERLY),
-            name_of,
-            job,
         )
 
     def _warn_if_outdated(self, run: JobRun, peer: PeerId) -> None:

@@ -16,6 +16,7 @@ can't overfill a machine. Nor can they start the job twice, because only its Raf
 - `placement.py` says which machines suit a job.
 - `capacities.py` remembers what the members offer, so that a job can wait for one that is off.
 - `shared_folders.py` queues a script again that has failed on a machine without its folders.
+- `machine_facts.py` passes this knowledge to running jobs, which choose machines for retries.
 - `starting.py` takes a job from its granted reservation to its start.
 - `dormancy.py` has the rules for closing and opening the replicas of waiting jobs.
 - `report.py` tells the user of `grid submit -d` what has become of the job.

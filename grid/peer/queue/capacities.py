@@ -20,12 +20,12 @@ from msgspec.structs import replace
 from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from dht.core.membership import Certificate
-from grid.ipc.answers.machines import Gpu, Machine, Members, SlotUse
+from grid.ipc.answers.machines import Members
 from grid.peer.members.directory import MET_MAX
+from grid.peer.queue.offers import machine_row, total_of, total_offer
 from grid.protocol import codec, features, policy, queueing
 from grid.protocol.job import JobSpec
 from grid.protocol.messages import Capacity, Offer, encode
-from grid.protocol.resources import GPUS_MAX
 from grid.replication import aside, placement
 from grid.storage.disk import write_file
 
@@ -87,10 +87,7 @@ class Capacities:
 
     def own(self) -> Offer:
         """Return what this machine offers in total, even while it rests."""
-        slots = self._services.slots
-        shares = tuple(share.text for share in self._services.shares)
-        tags = tuple(sorted(slots.tags))
-        return Offer(slots.total, slots.memory_bytes, len(slots.gpus.devices), tags, shares=shares)
+        return total_offer(self._services)
 
     def announce(self) -> None:
         """Tell the connected peers that this machine's capacity has changed."""
@@ -110,8 +107,7 @@ class Capacities:
     def note_offer(self, peer: PeerId, offer: Offer) -> None:
         """Remember the total in the offer of a peer that is too old to tell its capacity."""
         if offer.slots and not self._mesh.supports(peer, features.ORDERLY):
-            total = Offer(offer.slots, offer.memory_bytes, offer.gpus, offer.tags)
-            self.note(peer, Capacity(replace(total, shares=offer.shares)))
+            self.note(peer, Capacity(total_of(offer)))
 
     def note(self, peer: PeerId, capacity: Capacity) -> None:
         """Remember the capacity of a connected peer."""
@@ -169,19 +165,9 @@ class Capacities:
     async def capacities(self, call: Call) -> Members:
         """Return the resources of this machine and of all members that have slots."""
         offers = {peer: member.capacity.offer for peer, member in self._current()}
-        return Members([_row(*each) for each in (offers | {self._mesh.id: self.own()}).items()])
-
-
-def _row(peer: PeerId, offer: Offer) -> Machine:
-    gpus = [Gpu(str(number), "", 0) for number in range(min(offer.gpus, GPUS_MAX))]
-    return Machine(
-        peer.hex(),
-        "",
-        slots=SlotUse(offer.slots),
-        tags=[*offer.tags],
-        memory_bytes=offer.memory_bytes,
-        gpus=gpus,
-    )
+        return Members(
+            [machine_row(*each) for each in (offers | {self._mesh.id: self.own()}).items()]
+        )
 
 
 def _decode(data: bytes) -> list[tuple[PeerId, Member]]:

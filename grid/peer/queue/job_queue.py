@@ -137,6 +137,7 @@ class JobQueue:
     def declare(self, wiring: Wiring) -> None:
         """Register the background task that runs the rounds."""
         wiring.task(self._run)
+        wiring.on_up.append(lambda peer, hello: self._placer.forget_failures(peer))
 
     def request_round(self) -> None:
         """Make the background task run a round soon."""

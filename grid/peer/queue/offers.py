@@ -24,10 +24,12 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.supervision import Nursery
+from grid.ipc.answers.machines import Gpu, Machine, SlotUse
 from grid.protocol import features, limits
 from grid.protocol.job import JobId
 from grid.protocol.messages import Offer, Reserve
-from grid.protocol.resources import UNLIMITED_BYTES
+from grid.protocol.resources import GPUS_MAX, UNLIMITED_BYTES
+from grid.worker.workspace import Services
 
 if TYPE_CHECKING:
     from grid.peer.job_registry import JobRegistry
@@ -185,3 +187,29 @@ class Offers:
             granted=granted,
         )
         self.heard(peer, offer)
+
+
+def total_offer(services: Services) -> Offer:
+    """Return what this machine offers in total, even while it rests."""
+    slots = services.slots
+    shares = tuple(share.text for share in services.shares)
+    tags = tuple(sorted(slots.tags))
+    return Offer(slots.total, slots.memory_bytes, len(slots.gpus.devices), tags, shares=shares)
+
+
+def total_of(offer: Offer) -> Offer:
+    """Return an offer without its free part and its reservations."""
+    return Offer(offer.slots, offer.memory_bytes, offer.gpus, offer.tags, shares=offer.shares)
+
+
+def machine_row(peer: PeerId, offer: Offer) -> Machine:
+    """Describe a machine by its offer alone, in the form that commands read."""
+    gpus = [Gpu(str(number), "", 0) for number in range(min(offer.gpus, GPUS_MAX))]
+    return Machine(
+        peer.hex(),
+        "",
+        slots=SlotUse(offer.slots),
+        tags=[*offer.tags],
+        memory_bytes=offer.memory_bytes,
+        gpus=gpus,
+    )

@@ -76,7 +76,7 @@ class Placer:
     may_help: MayRun
     """A function that returns True if a peer may run a job's tasks."""
     capacities: Capacities
-    _failures: BoundedTable[Hashable, _Failure] = field(
+    _failures: BoundedTable[tuple[PeerId, Hashable], _Failure] = field(
         default_factory=lambda: BoundedTable(limits.JOBS_KNOWN_MAX), init=False
     )
     """The latest failure of a machine to start a job, by (peer, `trial_key` of the job)."""
@@ -163,8 +163,13 @@ class Placer:
         return f"waits for {', or '.join(phrases[:NAMED_MAX])}" if phrases else ""
 
     def has_absent_member(self, spec: JobSpec) -> bool:
-        """Return True if a member that is off or too old fits the job."""
-        return bool(self._absent(spec))
+        """Return True if a member that is off, rests, is leaving or is too old fits the job."""
+        rests = any(peer in self.neighbours.states for peer in self.fitting(spec))
+        return rests or bool(self._absent(spec))
+
+    def has_failed_before(self, peer: PeerId, spec: JobSpec) -> bool:
+        """Return True if a machine has ever failed to start a job like this one."""
+        return (peer, trial_key(spec)) in self._failures
 
     def has_member_with_shares(self, spec: JobSpec) -> bool:
         """Return True if a member, perhaps this machine, fits the job and has its shared
@@ -276,6 +281,11 @@ class Placer:
         """Record that a machine can't start the job."""
         failure = _Failure(trio.current_time() + UNABLE_S, reason or "it doesn't answer")
         self._failures.renew((peer, trial_key(spec)), failure)
+
+    def forget_failures(self, peer: PeerId) -> None:
+        """Give a machine that has connected anew a fresh chance. It may have been restarting."""
+        for key in [key for key in self._failures if key[0] == peer]:
+            del self._failures[key]
 
     def _has_same_owner(self, peer: PeerId, spec: JobSpec) -> bool:
         return self.candidates.mesh.owner_of(peer) == spec.owner

@@ -65,6 +65,8 @@ ELECTION_S: Final = 30.0
 """A reservation waits this long for its job's next leader, who may first have to form a new Raft
 group without the old majority (see `grid.replication.recovery`).
 """
+RETRIAL_S: Final = 2.0
+"""A machine repeats its last failure until its new trial has ended, which gets this much time."""
 UNUSED_S: Final = 300.0
 """A batch job loses a reservation that none of its commands has used within this time."""
 UNRESERVED: Final = (
@@ -238,11 +240,12 @@ class Starts:
         """
         pause = _pauses()
         heard_s = trio.current_time()
+        stale_until_s = heard_s + RETRIAL_S * self.placer.has_failed_before(machine, run.spec)
         while self._is_led_and_reserved(run, machine):
             answer = await self._ask_if_ready(run, machine)
             if answer == READY:
                 return self._is_led_and_reserved(run, machine)
-            if answer == PREPARING:
+            if answer == PREPARING or trio.current_time() < stale_until_s:
                 heard_s = trio.current_time()
             elif answer is not None or trio.current_time() > heard_s + SILENT_S:
                 self.placer.note_unable(machine, run.spec, answer.reason if answer else "")

@@ -172,7 +172,11 @@ class CommandRuns:
         peer = PeerId(run.peer)
         why = run.why or restarts.LOST
         ended_s = run.ended_s or time.time()
-        self._tell(run.task, peer, why, ended_s, max(0.0, ended_s - run.began_s))
+        lost_s = max(0.0, ended_s - run.began_s)
+        # A machine may repeat a command's beginning for its own ends, as in a plain copy of its
+        # folder. That is no news unless it has cost time.
+        if why != STOPPED or lost_s >= SHORT_S:
+            self._tell(run.task, peer, why, ended_s, lost_s)
         if why == restarts.RESTED:
             self._count_rests(run.task, 1)
 

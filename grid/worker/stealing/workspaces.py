@@ -352,7 +352,7 @@ class Workspaces:
             self.services.me,
             self.loopback,
             helped.branch,
-            bool(helped.spec.options.verify),
+            helped.spec.options.compares_results,
             self._lacks,
             partial(self.remotes, data.job),
             self._is_connected,

@@ -106,10 +106,10 @@ def test_job_that_fails_without_a_shared_folder_waits_for_the_machine_that_has_i
     assert desks[0]("wait", anywhere).status == 1
     for job in failing, accepted:
         until(lambda job=job: "failed-once" in remarks(desks[0], job), "the job is queued again")
-    assert "FileNotFoundError" in remarks(desks[0], failing)["failed-once"]
+    assert str(data) in remarks(desks[0], failing)["failed-once"]
     assert desks[0]("cancel", "--force", accepted).status == 0
     assert "queued again" not in remarks(desks[0], accepted)["failed-once"]
     data.write_text("read")
     assert laptop.start("--share", "/usr/share")("resume").status == 0
     runs(laptop("result", failing), "read\n")
-    assert not remarks(laptop, failing)
+    assert list(remarks(laptop, failing)) == ["restarted"]

@@ -38,7 +38,7 @@ class ShortQueue(UntilViolation, queue_world.QueueWorld):
 @pytest.mark.parametrize(
     ("owner", "name", "fault", "finding"),
     [
-        (Slots, "busy", 0, "overfills"),
+        (Slots, "_held", 0, "overfills"),
         (Reservations, "demands", lambda *_: [], "has room for"),
         (Dormancy, "put_to_sleep", lambda *_: None, "waiting jobs"),
     ],
