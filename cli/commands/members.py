@@ -32,6 +32,9 @@ from grid.ipc.control_client import Client, ControlError, NoPeer, plain, typed
 from grid.ipc.phrases import format_duration, plural
 from grid.peer.home import Home, parse_duration
 
+HAS_LEFT = "this machine had already left the grid. To come back, type: grid join -d"
+
+
 EXPIRES = "24h"
 """The default of `--expires`."""
 NAMED_MAX = 100
@@ -330,6 +333,9 @@ def leave(
     try:
         # Wait until the peer has stopped and unlocked its folder, so that `grid join` can follow.
         wait_until_free(home)
+    except KeyboardInterrupt:
+        console.alert(HAS_LEFT)
+        raise
     finally:
         had_service = service.remove(home)
     if forget:
@@ -347,7 +353,7 @@ def _state_after_interruption(home: Home) -> str:
         with Client.open(home.path) as client:
             client.peer_version()
     except ControlError:
-        return "this machine had already left the grid. To come back, type: grid join -d"
+        return HAS_LEFT
     return (
         "this machine has not left the grid. Programs that were stopped for that start again, here "
         "or on another machine. To leave, type: grid leave"
