@@ -469,11 +469,14 @@ class JobQueue:
         note = queueing.read_note(held.notes)
         timeout_s = held.spec.options.timeout_s
         is_overdue = 0 < timeout_s <= note.elapsed_s(time.time())
+        # A note from a machine whose clock is far ahead would stop the count of the time limit.
+        is_from_future = 0 < timeout_s < note.since_s - time.time()
+        is_stale = note.phase is not phase or is_from_future
         if (waiter := self.starts.waiters.get(held.job)) is None:
             # We can't write to the job's log, so only this peer's own view gets the new phase.
             held.queued(phase)
             # Without a time limit, the note can wait until the job wakes for another reason.
-            if held.dormant is not None and timeout_s and (is_overdue or note.phase is not phase):
+            if held.dormant is not None and timeout_s and (is_overdue or is_stale):
                 self._dormancy.check(held, is_urgent=True)
             return
         run = waiter.run
@@ -481,7 +484,7 @@ class JobQueue:
         machine = self._sole_machine(run, note)
         if is_overdue:
             run.time_out()
-        elif (note.phase, note.machine) != (phase, machine):
+        elif is_stale or note.machine != machine:
             with suppress(NotLeadingError):
                 run.replica.propose([_note(note, phase, machine)])
 

@@ -1,11 +1,12 @@
-"""A queued script leaves a machine that rests, and a start survives a change of leader."""
+"""The queue copes with a rest, a change of leader and a wrong clock."""
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from grid.peer.takeover.leader_log import LeaderLog
 from simulations.scenario import Size
-from tests.simulations.queues.story import SCRIPT, tell
+from tests.simulations.queues.story import COMMAND, SCRIPT, tell
 
 pytestmark = pytest.mark.slow
 
@@ -45,3 +46,16 @@ def test_start_that_loses_its_leadership_while_it_awaits_copies_frees_its_reserv
         await world.reach(lambda: not any(host.peer.services.slots.busy for host in hosts))
 
     tell(plot, [Size(0), Size(1), Size(0)], [SCRIPT, SCRIPT])
+
+
+def test_time_limit_ends_a_waiting_job_whose_submitter_had_a_clock_far_ahead():
+    async def plot(world, laptop, desk):
+        laptop.wall_offset_s = 5000.0
+        await world.submit()
+        await trio.sleep(1)
+        await laptop.kill()
+        laptop.wall_offset_s = 0.0
+        laptop.start(world.nursery)
+        await world.reach(lambda: world.watch.ended)
+
+    tell(plot, [Size(0), Size(1)], [replace(COMMAND, tags=("none",), timeout_s=9.0)])
