@@ -66,9 +66,10 @@ def limit(count: int) -> None:
         elif chosen_by_user and name in DEFAULT_TO_OMP:
             if _ours.pop(name, None):
                 _unsetenv(name)
-        elif _ours.get(name) != count:
-            changed = True
+        else:
+            changed |= _ours.get(name) != count
             _ours[name] = count
+            # From Python 3.15 on, a task's `os.environ.clear()` also removes these variables.
             _putenv(name, str(count))
     if changed and any(module in sys.modules for module in LOADERS):
         _limit_loaded_libraries(_ours)
