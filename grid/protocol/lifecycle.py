@@ -121,7 +121,7 @@ WITHOUT_EFFECT: Final[dict[Event, tuple[Phase | Role, ...]]] = {
     Event.PUT_TO_SLEEP: (Role.CLOSING, Role.ARCHIVED),
     Event.CLOSED: (Role.DORMANT, Role.ARCHIVED),
 }
-"""For each event, the phases or roles in which it is late or repeated."""
+"""Maps each event to the phases or roles in which it is late or repeated, and so has no effect."""
 
 
 class Life(NamedTuple):

@@ -17,6 +17,8 @@ from grid.protocol import codec
 
 NOTE: Final = "restarts"
 """The key of the note that holds the job's `Restarts`."""
+RESTS_MAX: Final = 2
+"""A program that rests have stopped this often prefers the machines that never rest."""
 LISTED_MAX: Final = 8
 """The note describes this many of the latest restarts. Earlier ones are only counted."""
 
@@ -36,7 +38,7 @@ class Restart(codec.Struct, frozen=True):
     machine: str
     """The name of the machine on which it ran."""
     why: str
-    """What that machine did, such as "began to rest"."""
+    """The cause, as words that follow the machine's name, such as "began to rest"."""
     lost_s: float
     """The time for which it had run, or 0 if its finished work is kept."""
 

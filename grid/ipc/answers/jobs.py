@@ -214,7 +214,7 @@ class Description(Struct):
     left_s: Time | UnsetType = UNSET
     """The estimated time until its tasks have ended, once that can be told."""
     remarks: list[Remark] | UnsetType = UNSET
-    """What the user should know about how the job has run, such as its restarts."""
+    """Notable facts about how the job has run, such as its restarts."""
 
     @property
     def progress(self) -> str:

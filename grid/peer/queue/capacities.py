@@ -45,7 +45,7 @@ OFFER_BYTES_MAX: Final = 8 << 10
 
 
 class Member(codec.Struct, frozen=True):
-    """What this peer last heard from another machine."""
+    """The latest record of another machine's identity and resources."""
 
     certificate: Certificate
     info: bytes

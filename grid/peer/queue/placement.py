@@ -50,8 +50,6 @@ if TYPE_CHECKING:
 
 UNABLE_S: Final = 30.0
 """A machine that can't start a job is passed over for this long, for all jobs like that one."""
-RESTS_MAX: Final = 2
-"""A script that rests have stopped this often prefers the machines that never rest."""
 NO_NOTES: Final[Notes] = {}
 
 
@@ -250,7 +248,7 @@ class Placer:
         """Return those of `peers` that have not failed to start such a job, the best one first."""
         spec = held.spec
         causes = [each.why for each in restarts.read_note(held.notes).latest]
-        avoids_rests = causes.count(restarts.RESTED) >= RESTS_MAX
+        avoids_rests = causes.count(restarts.RESTED) >= restarts.RESTS_MAX
         submitter = first_leader(spec)
         # Jobs with the same `trial_key` need the same software and sandbox to start.
         key = trial_key(spec)

@@ -39,7 +39,7 @@ class _Attempt(codec.Struct, frozen=True):
     seen_s: codec.Time
     """The latest Unix time at which the script is known to have run."""
     why: str = ""
-    """What the machine did, if it has stopped the script on purpose."""
+    """The cause of a deliberate stop, in the form of `Restart.why`, or "" if there was none."""
 
 
 class Attempts:

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 
 
 class FailedAttempts(NamedTuple):
-    """What this machine's failed attempts in the present epoch have left behind."""
+    """The record of this machine's failed attempts to run a job in the present epoch."""
 
     has_used_log: bool = False
     """True if one has written to the log and handed out tasks."""

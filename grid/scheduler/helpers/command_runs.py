@@ -50,8 +50,6 @@ restarts. Later ones are only counted.
 """
 LINES_MAX: Final = 500
 """The most lines that one leader tells. Each takes one of the log's limited keys."""
-RESTS_MAX: Final = 2
-"""A command that rests have stopped this often is probably too long for a machine that rests."""
 ERROR_CHARS_MAX: Final = 80
 """A retry's line quotes this much of the error."""
 STOPPED: Final = "stopped it"
@@ -110,7 +108,7 @@ class CommandRuns:
 
     def _count_rests(self, task: Task, count: int) -> None:
         self._rested[task] += count
-        if self._rested[task] >= RESTS_MAX:
+        if self._rested[task] >= restarts.RESTS_MAX:
             self._retries.prefer_steady(task)
 
     def heard(self, peer: PeerId, running: Iterable[Run]) -> None:
