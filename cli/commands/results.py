@@ -43,6 +43,7 @@ from grid.ipc.control_client import Client, ConnectionLost, ControlError, Stream
 from grid.ipc.phrases import format_duration, plural
 from grid.peer.home import Home, parse_duration
 from grid.platform import nfs
+from grid.protocol import remarks
 
 if TYPE_CHECKING:
     from cli.selection import Selection
@@ -430,7 +431,10 @@ def time_taken(job: Description) -> str:
 
 def remark_lines(job: Description) -> Lines:
     """Return a line for each remark about how the job has run, such as its restarts."""
-    return [[(remark.text, "yellow")] for remark in job.remarks or ()]
+    return [
+        [(clean(remark.text), "" if remark.code == remarks.SNAPSHOT else "yellow")]
+        for remark in job.remarks or ()
+    ]
 
 
 def ending_lines(client: Client, job: str, description: Description) -> Lines:

@@ -197,7 +197,7 @@ def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> J
         job.after.extend(dependencies.parse(flags.dependency))
     if flags.module:
         return _as_module(job, words[0], bool(flags.sources))
-    if flags.as_is and words and not flags.sources:
+    if flags.as_is and words and not (flags.sources or flags.resumable):
         from grid.packing.own_code import runnable
 
         # `--as-is` moves process pools to the grid, but only those in a Python job's own process.

@@ -50,6 +50,7 @@ def command_of(
     | Command line                 | Result                                          |
     | ---------------------------- | ----------------------------------------------- |
     | `fit.py 3`                   | a Python job                                    |
+    | `--resumable fit.py 3`       | a command that runs once                        |
     | `run.sh`, or `-- gzip a.txt` | a command that runs once                        |
     | `--array 1-9 fit.py {}`      | a command for each item                         |
     | `gzip a.txt`                 | an error that suggests `--`                     |
@@ -86,7 +87,7 @@ def command_of(
             else Command(program, None)
         )
     if os.path.isfile(first_word):
-        if not item_options and programs.is_python_script(first_word):
+        if not (item_options or flags.resumable) and programs.is_python_script(first_word):
             return words
     elif not (item_options or has_dashes) or _must_be_file(first_word):
         # The first word is no file, and may not be taken for a program. Look for two likely
@@ -108,7 +109,8 @@ def command_of(
         from grid.packing.commands.pack import imports_grid
 
         # Only a Python job can make calls on the grid.
-        return program.words if imports_grid(program) else Command(program, None)
+        is_python_job = not flags.resumable and imports_grid(program)
+        return program.words if is_python_job else Command(program, None)
     return command_items.with_items(program, flags, line, notes)
 
 

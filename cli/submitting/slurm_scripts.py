@@ -71,7 +71,8 @@ def adapt(
         from grid.packing.commands.slurm.job import as_batch
 
         # A command can't reach the grid, so such a script must remain a Python job.
-        if imports_grid(program) or (isinstance(found, list) and _names_grid(program)):
+        uses_grid = imports_grid(program) or (isinstance(found, list) and _names_grid(program))
+        if uses_grid and not flags.resumable:
             notes.append(
                 f"{directives.script} uses the grid itself, so its #SBATCH lines are ignored: "
                 "give options such as --cpus and --memory to grid submit"

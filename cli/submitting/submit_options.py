@@ -42,6 +42,10 @@ class SubmitFlags(Flags, frozen=True):
     as_is: bool = option(
         help="Run an unchanged program: its process pools use the grid, and its project is sent."
     )
+    resumable: bool = option(
+        help="The program can continue from the files that it has left. Keep snapshots of them, "
+        "and give the newest to its next attempt, on any machine."
+    )
     name: str | None = option(metavar="NAME", help="The job's name (default: the script's).")
     notify: str | None = option(
         metavar="COMMAND",
@@ -226,6 +230,16 @@ class SubmitFlags(Flags, frozen=True):
                 "a local grid ends with this command, so --local can't be detached",
                 "leave out -d or --local",
             )
+        if self.resumable and (self.module or str(self.script).endswith(".ipynb")):
+            raise UsageError(
+                "--resumable runs a script or a command, and no module or notebook",
+                "name a script. For a module, write: --resumable --as-is -- python -m NAME",
+            )
+        if self.resumable and self.script_on is not None:
+            raise UsageError(
+                "a program with --resumable runs on any machine that has room",
+                "replace --script-on with --tag machine:NAME",
+            )
         if self.notify is not None:
             notify.check(self.notify)
         check_options(self.reuse, self.keep_results_of, self.local)
@@ -292,6 +306,7 @@ class SubmitFlags(Flags, frozen=True):
             "name": self.name,
             "in-place": self.in_place or None,
             "as-is": self.as_is or None,
+            "resumable": self.resumable or None,
             "dry-run": self.dry_run or None,
         }
         return {key: value for key, value in options.items() if value is not None}

@@ -226,3 +226,12 @@ def library(pattern: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
 def unfinished_folder(job: str) -> str:
     """Return the folder of a job's output that has the files of its stopped commands."""
     return f"grid-{job[:8]}/unfinished/"
+
+
+TEMPORARY_FOLDER = ".tmp"
+"""The name, among the folders of a sandbox's processes, of the folder for temporary files."""
+
+
+def command_folder(position: int) -> str:
+    """Return the name that a worker's folder has while it runs this resumable command."""
+    return f"command-{position}"

@@ -6,6 +6,7 @@ and in the peer's log. `units.py` parses the amounts that users write.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Sequence
 
 FULL, EMPTY = "█", "░"
@@ -96,6 +97,11 @@ def format_duration(duration_s: float) -> str:
     if whole < 86400:
         return f"{whole // 3600}h {whole % 3600 // 60:02}m"
     return f"{whole // 86400}d {whole % 86400 // 3600}h"
+
+
+def format_moment(time_s: float) -> str:
+    """Format a Unix time for a job's log, which people in any time zone may read."""
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time_s))
 
 
 def format_rate(per_s: float) -> str:

@@ -125,6 +125,14 @@ fewer tasks for lack of memory, has stopped tasks for that reason, or has too ma
 A leader with a log adds each notice to the script's stderr once. Any other leader shows it like a
 task's stderr.
 """
+ATTEMPT = "GRID_ATTEMPT"
+"""The variable that tells a resumable program how many attempts came before its own."""
+USE_CHECKPOINTS = "leave out --resumable, and save the script's state with grid.checkpoint"
+"""The advice for a resumable script that makes calls."""
+LONG_RUN_S = 600.0
+"""A program that loses this much work is told of `--resumable`."""
+WROTE_FILES_FD = 6
+"""A `Print` with this value and no text says that a long command has written files."""
 RESERVED_BYTES = 1 << 44
 """The amount that is added to a task's memory limit when the kernel enforces the limit.
 
@@ -361,6 +369,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """The socket types and ports of the servers that ran on this machine before the job. They are
     given only if the child must warn when it uses the network (see `network_use.py`).
     """
+    is_resumable: bool = False
+    """True if the job's commands continue from their files (see `grid.api.commands.resumable`)."""
 
 
 class Function(ToChild, tag=2, frozen=True):
@@ -390,6 +400,8 @@ class Stop(ToChild, tag=20, frozen=True):
     """
 
     keeps_output: bool
+    grace_s: float = 30.0
+    """The time after which the worker kills a command that has not ended."""
 
 
 class LimitMemory(ToChild, tag=18, frozen=True):
@@ -1040,6 +1052,8 @@ class SaveTask(FromChild, tag=81, frozen=True):
     path: str = ""
     refs: tuple[bytes, ...] = ()
     """The blobs that the task's state refers to."""
+    is_piece: bool = False
+    """True if a resumable program's file is only a blob for its next checkpoint to name."""
 
 
 class Returned(FromChild, tag=35, frozen=True):

@@ -125,6 +125,13 @@ class Leaving:
                 for run in runs:
                     nursery.start_soon(run.stop_script, restarts.LEFT)
             telling.cancel_scope.cancel()
+        for job in list(services.open):
+            for place in services.workspaces_of(job):
+                if place.runner.checkpoints.stranded:
+                    await note(
+                        f"the newest snapshot of {place.setup.job_name} stays on this machine, "
+                        "because no other has taken a copy. To continue from it, type: grid join -d"
+                    )
         # The jobs' next leaders tell the restarts, so the logs must have them.
         await for_each(_flush_log, runs, SAVE_S)
 

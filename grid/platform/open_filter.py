@@ -76,6 +76,10 @@ CHECK_FLAGS: Final = os.O_WRONLY | os.O_APPEND | os.O_ASYNC | os.O_NOCTTY | os.O
 """No program opens a file with these flags. `was_interrupted` uses such a call to ask the fork
 server whether a paused call was interrupted. The server answers "yes" with the error ECANCELED.
 """
+EXCUSE_FLAG: Final = os.O_NONBLOCK
+"""With this further flag, the call makes the fork server forget all interruptions."""
+is_holding = False
+"""True while this process has stopped its programs (see `holding.py`), which may yet be excused."""
 
 # These are instruction codes of classic BPF, the language of seccomp filters.
 _LOAD, _EQUAL, _AT_LEAST, _ANY_BIT, _RETURN = 0x20, 0x15, 0x35, 0x45, 0x06
@@ -221,8 +225,15 @@ def was_interrupted() -> bool:
             try:
                 os_open("", CHECK_FLAGS)
             except OSError as error:
-                _was_interrupted |= error.errno == errno.ECANCELED
+                _was_interrupted |= error.errno == errno.ECANCELED and not is_holding
     return _was_interrupted
+
+
+def excuse_interruptions() -> None:
+    """Have the fork server forget the interruptions so far, which have done no harm."""
+    if signals.has_filter:
+        with signals.delayed(), contextlib.suppress(OSError):
+            os_open("", CHECK_FLAGS | EXCUSE_FLAG)
 
 
 def disconnect() -> None:

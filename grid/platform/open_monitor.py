@@ -167,6 +167,8 @@ class OpenMonitor:
         for waiting_call, owner, _ in self._waiting.values():
             with owner.noting_interruption():
                 waiting_call.check()
+        if call.flags & open_filter.EXCUSE_FLAG:
+            process.was_interrupted = False
         call.fail(errno.ECANCELED if process.was_interrupted else errno.ENOENT)
 
     def _on_message(self, kind: str, watched: Watched, descriptor: int) -> None:
@@ -277,8 +279,9 @@ class _Process:
             file, missing_suffix = call.find()
             try:
                 path = os.readlink(f"/proc/self/fd/{file}")
-                if f"{path}/".startswith(f"{self.watched.root}/"):
-                    self._log_call(call, file, path, missing_suffix)
+                own_path = self._before_move(path)
+                if f"{own_path}/".startswith(f"{self.watched.root}/"):
+                    self._log_call(call, file, own_path, missing_suffix)
                 if needs_content and not missing_suffix:
                     return self._answer_open(call, file, path)
             finally:
@@ -295,6 +298,17 @@ class _Process:
                 return ""
         call.resume()
         return ""
+
+    def _before_move(self, path: str) -> str:
+        """Return the path that a file had before its worker moved its folder, if it has done so.
+
+        The worker of a resumable program leaves a link in the place of its folder.
+        """
+        root = self.watched.root
+        if path.startswith(root) or not os.path.islink(root):
+            return path
+        moved_root = os.readlink(root)
+        return root + path.removeprefix(moved_root) if path.startswith(moved_root) else path
 
     def _rename_or_link(self, call: PausedCall) -> None:
         """Answer a rename or a link in a worker whose folder is an overlay mount.

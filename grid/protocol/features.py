@@ -160,6 +160,9 @@ AS_IS: Final = "as-is"
 NOTEBOOKS: Final = "notebooks"
 """The job's script is a notebook. See `grid.worker.child.notebook`."""
 
+RESUMABLE: Final = "resumable"
+"""The job's commands continue from snapshots of their files. See `grid.api.commands.resumable`."""
+
 SUPPORTED: Final = (
     *(PREPARE, NEEDS, FORGET, FORMAT_1, PATHS, DESCRIBE, REST, USAGE, SUPPLY, TRACE, PACKS, HUBS),
     *(
@@ -178,6 +181,7 @@ SUPPORTED: Final = (
     MODULE_OBJECTS,
     MODULE_DIFFS,
     ORDERLY,
+    RESUMABLE,
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),
     *("libraries", "reuse", "setup", "slurm-signal", "sql-guards", "warnings", "wheels"),

@@ -208,5 +208,9 @@ TEXT_MAX: Final = 64 << 10
 PREFETCH_SEGMENTS: Final = 8
 """A peer downloads blobs in advance for this many segments at the front of its task queue."""
 
+LAST_SNAPSHOT_S: Final = 3600.0
+"""A resumable program's worker may take this long for its last snapshot. It ends much sooner if
+the snapshot's copy makes no progress.
+"""
 STOP_S: Final = 30.0
 """A program that is stopped in order gets SIGKILL at most this long after SIGTERM, as in Slurm."""

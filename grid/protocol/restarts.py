@@ -22,6 +22,13 @@ RESTS_MAX: Final = 2
 LISTED_MAX: Final = 8
 """The note describes this many of the latest restarts. Earlier ones are only counted."""
 
+RESUMABLE_HINT: Final = (
+    "resumable",
+    "the program had written files. If it can continue from them, submit it with --resumable, and "
+    "an interruption will cost only the work since its last save",
+)
+"""The key and the text of the advice for a program that has lost `wire.LONG_RUN_S` of work."""
+
 RESTED: Final = "began to rest"
 LEFT: Final = "left the grid"
 LOST: Final = "was lost"

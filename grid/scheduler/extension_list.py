@@ -16,6 +16,7 @@ from grid.protocol.reports import trace
 from grid.scheduler.actors.keeping import ActorKeeping
 from grid.scheduler.checkpoints import Checkpoints, LoggedCheckpoints
 from grid.scheduler.extension import Extension, Run
+from grid.scheduler.program_checkpoints import ProgramCheckpoints
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.task_checkpoints import TaskCheckpoints
@@ -44,11 +45,14 @@ def start_extensions(
         else Checkpoints(scheduler, place, copies)
     )
     notes = replica.job_state.notes if replica is not None else {}
+    programs = None
+    if place.runner.is_resumable and copies is not None:
+        programs = ProgramCheckpoints(scheduler, place, nursery, copies, notes)
     extensions: list[Extension] = [
         scheduler.tracer.start(place.data.lane, copies if replica is not None else None),
         checkpoints,
         ActorKeeping(scheduler, scheduler.actors, place.data, nursery, checkpoints.free, run),
-        TaskCheckpoints(scheduler, place.data, nursery, copies, notes),
+        programs or TaskCheckpoints(scheduler, place.data, nursery, copies, notes),
     ]
     if run is None:
         return extensions
@@ -64,7 +68,7 @@ def start_extensions(
         extensions.append(Compactor(run, recorder, scheduler.ledger, store, checkpoints.free))
     return [
         *extensions,
-        Reuse(scheduler, place, nursery, run),
+        Reuse(scheduler, place, nursery, run, programs),
         VerifyReport(lambda: scheduler.gate),
     ]
 

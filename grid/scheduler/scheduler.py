@@ -382,6 +382,8 @@ class Scheduler(Dispatcher):
         if wire.FEWER_TASKS_FD <= fd <= wire.WAITING_TASKS_FD and self.recorder.keeps:
             text = data[: limits.TEXT_MAX].decode(errors="replace").removeprefix("grid: ")
             self.recorder.tell(f"memory {fd} {peer.hex()}", "".join(filter(str.isprintable, text)))
+        elif fd == wire.WROTE_FILES_FD:
+            self.hooks.wrote_files((stage, index))
         elif not self.gate.intercepts_print(data):
             self._printed(peer, stage, index, fd, data)
 

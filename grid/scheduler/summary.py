@@ -119,6 +119,8 @@ def _remarks(spec: JobSpec, known: Description, *, has_ended: bool) -> list[Rema
         by_code[failure.code] = replace(
             failure, text=failure.text.partition(remarks.QUEUED_AGAIN)[0]
         )
+    for code in (remarks.SNAPSHOT, remarks.NO_SNAPSHOT) if has_ended else ():
+        by_code.pop(code, None)
     if spec.is_unreserved:
         text = (
             f"the script was started without {in_words(queueing.needs_of(spec))}, because no "
@@ -325,7 +327,8 @@ def summary(shown: Description) -> JobRow:
         arguments=shown.arguments,
         reuses=shown.reuses or UNSET,
         left_s=shown.left_s,
-        remarks=[each.code for each in shown.remarks or ()] or UNSET,
+        remarks=[each.code for each in shown.remarks or () if each.code != remarks.SNAPSHOT]
+        or UNSET,
     )
 
 

@@ -626,6 +626,11 @@ class CopyManager:
 
     # ---- the state of the copies ----
 
+    @property
+    def replicas(self) -> Sequence[PeerId]:
+        """The peers that store the job's log."""
+        return self._plan.replicas
+
     def is_up(self, peer: PeerId) -> bool:
         """Return whether the peer is connected."""
         return self._plan.is_up(peer)
@@ -741,13 +746,20 @@ class CopyManager:
         """
 
         def is_safe(blob: bytes) -> bool:
-            # `_plan.others` lists connected peers, which may include this one.
-            confirmed = [peer for peer in self.holders(blob) if self._plan.keeps(peer, blob)]
-            is_alone = all(peer == self._me for peer in self._plan.others(blob))
-            return any(peer != source or is_alone for peer in confirmed)
+            is_kept_here = self.is_alone(blob) and self._plan.keeps(self._me, blob)
+            return is_kept_here or self.is_copied(blob, source)
 
         while not all(is_safe(blob) for blob in blobs if blob in self._plan):
             await self._holders_changed.park()
+
+    def is_copied(self, blob: bytes, source: PeerId) -> bool:
+        """Return True if a connected peer other than `source` has confirmed a copy of the blob."""
+        return any(peer != source and self._plan.keeps(peer, blob) for peer in self.holders(blob))
+
+    def is_alone(self, blob: bytes) -> bool:
+        """Return True if no other peer that could keep the blob is connected."""
+        # `_plan.others` lists connected peers, which may include this one.
+        return all(peer == self._me for peer in self._plan.others(blob))
 
     async def finish_inputs(self) -> None:
         """Let the copies of the inputs finish if that is quick, because the job has succeeded.

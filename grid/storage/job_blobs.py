@@ -368,6 +368,35 @@ class JobData:
                 finally:
                     self.files_waiting -= 1
 
+    async def take_piece(self, path: str) -> bytes:
+        """Store a piece of a resumable program's snapshot. Raises PeerError, StoreFull or OSError.
+
+        Like an output file, it is bounded only by `--scratch` and by the disk. It doesn't wait for
+        room, and leaves the disk's reserve to the program.
+        """
+        assert self.exchange is not None
+        with self.exchange.taking(path) as private_file:
+            size = private_file.lstat().st_size
+            if self.quota and self._stored_bytes + size > (self.quota.size or math.inf):
+                raise RefusedError(
+                    "--scratch leaves no room for it: raise that limit with grid set"
+                )
+            if not self.store.can_spare(size):
+                raise RefusedError("its disk has no room for one: free some space there")
+            guard = self.exchange.hostile
+            blob = await self.store.adopt_file(
+                private_file, durable=False, owner=self.owner, guard=guard
+            )
+        self._count(blob)
+        return blob
+
+    def _count(self, blob: bytes) -> int:
+        """Count a blob that a process has stored towards the job's quota, and return its size."""
+        size = self.store.size(BlobId(blob)) or 0
+        self._stored_bytes += size - self._sizes.get(blob, 0)
+        self._sizes[blob] = size
+        return size
+
     def has_room(self, stage: int, tasks: int) -> bool:
         """Return True if the disk can be expected to hold the files of this many tasks of a stage.
 
@@ -397,9 +426,7 @@ class JobData:
             with self._room_for(len(data)):
                 take = self._take_result if message.is_result else self.take
                 blob = await (take(message.path) if message.path else self.put("", data))
-        size = self.store.size(BlobId(blob)) or 0
-        self._stored_bytes += size - self._sizes.get(blob, 0)
-        self._sizes[blob] = size
+        size = self._count(blob)
         self.counts.add(blob, task)
         if task is not None:
             self.stored(task, blob, size, is_output_file)

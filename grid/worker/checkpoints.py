@@ -96,6 +96,8 @@ class CheckpointCourier:
         self._runs: dict[WorkerHandle, _Run] = {}
         self._stopped: dict[_Run, None] = {}
         """The runs whose task has stopped, and whose last checkpoint is still on its way."""
+        self.stranded: dict[Task, None] = {}
+        """The resumable programs whose newest snapshot only this machine has."""
         self.ids = itertools.count()
         """The ids of requests to the leader. A job's workspaces here share the counter."""
         self._answer_channels: dict[int, trio.MemorySendChannel[TaskSaved]] = {}

@@ -47,7 +47,6 @@ from dht.core.rates import Buckets
 from grid.ipc import wire
 from grid.ipc.ranges import RangeSet, StageTasks, TaskRange
 from grid.protocol import limits
-from grid.protocol.limits import STOP_S
 from grid.protocol.resources import Resources
 from grid.storage.payload import Spool
 from grid.worker import recall, stopping
@@ -55,6 +54,7 @@ from grid.worker.checkpoints import CheckpointCourier
 from grid.worker.fetches import Fetches
 from grid.worker.pace import LONG_S
 from grid.worker.processes.fork_server import WorkerStartError
+from grid.worker.program_checkpoints import ProgramCourier
 from grid.worker.room import OutputRoom
 from grid.worker.sandbox.visible import asks_for_gpu
 from grid.worker.scheduler_link import SchedulerLink
@@ -96,6 +96,7 @@ class TaskRunner:
         requests: ServeRequest,
         party: Party,
         stores_results: Callable[[], bool] = lambda: False,
+        is_resumable: bool = False,
     ) -> None:
         """Create a runner with an empty queue and no workers.
 
@@ -132,7 +133,10 @@ class TaskRunner:
         self.shunned: set[Resources] = set()
         """The needs of the queued tasks that this machine must leave to others, as after SIGILL."""
         self._stores_results = stores_results
-        self.checkpoints = CheckpointCourier(spool, nursery)
+        self.is_resumable = is_resumable
+        """True in a job with `--resumable`, whose commands save a snapshot when they end."""
+        courier = ProgramCourier if is_resumable else CheckpointCourier
+        self.checkpoints = courier(spool, nursery)
         """Carries the checkpoints that long tasks save, and from which they resume."""
         self.room = OutputRoom(slots.fill)
         """Holds tasks back if the disk has no room for their output files."""
@@ -711,10 +715,11 @@ class TaskRunner:
     def stop_commands(self, *, keeps_output: bool) -> None:
         """Begin to stop the running commands, as the function `stop_commands` describes."""
         self.closed |= keeps_output
-        limit_s = stopping.grace_s(self.slots) + (stopping.DELIVERY_S if keeps_output else 0)
+        order = wire.Stop(keeps_output, stopping.grace_s(self.slots))
+        limit_s = stopping.limit_s(order, self.is_resumable)
         for worker in self.workers:
             if worker.bundles and not worker.gone:
-                stopping.stop(worker, limit_s, self._nursery, keeps_output=keeps_output)
+                stopping.stop(worker, order, limit_s, self._nursery)
 
     def start_worker(self) -> None:
         """Start a worker without GPUs in the background, before any task needs it."""
@@ -785,7 +790,8 @@ async def stop_commands(runners: Iterable[TaskRunner], *, keeps_output: bool) ->
     batch_runners = [runner for runner in runners if runner.runs_commands]
     for runner in batch_runners:
         runner.stop_commands(keeps_output=keeps_output)
-    for worker in [worker for runner in batch_runners for worker in runner.workers]:
-        if worker.bundles:
-            with trio.move_on_after(STOP_S + stopping.DELIVERY_S):
+    for runner in batch_runners:
+        limit_s = stopping.limit_s(wire.Stop(keeps_output=True), runner.is_resumable)
+        for worker in [worker for worker in runner.workers if worker.bundles]:
+            with trio.move_on_after(limit_s):
                 await worker.child.exited.wait()

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from grid.ipc import wire
-from grid.protocol.limits import STOP_S
+from grid.protocol.limits import LAST_SNAPSHOT_S, STOP_S
 
 if TYPE_CHECKING:
     from grid.worker.slots import Slots
@@ -37,9 +37,14 @@ def grace_s(slots: Slots) -> float:
     return min(STOP_S, max(0.0, slots.closes_s - trio.current_time()) + DEPARTURE_S)
 
 
-def stop(
-    worker: WorkerHandle, limit_s: float, nursery: trio.Nursery, *, keeps_output: bool
-) -> None:
+def limit_s(order: wire.Stop, is_resumable: bool) -> float:
+    """Return the time that a worker gets to carry out an order."""
+    if is_resumable:
+        return order.grace_s + LAST_SNAPSHOT_S
+    return order.grace_s + (DELIVERY_S if order.keeps_output else 0)
+
+
+def stop(worker: WorkerHandle, order: wire.Stop, limit_s: float, nursery: trio.Nursery) -> None:
     """Begin to stop a worker's command, and kill the worker afterwards or in `limit_s`."""
 
     async def end() -> None:
@@ -50,5 +55,5 @@ def stop(
 
     # It gets no further task, and none is blamed for its exit.
     worker.gone = worker.retired = True
-    worker.post(wire.Stop(keeps_output))
+    worker.post(order)
     nursery.start_soon(end)

@@ -370,6 +370,7 @@ class _Builder:
             keeps_records=features.RECORDS in spec.needs,
             stdin_path=spec.stdin_path,
             foreign_ports=ports_of_other_programs,
+            is_resumable=features.RESUMABLE in spec.needs,
         )
 
     def _copy_bytes(self) -> int:
@@ -424,6 +425,7 @@ class _Builder:
             data.serve,
             Party.of(self._job, spec),
             partial(_stores_results, services, spec),
+            features.RESUMABLE in spec.needs,
         )
         if earlier_workspace := services.open.get(self._job):
             # The leader's answers name a worker or a request, but not its workspace. The workspaces
@@ -450,7 +452,9 @@ class _Builder:
         """The table of the job's stubs, or None if this machine can't fetch on demand."""
         # Stubs need a sandbox that can pause a process's `open` until the file has arrived.
         can_pause = self._sandbox_spec is not None and open_filter.is_supported()
-        if self._spec.in_place or not can_pause or not can_exist_in(self.folder):
+        # A resumable program's folder is moved, which neither stubs nor overlays would survive.
+        is_copied = not self._spec.in_place and features.RESUMABLE not in self._spec.needs
+        if not (is_copied and can_pause and can_exist_in(self.folder)):
             return None
         folder = self.folder / "placeholders"
         folder.mkdir(exist_ok=True)

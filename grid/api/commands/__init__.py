@@ -10,6 +10,7 @@ loss of machines in the same way as any other job. `grid.packing.commands` prepa
 - `own_files.py` warns of a command that has missed the input file of another one.
 - `process.py` starts the command's process and captures what it prints.
 - `records.py` keeps a job with `--in-place` from repeating finished commands.
+- `resumable/` lets a command continue from snapshots of its files.
 - `slurm/` gives a script that was written for Slurm its variables and output files.
 
 The script and the recorded results of a running job name `driver.main`, `task.run` and the classes

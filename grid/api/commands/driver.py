@@ -26,6 +26,7 @@ from typing import Final
 
 from grid.api.commands import plan, process, slurm, task
 from grid.api.commands.own_files import OwnFiles
+from grid.api.commands.resumable.output import EarlyOutput
 from grid.api.commands.stage import CommandStage
 from grid.api.errors import TaskTimeout, tell
 from grid.api.folders import folder, outside_writes
@@ -85,6 +86,9 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
 
     # 4. Run the commands, and print their output in order.
     stage = CommandStage(settings, pace, lines)
+    early_output = None
+    if current().setup.is_resumable and not settings.has_items:
+        early_output = EarlyOutput()
     failures: list[str] = []
     status = removed = stopped = 0
     unfinished = len(lines)
@@ -97,6 +101,8 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
             # A Slurm script's output was lost with its task, so write the reason into its file.
             slurm.report_loss(plan.read_call(lines[position]), position, result.ended.why)
         status, why, out, err = result.ended
+        if early_output is not None:
+            out, err = early_output.rest(out, err)
         for stream, data in ((sys.stdout, out), (sys.stderr, err)):
             stream.buffer.write(data)
             stream.buffer.flush()

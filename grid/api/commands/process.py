@@ -59,6 +59,10 @@ NOT_FOUND: Final = 127
 NOT_RUNNABLE: Final = 126
 TIMED_OUT: Final = 124
 """These exit statuses have the same meanings as in a shell and in timeout(1)."""
+SIGILL_STATUS: Final = 128 + signal.SIGILL
+"""The status of a command that has died of SIGILL, and of a shell that passes that on."""
+FILES_LOOK_S: Final = 60.0
+"""The interval at which a long command's folder is checked for files, until it has some."""
 STOPPED: Final = "stopped before its end"
 """The `Ended.why` of a command that was stopped because its job was cancelled or ran out of
 time.
@@ -88,6 +92,20 @@ class Notice(NamedTuple):
     ahead_s: float
     is_for_script: bool
     """True if only the command's own process gets the signal, and False if only its steps do."""
+
+
+class Attempt(NamedTuple):
+    """The facts about one run of a resumable command."""
+
+    number: int
+    streams: Sequence[IO[bytes]]
+    """The files that get copies of stdout and stderr, after those of the earlier attempts."""
+    line: bytes
+    """The line that says where the command resumes, or b"" in the first attempt."""
+    is_live: bool
+    """False if the job's script prints the output as it comes, so that live copies would repeat
+    it.
+    """
 
 
 class _Child:
@@ -173,21 +191,21 @@ class _Capture:
     """The bytes that a command has written to its stdout (`fd` 1) or its stderr (`fd` 2).
 
     They collect in `_head`, whose first `_shown` bytes `show` has dealt with. Once they outgrow
-    `MEMORY_BYTES_MAX`, `_file` holds all of them. `log` gets a copy as they arrive.
+    `MEMORY_BYTES_MAX`, `_file` holds all of them. The `logs` get copies as they arrive.
     """
 
-    def __init__(self, fd: int, stack: contextlib.ExitStack, log: IO[bytes] | None) -> None:
+    def __init__(self, fd: int, stack: contextlib.ExitStack, *logs: IO[bytes] | None) -> None:
         self._fd = fd
-        self._log = log
+        self._logs = [*filter(None, logs)]
         self._stack = stack
         self._head = bytearray()
         self._file: IO[bytes] | None = None
         self._shown = 0
 
     def add(self, data: bytes) -> None:
-        if self._log is not None:
-            self._log.write(data)
-            self._log.flush()
+        for log in self._logs:
+            log.write(data)
+            log.flush()
         if self._file is None and len(self._head) + len(data) > MEMORY_BYTES_MAX:
             self._file = self._stack.enter_context(scratch("output").open("wb"))
             self._file.write(self._head)
@@ -223,6 +241,7 @@ def execute(
     steps: Callable[[], list[int]] = lambda: [],
     env: Mapping[Any, Any] = os.environb,
     folder: str = "",
+    attempt: Attempt | None = None,
 ) -> Ended:
     """Run a command to its end, with the file at the path `stdin` as its input.
 
@@ -232,7 +251,10 @@ def execute(
     its output can't be stored.
     """
     if current().stop_order is not None:
-        return _stopped()
+        return Ended(128 + signal.SIGTERM, STOPPED)
+    if attempt is not None:
+        # Output in Python's buffer would be lost with the machine.
+        env = {"PYTHONUNBUFFERED": "1", **env, wire.ATTEMPT: str(attempt.number)}
     processes.adopt_orphans()
     # Scripts often stop their children with `kill 0`, which signals the worker too. A handler is
     # used because the command would inherit SIG_IGN. We bypass the grid's patch of `signal`, which
@@ -252,33 +274,34 @@ def execute(
             status = NOT_FOUND if error.errno == errno.ENOENT else NOT_RUNNABLE
             return Ended(status, f"{argv[0]} can't be started: {error.strerror}")
         stack.callback(process.kill_all)
-        out = _Capture(1, stack, logs[0])
-        err = _Capture(2, stack, logs[1])
+        copies = attempt.streams if attempt else (None, None)
+        out = _Capture(1, stack, logs[0], copies[0])
+        err = _Capture(2, stack, logs[1], copies[1])
         limit = _Limit(process.pid, timeout_s, notice, steps)
-        _read(process, pipes, [out, err], limit)
+        _read(process, pipes, [out, err], limit, attempt is None or attempt.is_live)
         status, why = process.status or 0, limit.why
         if why == STOPPED:
-            process.kill_all()
-            return _stopped(out.take(), err.take())
-        if why:
+            status = 128 + signal.SIGTERM
+        elif why:
             status = TIMED_OUT
         elif status < 0:
             status, why = 128 - status, f"killed by signal {-status} ({signal.strsignal(-status)})"
         return Ended(status, why, out.take(), err.take())
 
 
-def _stopped(out: Any = b"", err: Any = b"") -> Ended:
-    """Return the outcome of a stopped command, or exit if the command is going to run again."""
+def settle_stop() -> None:
+    """Set a stopped command's files aside, or exit if the command is going to run again."""
     session = current()
     assert session.stop_order is not None
     if not session.stop_order.keeps_output:
         os._exit(0)
     if (copy := folders.current) is not None:
         copy.mark_unfinished(session.setup.workdir, patterns.unfinished_folder(session.setup.job))
-    return Ended(128 + signal.SIGTERM, STOPPED, out, err)
 
 
-def _read(process: _Child, pipes: Pipes, captures: list[_Capture], limit: _Limit) -> None:
+def _read(
+    process: _Child, pipes: Pipes, captures: list[_Capture], limit: _Limit, is_live: bool
+) -> None:
     """Read from the pipes until the command has ended, or has used up its time after SIGTERM.
 
     The command's exit and the closing of its pipes are separate events, so there are three cases:
@@ -291,15 +314,23 @@ def _read(process: _Child, pipes: Pipes, captures: list[_Capture], limit: _Limit
     """
     began_s = time.monotonic()
     age_limit_s = math.inf
+    session = current()
+    look_for_files_s = math.inf if session.setup.is_resumable else wire.LONG_RUN_S
     while (age_s := time.monotonic() - began_s) < age_limit_s:
-        if age_s > LIVE_AFTER_S:
+        if age_s > look_for_files_s and folders.current is not None:
+            look_for_files_s += FILES_LOOK_S
+            if folders.current.changed():
+                session.channel.send(wire.Print(*session.task[:2], wire.WROTE_FILES_FD))
+                look_for_files_s = math.inf
+        if age_s > LIVE_AFTER_S and is_live:
             for capture in captures:
                 capture.show()
         has_ended = process.reap()
         if not has_ended:
             limit.apply(age_s)
         if limit.is_reached:
-            age_limit_s = min(age_limit_s, age_s + KILL_AFTER_S)
+            order = session.stop_order
+            age_limit_s = min(age_limit_s, age_s + (order.grace_s if order else KILL_AFTER_S))
             # A shell without a trap ends at once, while its programs may still be saving.
             if has_ended and not (pipes.open or processes.children(os.getpid())):
                 return

@@ -66,7 +66,7 @@ def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
             ended = _DECODER.decode(file.readall())
             task.report_system()
             return task.Result(ended)
-        is_in_doubt = True
+        is_in_doubt = not session.setup.is_resumable
     if is_serial:
         # Refresh the NFS caches, so that the previous command's files are visible.
         nfs.refresh(folder, patterns.MARKER_PREFIX)

@@ -46,6 +46,8 @@ TIMEOUT_GRACE_S: Final = 60.0
 """A task stops its command at the time limit by itself, so that the output up to then is kept. The
 peer kills the task only this much later, which also leaves time to fetch the command's inputs.
 """
+RESUMABLE_GRACE_S: Final = 7200.0
+"""The same for a resumable command, which also restores a snapshot and takes a last one."""
 HELD_BYTES_MAX: Final = 64 << 20
 """Results wait for their turn in memory up to this total size, and in files beyond it."""
 
@@ -72,7 +74,8 @@ class CommandStage(MapStage):
         self._early_bytes = self._next_position = 0
         self._positions: deque[int] = deque()
         """The position in the plan of each result that `outcomes` is about to yield."""
-        timeout_s = settings.timeout_s + TIMEOUT_GRACE_S if settings.timeout_s else None
+        grace_s = RESUMABLE_GRACE_S if current().setup.is_resumable else TIMEOUT_GRACE_S
+        timeout_s = settings.timeout_s + grace_s if settings.timeout_s else None
         options = wire.Options(task_timeout_s=timeout_s, pure=False)
         run = partial(task.run, settings)
         is_ordered = not pace.fails_fast

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 import sys
 import time
 from collections.abc import Callable
@@ -47,8 +46,6 @@ FETCHES_MAX: Final = 100
 """The most times that an input is fetched for one command. A machine that is short of room may
 delete the file again before the task has opened it.
 """
-SIGILL_STATUS: Final = 128 + signal.SIGILL
-"""The status of a command that has died of SIGILL, and of a shell that passes that on."""
 
 
 class Result(NamedTuple):
@@ -97,7 +94,14 @@ def run(settings: plan.Settings, line: str) -> Result:
             execute = partial(slurm.execute, call)
         # A word with the prefix `SCRIPTS` stands for the submitted copy of a Slurm script.
         words = [fetch(word) if word.startswith(plan.SCRIPTS) else word for word in call.argv[1:]]
-        ended = execute([program, *words], stdin, settings.timeout_s)
+        execute = partial(execute, [program, *words], stdin, settings.timeout_s)
+        if current().setup.is_resumable:
+            from grid.api.commands.resumable import attempt
+
+            execute = partial(attempt.execute, execute, settings.has_items)
+        ended = execute()
+        if ended.is_unfinished:
+            process.settle_stop()
     finally:
         # 3. Remove the inputs that the command has left unchanged, and the unused folders.
         for path in call.files:
@@ -132,7 +136,7 @@ def _runs_again(ended: process.Ended, why: str, retries: int) -> bool:
         wire.MayRetry,
         stage=stage,
         index=index,
-        is_sigill=ended.status == SIGILL_STATUS,
+        is_sigill=ended.status == process.SIGILL_STATUS,
         error=last_line(ended.err) or why,
     )
     with contextlib.suppress(GridError):

@@ -110,7 +110,9 @@ class Remark(Struct):
     """A fact about how a job has run, which its user should know."""
 
     code: Name
-    """`restarted`, `without-resources`, `without-shared-folders` or `failed-once`."""
+    """`restarted`, `without-resources`, `without-shared-folders`, `failed-once`, `snapshot` or
+    `no-snapshot`.
+    """
     text: str
     """The fact, for people."""
 

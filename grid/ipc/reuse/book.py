@@ -126,6 +126,8 @@ class Earlier(_Row, frozen=True):
     """The id of the job that this one has reused, if any."""
     variables: tuple[str, ...] = ()
     """The names of the job's `--env` variables, for `grid retry`."""
+    programs: dict[str, bytes] = {}
+    """The notes that name the snapshots of a resumable job's programs, for `grid retry`."""
 
 
 class Book(_Row, frozen=True):

@@ -40,7 +40,7 @@ from pathlib import Path
 from typing import Final
 
 from grid.api.commands import plan
-from grid.ipc import patterns, script_header
+from grid.ipc import patterns, script_header, wire
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import format_size, warning_note
 from grid.packing import (
@@ -429,12 +429,23 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
         text, tree = imports.parse(script)
         header = script_header.read(script, text)
         script_imports = imports.walk(tree, collector, declared_by(header, options))
+        if script_imports.uses_grid and "resumable" in options:
+            raise PackError(
+                f"{script.name} imports grid, but a program with --resumable can't make calls",
+                wire.USE_CHECKPOINTS,
+            )
         if script_imports.uses_grid:
             raise PackError(
                 f"{script.name} imports grid, so it can't run once for each item",
                 "have the script call grid.map, and submit it by itself",
             )
     job_options, specs = with_header(header, options, script.parent)
+    if "resumable" in options and job_options.get("verify", "none") != "none":
+        raise PackError(
+            "--verify can't check a program with --resumable, whose result depends on where it "
+            "was interrupted",
+            "leave out one of the two",
+        )
     package_request = Wanted(Path(os.path.relpath(script)), header, options, script_imports)
     if "as-is" in options and not program.is_python:
         package_request.whole_environment = True
@@ -459,6 +470,8 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     ]
     submission.arguments = arguments_text([*program.words[1:], *source_words], job_options)
     submission.needs.append(features.COMMANDS)
+    if "resumable" in options:
+        submission.needs.append(features.RESUMABLE)
     code_files = [script, *script_imports.files] if program.file else []
     return Prepared(
         text, collector, script_imports, code_files, specs, submission, shipment.has_conda

@@ -119,13 +119,14 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     # `replica.info.blobs` lists the files that a peer needs in order to run the job's script.
     inputs = {blob: size for blob, size in replica.info.blobs if store.has(BlobId(blob))}
     is_small = sum(inputs.values()) <= SMALL_INPUTS_BYTES_MAX
-    if is_small and unpack_outcome(state.outcome).state != FINISHED:
+    has_succeeded = unpack_outcome(state.outcome).state == FINISHED
+    if is_small and not has_succeeded:
         # `grid retry` needs all that the job was submitted with. Large inputs would crowd out the
         # results, so they only stay in the machines' caches.
         blobs |= inputs
-    if kept.sealed:
-        # Only reading the volumes would tell which blobs they refer to, and that is slow. Keep the
-        # volumes, and every blob that this machine has pinned for the job.
+    if kept.sealed or (call_index.programs and not has_succeeded):
+        # Only reading the volumes, or the records of resumable programs, would tell which blobs
+        # they refer to. Keep the volumes, and every blob that this machine has pinned for the job.
         blobs |= {blob: store.size(blob) or 0 for blob in store.pinned_by(owner_of(replica.job))}
         # Each `stored` is a piece of `size` bytes within a blob of `blob_size` bytes.
         blobs |= {

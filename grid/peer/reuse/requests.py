@@ -155,6 +155,9 @@ class ReuseRequests:
         job, holders, old_spec, earlier, env_digest, env_key = await self.with_results(
             named_job, pins
         )
+        # Only a retry has the same commands and files, and so can continue from their snapshots.
+        if not submission.get("retry"):
+            earlier = replace(earlier, programs={})
         # A job with `--in-place` works directly in the user's folder, and can only be retried.
         if old_spec.in_place and not submission.get("retry"):
             text = f"job {short_id(job)} can't be reused, because it was submitted with --in-place"
@@ -229,7 +232,8 @@ class ReuseRequests:
             # `earlier.reused` is the job whose results `found` took, as its log has recorded. If it
             # ended before recording that, use the job that its user named, `spec.reuses`.
             reused = found.earlier.reused or found.spec.reuses
-            if not reused or any(stage.results for stage in found.earlier.stages):
+            has_results = any(stage.results for stage in found.earlier.stages)
+            if not reused or has_results or found.earlier.programs:
                 break
             try:
                 found = await self.find(JobId(reused), pins)

@@ -8,6 +8,7 @@ starts the script next finds the note, and records the restart (`grid.protocol.r
 from __future__ import annotations
 
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -15,6 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from dht.core.identity import PeerId
+from grid.ipc import wire
 from grid.protocol import codec, restarts
 from grid.protocol.errors import NotLeadingError
 
@@ -40,6 +42,8 @@ class _Attempt(codec.Struct, frozen=True):
     """The latest Unix time at which the script is known to have run."""
     why: str = ""
     """The cause of a deliberate stop, in the form of `Restart.why`, or "" if there was none."""
+    has_files: bool = False
+    """True if the script has run for long, and has written files."""
 
 
 class Attempts:
@@ -84,12 +88,17 @@ class Attempts:
             if state.output_length[1]:
                 text += ". While it is catching up, the output that it repeats is not shown"
             self._recorder.tell(f"attempt {earlier.began_s}", text)
+            if earlier.has_files:
+                self._recorder.tell(*restarts.RESUMABLE_HINT)
 
-    async def keep_current(self) -> None:
-        """Renew the note until cancelled."""
+    async def keep_current(self, has_written: Callable[[], Awaitable[bool]]) -> None:
+        """Renew the note until cancelled. `has_written` looks for the script's own files."""
         while not self._attempt.why:
-            self._renew()
             age_s = time.time() - self._attempt.began_s
+            is_news = not (self._attempt.has_files or self._state.has_calls)
+            if is_news and age_s > wire.LONG_RUN_S and await has_written():
+                self._attempt = replace(self._attempt, has_files=True)
+            self._renew()
             await trio.sleep(min(max(age_s / 10, RENEW_S_MIN), RENEW_S_MAX))
 
     async def end(self, why: str) -> None:

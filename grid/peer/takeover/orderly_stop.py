@@ -17,7 +17,6 @@ from grid.ipc import wire
 from grid.peer.asking import for_each, try_request
 from grid.protocol import features
 from grid.protocol.job import JobKind, kind_of
-from grid.protocol.limits import STOP_S
 from grid.protocol.messages import Nothing, StopCommands
 from grid.worker import stopping
 from grid.worker.processes.channel import ChildGone
@@ -64,7 +63,7 @@ async def stop_job(run: JobRun, services: Services, mesh: Mesh) -> None:
             runners = [place.runner for place in services.workspaces_of(run.job)]
             await stop_commands(runners, keeps_output=True)
         elif mesh.supports(peer, features.ORDERLY):
-            limit_s = STOP_S + stopping.DELIVERY_S
+            limit_s = stopping.limit_s(wire.Stop(keeps_output=True), scheduler.runner.is_resumable)
             await try_request(mesh, peer, StopCommands(run.job), limit_s, Nothing)
 
     await for_each(stop_on, [*dict.fromkeys([services.me, *scheduler.claims.peers()])])

@@ -48,6 +48,7 @@ from grid.protocol.messages import Claims, Completed, Message
 from grid.replication import minority
 from grid.replication.state.events import Noted
 from grid.scheduler.job_run import JobRun, Links, reason_for
+from grid.scheduler.output import snapshots
 from grid.scheduler.summary import logged_progress
 from grid.scheduler.waiting import PEERS_MAX, leaderless
 from grid.storage.blobs.blob import StoreFull
@@ -308,11 +309,15 @@ class ReplicatedRun(JobRun):
             # The time under earlier leaders counts too.
             elapsed_s = max(0.0, time.time() - self.began_s) if self.epoch > 1 else 0.0
             execution.nursery.start_soon(self._time_out, timeout_s, elapsed_s)
+
+        async def has_written() -> bool:
+            return self.script is not None and await snapshots.has_files(place, self.script.root)
+
         if kind_of(self.spec) is JobKind.SCRIPT and (recorder := execution.recorder):
             state, mesh = self.replica.job_state, self.candidates.mesh
             self._attempts = Attempts(state, recorder, self._services, mesh)
             self._attempts.begin(is_adopted=self.script is not None)
-            execution.nursery.start_soon(self._attempts.keep_current)
+            execution.nursery.start_soon(self._attempts.keep_current, has_written)
         if not self._can_move:
             return await execution.run_script(place, self.conclusion.postpone)
         # A full or broken disk looks like an ordinary error of a task or the script. `blame` takes

@@ -67,6 +67,8 @@ class _Run(msgspec.Struct, array_like=True):
     ended_s: float | None = None
     is_stopped: bool = False
     """True if its machine has confirmed its end, which is otherwise only presumed."""
+    has_files: bool = False
+    """True if the command has run for long, and has written files."""
 
 
 class _Noted(codec.Struct, frozen=True):
@@ -136,6 +138,11 @@ class CommandRuns:
             tasks = list(islice(every, NOTED_MAX))
         self.heard(peer, [(stage, each, 0) for stage, each in tasks if each in held.get(stage, ())])
 
+    def wrote_files(self, task: Task) -> None:
+        """Note that a command which has run for long has written files."""
+        if (run := self._runs.get(task)) is not None:
+            run.has_files = True
+
     def _runs_on(self, peer: PeerId) -> list[_Run]:
         return [run for run in self._runs.values() if run.peer == peer]
 
@@ -175,7 +182,9 @@ class CommandRuns:
         # folder. That is no news unless it has cost time.
         if why != STOPPED or lost_s >= SHORT_S:
             self._tell(run.task, peer, why, ended_s, lost_s)
-        if why == restarts.RESTED:
+        if run.has_files:
+            self._scheduler.recorder.tell(*restarts.RESUMABLE_HINT)
+        if why == restarts.RESTED and not self._scheduler.runner.is_resumable:
             self._count_rests(run.task, 1)
 
     def _tell(self, task: Task, peer: PeerId, why: str, at_s: float, lost_s: float) -> None:
@@ -183,11 +192,16 @@ class CommandRuns:
         recorder = self._scheduler.recorder
         total = self._scheduler.commands.total if self._scheduler.commands else 1
         what = f"command {task[1] + 1:,} of {total:,}" if total > 1 else "the command"
-        restart = restarts.Restart(what, at_s, self._facts.name_of(peer), why, lost_s)
+        is_resumable = self._scheduler.runner.is_resumable
+        machine = self._facts.name_of(peer)
+        restart = restarts.Restart(what, at_s, machine, why, 0.0 if is_resumable else lost_s)
         self._notes[restarts.NOTE] = restarts.recorded(self._notes, restart)
         self._has_unsaved_restarts = True
         count = restarts.read_note(self._notes).count
-        if count <= SHORT_LINES_MAX or (lost_s >= SHORT_S and self._lines < LINES_MAX):
+        if is_resumable:
+            # The next attempt has its own line, in the right place among the program's output.
+            self._save_restarts()
+        elif count <= SHORT_LINES_MAX or (lost_s >= SHORT_S and self._lines < LINES_MAX):
             self._lines += 1
             self._save_restarts()
             recorder.tell(f"{NOTE} {count} {task}", restarts.sentence(restart))

@@ -265,6 +265,7 @@ class Helpers:
             may_retry=self.retries.ask,
             lost=self._command_runs.requeued,
             began=self._command_runs.changed_here,
+            wrote_files=self._command_runs.wrote_files,
         )
         context = GateContext(scheduler, self._speculator, self._placement.asked, self._wake_peer)
         scheduler.connect(hooks, policy.open_gate(context))

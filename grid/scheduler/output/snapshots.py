@@ -30,12 +30,14 @@ import stat
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
 
 import trio
 from msgspec.structs import replace
 
+from grid.ipc import patterns
 from grid.platform import overlays
 from grid.platform.notifications import COUNTING
 from grid.protocol.job import BlobRef, OutputFile
@@ -83,6 +85,14 @@ async def take(
     return files, left_out
 
 
+async def has_files(workspace: Workspace, root: Path) -> bool:
+    """Return True if the process with the folder `root` has written any file there."""
+    with suppress(OSError, trees.TooDeepError), open_root(workspace, root) as root_fd:
+        search = partial(_files_written_since, workspace, root_fd, root, 0)
+        return bool(await trio.to_thread.run_sync(search))
+    return False
+
+
 async def _refresh(
     workspace: Workspace, script_root: Path | None, store: BlobStore
 ) -> tuple[list[OutputFile], int]:
@@ -124,7 +134,12 @@ def _running_tasks(workspace: Workspace) -> dict[Path, int]:
         # `index` is the task that the worker runs, or -1. It counts only if it is in the worker's
         # current batch (`bundle`) and not yet reported, which is the range [bundle.at, bundle.hi).
         if worker.child.root and (bundle := worker.running) and bundle.at <= index < bundle.hi:
-            start_ns_by_folder[Path(worker.child.root)] = booted_ns + started_ns
+            root = Path(worker.child.root)
+            if workspace.runner.is_resumable:
+                # The files of earlier attempts count too, and have kept their times.
+                start_ns_by_folder[root.with_name(patterns.command_folder(index))] = 0
+            else:
+                start_ns_by_folder[root] = booted_ns + started_ns
     return start_ns_by_folder
 
 

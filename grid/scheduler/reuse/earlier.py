@@ -28,6 +28,7 @@ from grid.replication.state.history import Volume
 from grid.replication.state.job_state import JobState
 from grid.replication.state.records import StageRecord
 from grid.scheduler.history.fragments import Fragment, newest_first
+from grid.scheduler.program_checkpoints import notes_in
 from grid.scheduler.replay.entries import covered
 
 COMPACTED_STAGES_MAX = 50_000
@@ -83,6 +84,7 @@ def extract(job: bytes, state: JobState, epochs: Iterable[int]) -> book.Earlier:
         tuple(reversed(script_stages)),
         features.ACTORS in state.needs,
         state.notes.get(REUSED, b""),
+        programs=notes_in(state.notes),
     )
 
 

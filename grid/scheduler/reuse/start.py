@@ -22,6 +22,7 @@ from grid.scheduler.reuse.earlier import NAMESPACE, REUSED
 from grid.scheduler.reuse.reuser import Reuser
 
 if TYPE_CHECKING:
+    from grid.scheduler.program_checkpoints import ProgramCheckpoints
     from grid.scheduler.tasks.dispatcher import Dispatcher
     from grid.worker.workspace import Workspace
 
@@ -42,6 +43,7 @@ class Reuse(Extension):
     place: Workspace
     nursery: trio.Nursery
     run: Run
+    programs: ProgramCheckpoints | None
     _is_first_start: bool = False
     """True if the job repeats a dependent job that has never started, which needs no summary."""
 
@@ -61,6 +63,8 @@ class Reuse(Extension):
         self._is_first_start = bool(run.spec.after) and not book.earlier.stages
         scheduler.recorder.note(NAMESPACE, book.earlier.namespace.encode())
         scheduler.recorder.note(REUSED, bytes.fromhex(book.job))
+        if self.programs is not None:
+            self.programs.inherit(book.earlier.programs, book.holders)
         scheduler.reuser = Reuser(book, scheduler, run.copies, place.data.counts, self.nursery)
         place.setup = replace(place.setup, reuse=str(await place.data.expose(path)))
         if not place.setup.replay:

@@ -215,6 +215,8 @@ class HelperHooks:
     """Called before tasks are queued again because no peer holds them."""
     began: Callable[[], None] = lambda: None
     """Called when a task on this machine has begun, or a command was stopped."""
+    wrote_files: Callable[[Task], None] = lambda task: None
+    """Called when a command that has run for long turns out to have written files."""
 
 
 class Dispatcher:

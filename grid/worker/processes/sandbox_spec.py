@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from grid.ipc import patterns
 from grid.worker.processes.conda import home
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.watch import Limits
@@ -90,7 +91,7 @@ class SandboxSpec:
             folder.mkdir(parents=True, exist_ok=True)
         # Scripts rename temporary files into their working directory, which lies in `work`. A
         # rename can't cross mounts, so the temporary folder must lie in `work` too.
-        temporary = self.folder / "work" / ".tmp"
+        temporary = self.folder / "work" / patterns.TEMPORARY_FOLDER
         with contextlib.suppress(FileExistsError):
             os.mkdir(temporary)
         # `environment.path` lists folders to import from. Only a process of this machine's own user

@@ -66,16 +66,27 @@ class Batch(NamedTuple):
     """
 
 
-def execute(call: plan.Call, argv: list[str], stdin: str, timeout_s: float) -> process.Ended:
+def execute(
+    call: plan.Call,
+    argv: list[str],
+    stdin: str,
+    timeout_s: float,
+    attempt: process.Attempt | None = None,
+) -> process.Ended:
     """Run a command as `process.execute` does, and also write its output to Slurm's files."""
     batch = Batch(*call.slurm)
     # `task` is (stage, index, attempt), and a task's index is its command's position.
     variables = _variables(call, current().task[1])
+    if attempt is not None and attempt.number:
+        variables["SLURM_RESTART_COUNT"] = str(attempt.number)
+        batch = batch._replace(appends=True)
     # Remove the kernel's limit on allocations, because Java and threaded libraries reserve far more
     # than their scripts ask for. Like Slurm, the peer still limits the memory that is in use.
     processes.limit_allocations(0)
     with contextlib.ExitStack() as stack:
-        run_folder = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
+        run_folder = stack.enter_context(
+            tempfile.TemporaryDirectory(dir=os.environ.get("TMPDIR"), ignore_cleanup_errors=True)
+        )
         os.mkdir(temporary := f"{run_folder}/tmp")
         env = {**variables, **os.environ, "TMPDIR": temporary, "SLURM_TMPDIR": temporary}
         env |= install_tools(run_folder)
@@ -87,8 +98,10 @@ def execute(call: plan.Call, argv: list[str], stdin: str, timeout_s: float) -> p
         # `steps` lists the process groups of the script's running sruns, so they can be signalled.
         steps = partial(step.groups, run_folder)
         logs = out, err
+        if attempt is not None:
+            err.write(attempt.line)
         ended = process.execute(
-            argv, stdin_path, timeout_s, logs, notice, steps, env, batch.directory
+            argv, stdin_path, timeout_s, logs, notice, steps, env, batch.directory, attempt
         )
         # `why` is set only if the command didn't exit by itself, as after a timeout.
         if ended.why:

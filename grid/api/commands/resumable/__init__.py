@@ -1,0 +1,14 @@
+"""Runs a command with `--resumable`, whose next attempt continues from the files that it has left.
+
+All of this runs in the job's own processes, so no peer reads a folder that a program controls.
+`grid.ipc.progress` defines what is kept, and `grid.scheduler.program_checkpoints` keeps it.
+
+- `attempt.py` runs one attempt, and decides what follows its end.
+- `start.py` restores the newest snapshot that can be reached.
+- `saver.py` takes snapshots, and saves them with the program's output.
+- `timing.py` chooses the moments for snapshots.
+- `folder.py` copies the folder as it was at one instant, and restores such a copy.
+- `pieces.py` stores files in pieces, so that only the changed ones travel.
+- `place.py` gives the folder the same path in every attempt.
+- `output.py` lets the job's script print a single command's output while that runs.
+"""

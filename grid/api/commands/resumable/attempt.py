@@ -1,0 +1,65 @@
+"""Runs one attempt of a resumable program in its worker.
+
+1. The worker restores what the earlier attempts have left (`start.py`).
+2. While the program runs, a thread takes snapshots and saves its output (`saver.py`).
+3. Unless the program has succeeded, a last snapshot follows its exit, and the attempt ends only
+   when that has its copy. A program that has failed soon after it resumed runs again from a
+   fallback instead (see `grid.ipc.progress`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections.abc import Callable
+from typing import Final
+
+from grid.api.commands import process
+from grid.api.commands.resumable import start
+from grid.api.commands.resumable.place import lasting_path
+from grid.api.folders import changes, folder
+from grid.api.session.current import current
+from grid.ipc import wire
+
+BLAMELESS_STATUSES: Final = process.TIMED_OUT, process.SIGILL_STATUS
+"""These failures are no sign of a torn save."""
+
+
+def execute(run: Callable[..., process.Ended], has_items: bool) -> process.Ended:
+    """Have `run` run the program, and return its outcome with the output of all its attempts.
+
+    The worker exits instead if the program must run again from a fallback, or is stopped before
+    its start. Raises GridError or OSError if the snapshot can't be written to the folder.
+    """
+    session = current()
+    with contextlib.ExitStack() as stack:
+        root = ""
+        if folder.current is not None and not session.setup.in_place:
+            root = stack.enter_context(lasting_path(folder.current, session.setup, session.task[1]))
+        saver, number, line = start.begin(root)
+        outputs = saver.stream_paths[:2]
+        streams = [stack.enter_context(open(path, "ab", 0)) for path in outputs]
+        streams[1].write(line)
+        has_ended = threading.Event()
+        thread = threading.Thread(target=saver.run, args=[has_ended], name="grid-snapshots")
+        thread.start()
+        try:
+            ended = run(attempt=process.Attempt(number, streams, line, has_items))
+        finally:
+            has_ended.set()
+            thread.join()
+        record = saver.record
+        has_failed = ended.status and not ended.is_unfinished
+        if has_failed and record.fallbacks and ended.status not in BLAMELESS_STATUSES:
+            record.fall_back()
+        elif ended.status:
+            saver.take_last_snapshot()
+        record.has_succeeded = not ended.status
+        saver.finish()
+    if record.has_fallen_back:
+        # The peer queues the task of such a worker again, and counts no failure.
+        session.channel.send(wire.Outdated())
+        os._exit(0)
+    out, err = map(changes.read, outputs)
+    return ended._replace(out=out, err=err)

@@ -1,0 +1,99 @@
+"""Stores files as lists of pieces, so that no unchanged part of a file is stored or sent again.
+
+A piece is identified by its content. A renamed file, a second copy of a checkpoint and the
+untouched pages of a database therefore cost nothing. A file that has grown keeps the borders of its
+earlier pieces, so only its new part is a new piece.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Container
+from functools import partial
+from typing import Final
+
+from grid.api.channel import requests
+from grid.ipc import wire
+from grid.ipc.progress import SALT_BYTES, Piece
+
+PIECE_BYTES_MAX: Final = 8 << 20
+INLINE_BYTES_MAX: Final = 16 << 10
+"""A piece up to this size needs no blob, which would cost two fsyncs on each machine."""
+SHORT_PIECES_MAX: Final = 32
+"""Once a file ends in this many short pieces, they are joined. A log would otherwise have one for
+every snapshot.
+"""
+
+
+class Pieces:
+    """Stores and reads the pieces of one program. The methods raise GridError or OSError."""
+
+    def __init__(self, salt: bytes) -> None:
+        self.salt = salt
+        self._blobs: dict[bytes, bytes] = {}
+        """The name of each blob that is known to be stored, by the digest of its piece."""
+
+    def store(self, data: bytes, inline_bytes_max: int = INLINE_BYTES_MAX) -> Piece:
+        """Return the piece with these bytes, and store it unless it is stored already."""
+        if len(data) <= inline_bytes_max:
+            return Piece(len(data), data)
+        digest = hashlib.sha256(data).digest()
+        if digest not in self._blobs:
+            path = requests.current().spool([self.salt, data])
+            reply = requests.current().ask(partial(wire.SaveTask, path=path, is_piece=True))
+            self._blobs[digest] = bytes.fromhex(reply.text)
+        return Piece(len(data), self._blobs[digest], digest)
+
+    def store_file(
+        self, path: str, size: int, earlier: list[Piece], *, only_grows: bool = False
+    ) -> list[Piece]:
+        """Return the pieces of a file's first `size` bytes, given those of an `earlier` version.
+
+        With `only_grows`, the earlier pieces are taken for granted, and are not read again.
+        """
+        kept = _kept_borders(earlier, size)
+        offset = sum(piece.size for piece in kept)
+        with open(path, "rb") as file:
+            if not only_grows:
+                kept = [self.store(file.read(piece.size)) for piece in kept]
+            file.seek(offset)
+            starts = range(offset, size, PIECE_BYTES_MAX)
+            return kept + [self.store(file.read(min(PIECE_BYTES_MAX, size - at))) for at in starts]
+
+    def read(self, piece: Piece) -> bytes:
+        """Return the bytes of a piece, which are downloaded if necessary."""
+        if not piece.digest:
+            return piece.data
+        path = requests.current().fetch(piece.data.hex(), SALT_BYTES + piece.size)
+        self._blobs[piece.digest] = piece.data
+        with open(path, "rb") as file:
+            file.seek(SALT_BYTES)
+            return file.read()
+
+    def write_file(self, path: str, pieces: list[Piece]) -> None:
+        """Write a file that consists of these pieces."""
+        with open(path, "wb") as file:
+            file.writelines(map(self.read, pieces))
+
+    def are_stored(self, pieces: list[Piece]) -> bool:
+        """Return True if none of these pieces has been forgotten."""
+        return all(piece.digest in self._blobs for piece in pieces if piece.digest)
+
+    def forget_all_but(self, blobs: Container[bytes]) -> None:
+        """Forget the pieces in other blobs, which the job's leader is about to delete."""
+        self._blobs = {digest: blob for digest, blob in self._blobs.items() if blob in blobs}
+
+
+def _kept_borders(earlier: list[Piece], size: int) -> list[Piece]:
+    """Return the pieces of a file's earlier version whose borders a version of `size` keeps."""
+    rest = size - sum(piece.size for piece in earlier)
+    if rest < 0:
+        return []
+    kept = [*earlier]
+    last = earlier[-SHORT_PIECES_MAX:]
+    if len(last) == SHORT_PIECES_MAX and all(piece.size < PIECE_BYTES_MAX for piece in last):
+        # A piece is sent again only together with at least as many later bytes. Each byte of a log
+        # therefore travels only a few times, however long the log gets.
+        while kept and kept[-1].size <= rest < PIECE_BYTES_MAX:
+            rest += kept.pop().size
+    return kept

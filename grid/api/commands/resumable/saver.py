@@ -1,0 +1,177 @@
+"""Keeps a running program's `Progress` up to date, and saves it as the checkpoint of its task.
+
+The record is saved every few seconds, which brings the program's output into the job's log. The
+leader answers how much of the newest snapshot has yet to reach a second machine. No further
+snapshot is taken while that copy makes progress.
+
+A snapshot is followed by a pause of `COST_FACTOR` times the time that it took, and by one as long
+as its copy took. It thus uses at most 5 % of the program's time, and half of the link's.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+from grid.api.commands.resumable.folder import Changes, ProgramFolder
+from grid.api.commands.resumable.pieces import Pieces
+from grid.api.commands.resumable.timing import Timing
+from grid.api.errors import GridError
+from grid.api.scratch import scratch
+from grid.api.session import interruptions
+from grid.api.session.current import current
+from grid.ipc import progress, wire
+from grid.ipc.progress import Progress, Snapshot
+from grid.platform import open_log, signals
+
+SAVE_S: Final = 2.0
+RECORD_BYTES_PER_S: Final = 50e3
+"""The record is saved again after `SAVE_S`, plus the time that it would take at this rate."""
+LOOK_S: Final = 0.05
+IDLE_LOOK_S: Final = 1.0
+"""The intervals between looks at the folder while changes wait for a snapshot, and otherwise."""
+PAUSE_S: Final = 5.0
+"""The shortest time between two snapshots."""
+COST_FACTOR: Final = 20
+TRIES: Final = 200
+"""Once a snapshot is due, this many instants are tried. That takes a few seconds."""
+STALLED_S: Final = 20.0
+"""The copy of a snapshot is not waited for once it has made no progress for this long."""
+PROBATION_S: Final = 600.0
+"""A program that has run for this long has evidently been able to use its snapshot."""
+
+
+class Saver:
+    """The record and the folder of one attempt. `root` is "" if there is no folder to copy."""
+
+    def __init__(self, record: Progress, root: str) -> None:
+        self._session = current()
+        self.record = record
+        self.pieces = Pieces(record.salt)
+        self.stream_paths = [
+            str(scratch()),
+            str(scratch()),
+            open_log.path_for(self._session.setup.code),
+        ]
+        """The files with the content of `Progress.streams`."""
+        self._folder = ProgramFolder(root, self.pieces) if root else None
+        self._worked_before_s = 0.0
+        self._began_s = self._save_at_s = self._look_at_s = 0.0
+        self._uncopied_bytes = 0.0
+        """The part of the newest snapshot that is on its way to a second machine."""
+        self._copy_began_s = self._copy_advanced_s = 0.0
+
+    def resume_from(self, snapshot: Snapshot | None) -> None:
+        """Put the files of one of the record's snapshots into the folder."""
+        self.record.resume_from(snapshot)
+        if snapshot is not None and self._folder is not None:
+            self._folder.restore(snapshot)
+            self._worked_before_s = snapshot.worked_s
+        self._began_s = time.monotonic()
+
+    def run(self, has_ended: threading.Event) -> None:
+        """Take snapshots and save the record, until the event is set."""
+        signals.refuse()
+        timing = Timing(self._folder) if self._folder is not None else None
+        while not has_ended.wait(LOOK_S):
+            now_s = time.monotonic()
+            if now_s > self._began_s + PROBATION_S:
+                self.record.fallbacks = []
+            if now_s >= self._save_at_s:
+                self.save()
+            elif timing is not None and now_s >= self._look_at_s and not self._is_copying():
+                self._look(timing)
+
+    def take_last_snapshot(self) -> None:
+        """Take a snapshot of what the program has left. Its end may have cut a save short."""
+        with self._noting_errors():
+            self._take_snapshot(lambda changes: False, tries=1)
+
+    def finish(self) -> None:
+        """Save the record, and wait for the snapshot's copy unless the program has succeeded."""
+        self._expect_copy()
+        self.save()
+        while self._is_copying() and not self.record.has_succeeded:
+            time.sleep(LOOK_S)
+            self.save()
+
+    def _look(self, timing: Timing) -> None:
+        """Take a snapshot if one is due, and set the time of the next look."""
+        began_s = time.monotonic()
+        pause_s = PAUSE_S
+        with self._noting_errors():
+            is_due = timing.is_due()
+            spent_s = time.monotonic() - began_s
+            if is_due:
+                spent_s += self._take_snapshot(timing.is_quiet)
+                timing.waits_since_s = None
+            else:
+                pause_s = LOOK_S if timing.waits_since_s else IDLE_LOOK_S
+            self._look_at_s = time.monotonic() + max(pause_s, COST_FACTOR * spent_s)
+
+    @contextlib.contextmanager
+    def _noting_errors(self) -> Iterator[None]:
+        """Show an error in the job's status. The program must go on without the snapshot."""
+        began_s = time.monotonic()
+        try:
+            yield
+        except (GridError, OSError) as error:
+            self.record.warning = f"{self._session.setup.name} can take no snapshot: {error}"
+            now_s = time.monotonic()
+            self._look_at_s = now_s + max(PAUSE_S, COST_FACTOR * (now_s - began_s))
+
+    def _take_snapshot(self, is_quiet: Callable[[Changes], bool], tries: int = TRIES) -> float:
+        """Add a snapshot to the record if the folder has changed, and return the time spent."""
+        if self._folder is None:
+            return 0.0
+        was_quiet = self._folder.copy(is_quiet, tries)
+        worked_s = self._worked_before_s + time.monotonic() - self._began_s
+        machine = self._session.setup.name
+        if snapshot := self._folder.snapshot(self.record.newest, machine, worked_s, was_quiet):
+            self.record.add(snapshot)
+            self._expect_copy()
+        self.record.warning = ""
+        return self._folder.spent_s
+
+    def _expect_copy(self) -> None:
+        self._uncopied_bytes = math.inf
+        self._save_at_s = self._copy_began_s = self._copy_advanced_s = time.monotonic()
+
+    def _is_copying(self) -> bool:
+        return self._uncopied_bytes > 0 and time.monotonic() < self._copy_advanced_s + STALLED_S
+
+    def save(self) -> None:
+        """Save the record with the output so far. After a failure, the next call makes up for
+        it.
+        """
+        # The program may have gone wrong after an interrupted call, so its files must not be kept.
+        interruptions.exit_if_interrupted(self._session)
+        record = self.record
+        with self._noting_errors():
+            for path, stream in zip(self.stream_paths, record.streams, strict=True):
+                stream[:] = self.pieces.store_file(
+                    path, os.stat(path).st_size, stream, only_grows=True
+                )
+        self.pieces.forget_all_but(record.blobs())
+        data = progress.encode(record)
+        requests = self._session.requests
+        with contextlib.suppress(GridError):
+            self._follow_copy(requests.ask(partial(wire.SaveTask, path=requests.spool([data]))))
+        self._save_at_s = time.monotonic() + SAVE_S + len(data) / RECORD_BYTES_PER_S
+
+    def _follow_copy(self, reply: wire.Reply) -> None:
+        """Take the number of bytes that lack a copy. A warning means that none can be made."""
+        now_s = time.monotonic()
+        uncopied_bytes = int(reply.text)
+        if not uncopied_bytes:
+            self.record.safe = self.record.newest
+        if uncopied_bytes < self._uncopied_bytes and not reply.warning:
+            self._copy_advanced_s = now_s
+            self._look_at_s = max(self._look_at_s, 2 * now_s - self._copy_began_s)
+        self._uncopied_bytes = 0 if reply.warning else uncopied_bytes

@@ -1,0 +1,130 @@
+"""Restores what a resumable program's earlier attempts have left, and says where it resumes.
+
+Asking for the program's `Progress` makes this attempt the only one that may save it. If the peer
+orders a stop meanwhile, the worker exits, and the record stays as it was.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from grid.api.commands.resumable.saver import SAVE_S, Saver
+from grid.api.errors import GridError
+from grid.api.folders import changes
+from grid.api.session.current import current
+from grid.ipc import progress, wire
+from grid.ipc.phrases import format_duration, format_moment, format_size, plural
+from grid.ipc.progress import SALT_BYTES, Progress, Snapshot
+
+SEARCH_S_MIN: Final = 10.0
+SEARCH_S_MAX: Final = 3600.0
+"""If no snapshot can be reached, the attempt waits for as long as it would take to repeat the work,
+within these bounds. After a power cut, the machines return one by one.
+"""
+
+
+def begin(root: str) -> tuple[Saver, int, bytes]:
+    """Restore the folder `root`, unless that is "", and the output. Raises GridError or OSError.
+
+    Return the attempt's saver, its number, and the line by which it appears in stderr.
+    """
+    reply = _ask_for_record()
+    record = Progress(os.urandom(SALT_BYTES), ([], [], []))
+    if reply.path:
+        record = progress.decode(changes.read(reply.path))
+        current().requests.unlink(reply.path)
+    if not _can_fetch(record.stream_blobs()):
+        # The new salt tells the job's script that the streams begin anew.
+        record.salt, record.streams = os.urandom(SALT_BYTES), ([], [], [])
+    saver = Saver(record, root)
+    for path, pieces in zip(saver.stream_paths, record.streams, strict=True):
+        saver.pieces.write_file(path, pieces)
+    snapshot = _reachable_snapshot(saver)
+    origin = _origin(record, snapshot, reply.warning) if root else "the files that it has left"
+    line = f"grid: the program resumes on {current().setup.name} from {origin}\n"
+    # A progress bar leaves its line open.
+    if (stderr := record.streams[1]) and not saver.pieces.read(stderr[-1]).endswith(b"\n"):
+        line = f"\n{line}"
+    saver.resume_from(snapshot)
+    number = int(reply.text)
+    return saver, number, os.fsencode(line) if number else b""
+
+
+def _exit_if_stopped() -> None:
+    if current().stop_order is not None:
+        os._exit(0)
+
+
+def _ask_for_record() -> wire.Reply:
+    stage, index, _ = current().task
+    while True:
+        _exit_if_stopped()
+        # The request fails from time to time while the job has no leader.
+        with suppress(GridError):
+            return current().requests.ask(partial(wire.ResumeTask, stage=stage, index=index))
+
+
+def _can_fetch(blobs: Mapping[bytes, int]) -> bool:
+    with suppress(GridError):
+        for blob, size in blobs.items():
+            _exit_if_stopped()
+            current().requests.fetch(blob.hex(), size)
+        return True
+    return False
+
+
+def _reachable_snapshot(saver: Saver) -> Snapshot | None:
+    """Download the newest snapshot that can be had, and return it."""
+    if not (snapshots := saver.record.snapshots()):
+        return None
+    search_s = min(max(snapshots[0].worked_s, SEARCH_S_MIN), SEARCH_S_MAX)
+    deadline_s = time.monotonic() + search_s
+    while time.monotonic() < deadline_s:
+        for snapshot in snapshots:
+            if _can_fetch(snapshot.blobs):
+                return snapshot
+        saver.record.warning = (
+            f"the program waits up to {format_duration(search_s)} for a machine that has its "
+            f"snapshot: switch on {snapshots[0].machine}"
+        )
+        saver.save()
+        time.sleep(SAVE_S)
+    return None
+
+
+def _origin(record: Progress, snapshot: Snapshot | None, loss: str) -> str:
+    """Say from which files the attempt starts. `loss` is the reason why it has no record, if
+    any.
+    """
+    if record.newest is not None and snapshot != record.newest:
+        loss = f"no machine that has {_named(record.newest)} can be reached"
+    elif record.has_fallen_back:
+        loss = "it has failed soon after it began with later files, whose save may be torn"
+    if snapshot is None:
+        return f"the submitted files, because {loss or 'it has no snapshot with other files'}"
+    text = f"{_named(snapshot)}, because {loss}" if loss else _named(snapshot)
+    before = record.spare
+    if (
+        before
+        and before.files
+        and (2 * snapshot.files <= before.files or 2 * snapshot.size < before.size)
+    ):
+        text += (
+            f". Warning: that snapshot lacks most files of the one before. It has "
+            f"{_extent(snapshot)} instead of {_extent(before)}. If the program deletes its "
+            "checkpoints when it is stopped, make it keep them"
+        )
+    return text
+
+
+def _named(snapshot: Snapshot) -> str:
+    return f"the snapshot that {snapshot.machine} took at {format_moment(snapshot.taken_s)}"
+
+
+def _extent(snapshot: Snapshot) -> str:
+    return f"{plural(snapshot.files, 'file')} with {format_size(snapshot.size)}"

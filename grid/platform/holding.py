@@ -1,0 +1,124 @@
+"""Finds the files that this process's programs are writing, and holds those programs still.
+
+Both need /proc. Without it, no programs are found.
+
+A program can notice a hold only as it would notice Ctrl-Z and `fg`: a handler for SIGCONT runs, a
+parent gets SIGCHLD, and a few waits such as epoll_wait return early. Callers should therefore hold
+programs only if nothing else will do.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from os import listdir
+from typing import Final
+
+from grid.platform import open_filter
+from grid.platform.features import HAS_PROC, read_kernel_file
+from grid.platform.paused_call import ABI
+
+STOP_S: Final = 2.0
+"""The longest wait for one process to stop. It may be stuck in the kernel, as on a file server."""
+POLL_S: Final = 0.001
+_AT_REST: Final = re.compile(rb"\nState:\s*[TtZX]|\A\Z")
+"""Matches the status of a thread that is stopped or gone."""
+
+
+def _entries(folder: str) -> list[str]:
+    with suppress(OSError):
+        return listdir(folder) if HAS_PROC else []
+    return []
+
+
+def _of_threads(pid: int, name: str) -> list[bytes]:
+    """Return the content of one of the kernel's files for each thread of a process."""
+    threads = f"/proc/{pid}/task"
+    return [read_kernel_file(f"{threads}/{thread}/{name}") for thread in _entries(threads)]
+
+
+def _descendants(pid: int) -> Iterator[int]:
+    """Yield each descendant before its children, which are looked up only afterwards."""
+    for child in map(int, b" ".join(_of_threads(pid, "children")).split()):
+        yield child
+        yield from _descendants(child)
+
+
+def writers(root: str) -> dict[str, int]:
+    """Return the flags of each file below `root` that a program has open for writing, by name."""
+    flags_by_name = {}
+    for pid in _descendants(os.getpid()):
+        for fd in _entries(f"/proc/{pid}/fd"):
+            with suppress(OSError):
+                path = os.readlink(f"/proc/{pid}/fd/{fd}")
+                found = re.search(rb"flags:\s*(\d+)", read_kernel_file(f"/proc/{pid}/fdinfo/{fd}"))
+                flags = int(found[1], 8) if found else 0
+                if path.startswith(f"{root}/") and flags & os.O_ACCMODE:
+                    flags_by_name[path.removeprefix(f"{root}/")] = flags
+    return flags_by_name
+
+
+def mapped(root: str) -> list[str]:
+    """Return the names of the files below `root` that a program can write through memory."""
+    maps = b"".join(read_kernel_file(f"/proc/{pid}/maps") for pid in _descendants(os.getpid()))
+    return re.findall(rf" rw.s .* {re.escape(root)}/(.*)", os.fsdecode(maps))
+
+
+@contextmanager
+def held() -> Iterator[None]:
+    """Stop all programs of this process for the `with` block.
+
+    A parent stops before its children and continues after them, so it never finds one stopped. A
+    process that was stopped already stays so.
+
+    The stop withdraws a call that waits for the seccomp filter, which would count as an
+    interruption (see `open_filter.py`). The kernel repeats that call, though, unless the process
+    first runs a signal handler. The interruption is therefore excused if none is due.
+    """
+    was_undisturbed = not open_filter.was_interrupted()
+    stopped: list[int] = []
+    open_filter.is_holding = True
+    try:
+        # The second pass finds the orphans that this process has adopted during the first.
+        for _ in range(2):
+            for pid in _descendants(os.getpid()):
+                if not _is_at_rest(pid):
+                    stopped.append(pid)
+                    _stop(pid)
+        yield
+    finally:
+        if was_undisturbed and not any(map(_would_fail_call, stopped)):
+            open_filter.excuse_interruptions()
+        open_filter.is_holding = False
+        for pid in reversed(stopped):
+            with suppress(OSError):
+                os.kill(pid, signal.SIGCONT)
+
+
+def _is_at_rest(pid: int) -> bool:
+    return all(map(_AT_REST.search, _of_threads(pid, "status")))
+
+
+def _stop(pid: int) -> None:
+    deadline_s = time.monotonic() + STOP_S
+    with suppress(OSError):
+        os.kill(pid, signal.SIGSTOP)
+        while not _is_at_rest(pid) and time.monotonic() < deadline_s:
+            time.sleep(POLL_S)
+
+
+def _would_fail_call(pid: int) -> bool:
+    """Return True if a stopped process is in a call that the filter pauses, and will run a signal
+    handler when it continues.
+    """
+    status = read_kernel_file(f"/proc/{pid}/status")
+    masks = {name: int(mask, 16) for name, mask in re.findall(rb"(ShdPnd|SigCgt):\s*(\w+)", status)}
+    due = masks.get(b"ShdPnd", 0) | 1 << signal.SIGCONT - 1
+    if ABI is None or not due & masks.get(b"SigCgt", 0):
+        return False
+    paused_calls = tuple(b"%d " % number for number in ABI.calls)
+    return any(call.startswith(paused_calls) for call in _of_threads(pid, "syscall"))
