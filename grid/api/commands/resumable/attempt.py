@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import threading
 from collections.abc import Callable
 from typing import Final
@@ -22,8 +23,8 @@ from grid.api.folders import changes, folder
 from grid.api.session.current import current
 from grid.ipc import wire
 
-BLAMELESS_STATUSES: Final = process.TIMED_OUT, process.SIGILL_STATUS
-"""These failures are no sign of a torn save."""
+BLAMELESS_STATUSES: Final = process.TIMED_OUT, process.SIGILL_STATUS, 128 + signal.SIGKILL
+"""These failures come from the clock, the processor or another process, and not from a torn save."""
 
 
 def execute(run: Callable[..., process.Ended], has_items: bool) -> process.Ended:

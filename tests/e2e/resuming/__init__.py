@@ -1,0 +1,1 @@
+"""Tests of `grid submit --resumable` on real peers."""
