@@ -26,6 +26,7 @@ PROGRAMS = {
     "commands": "benchmarks.commands",
     "new-values": "benchmarks.new_values",
     "pool": "benchmarks.pool",
+    "resuming": "benchmarks.resuming",
     "tracing": "benchmarks.tracing",
     "page": "benchmarks.page",
     "top-keys": "benchmarks.top_keys",

@@ -20,7 +20,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from simulations import scenario, world
 from simulations.experiments import sabotage, scale, shares
 from simulations.model import spin
-from simulations.queues import queue_world, workloads
+from simulations.queues import nights, queue_world, workloads
 
 app = typer.Typer(
     add_completion=False, no_args_is_help=True, help="Worlds of real peers in virtual time."
@@ -91,7 +91,7 @@ def swarm(
 ) -> None:
     """Run many worlds, and list those that failed."""
     first, _, last = seeds.partition("..")
-    names = [*scenario.names(swarm=True), workloads.NAME] if name == "all" else [name]
+    names = [*scenario.names(swarm=True), workloads.NAME, nights.NAME] if name == "all" else [name]
     orders = [(each, seed) for seed in range(int(first), int(last or first) + 1) for each in names]
     console = Console(stderr=True)
     bar = Progress(
@@ -204,6 +204,8 @@ def run_order(order: tuple[str, int], show: Callable[[str], None] | None = None)
     name, seed = order
     if name == workloads.NAME:
         return queue_world.run(workloads.draw(seed), seed, show)
+    if name == nights.NAME:
+        return nights.run(seed, show)
     return world.run(scenario.load(name), seed, show)
 
 
@@ -213,3 +215,4 @@ def scenarios() -> None:
     for name in scenario.names():
         print(f"{name:12} {scenario.load(name).about}")
     print(f"{workloads.NAME:12} {workloads.ABOUT}")
+    print(f"{nights.NAME:12} {nights.ABOUT}")

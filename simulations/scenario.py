@@ -37,6 +37,7 @@ class Job(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     detaches: bool = True
     script_on: str = ""
     is_command: bool = False
+    is_resumable: bool = False
     memory_bytes: int = 0
     timeout_s: float = 0.0
     after: tuple[int, ...] = ()

@@ -225,6 +225,8 @@ class World(Scene):
         }
         if spec.is_command:
             submission |= {"kind": JobKind.COMMANDS, "needs": [features.COMMANDS]}
+        if spec.is_resumable:
+            submission["needs"] = [features.COMMANDS, features.RESUMABLE]
         if spec.program == "files":
             submission |= _stage_inputs(self.folder / f"inputs{number}", spec.tasks)
 

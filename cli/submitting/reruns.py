@@ -107,11 +107,14 @@ def offer(home: Home, client: Client, job: str) -> None:
     is_cancelled = description.state == "cancelled"
     if not (is_cancelled or description.state == "failed"):
         return
-    if features.COMMANDS in description.needs and any(stage.total > 1 for stage in stages):
+    is_resumable = features.RESUMABLE in description.needs
+    has_items = features.COMMANDS in description.needs and any(stage.total > 1 for stage in stages)
+    if has_items or is_resumable:
         console.raw_stderr(
             f"To retry with the files already sent: grid retry {short(job)}\n".encode()
         )
-    if (command_line := _offers(home).get(job)) is None or not any(stage.done for stage in stages):
+    has_progress = is_resumable or any(stage.done for stage in stages)
+    if (command_line := _offers(home).get(job)) is None or not has_progress:
         return
     # A function whose task has failed or hung is likely to be changed.
     partly_done_stages = [stage.name for stage in stages if stage.failed and stage.done]
@@ -123,7 +126,7 @@ def offer(home: Home, client: Client, job: str) -> None:
             f"If you change {partly_done_stages[0]} and its finished results are still valid, "
             f"add --keep-results-of {shlex.quote(partly_done_stages[0])} after the job's id."
         )
-    if command_line.is_command:
+    if has_items:
         console.say(
             "The next command does not repeat the items that succeeded, "
             "even if you edit their files."

@@ -67,9 +67,14 @@ class Snapshot(msgspec.Struct, array_like=True, frozen=True):
 class Progress(msgspec.Struct, array_like=True):
     """The snapshots and the output of all attempts of one program."""
 
-    salt: bytes
-    streams: tuple[list[Piece], list[Piece], list[Piece]]
-    """The program's stdout, its stderr, and the log of how it has opened its files."""
+    salt: bytes = b""
+    job: str = ""
+    command: list[str] = []
+    """The job and the command of the latest attempt. A job with `--reuse` may have another."""
+    out: list[Piece] = []
+    err: list[Piece] = []
+    opens: list[tuple[str, str, int]] = []
+    """The log of how the program has opened its files, which tells appends from overwrites."""
     newest: Snapshot | None = None
     spare: Snapshot | None = None
     """The last quiet snapshot before `newest`, if possible of an earlier generation."""
@@ -90,13 +95,13 @@ class Progress(msgspec.Struct, array_like=True):
         kept = filter(None, (self.newest, self.safe, self.spare, *self.fallbacks))
         return sorted(kept, key=lambda snapshot: snapshot.worked_s, reverse=True)
 
-    def stream_blobs(self) -> dict[bytes, int]:
-        """Return the sizes of the blobs that `streams` needs."""
-        return blobs_of([piece for stream in self.streams for piece in stream])
+    def output_blobs(self) -> dict[bytes, int]:
+        """Return the sizes of the blobs that the output needs."""
+        return blobs_of(self.out + self.err)
 
     def blobs(self) -> dict[bytes, int]:
         """Return the sizes of all blobs that the record needs."""
-        blobs = self.stream_blobs()
+        blobs = self.output_blobs()
         for snapshot in self.snapshots():
             blobs |= snapshot.blobs
         return blobs

@@ -125,10 +125,6 @@ fewer tasks for lack of memory, has stopped tasks for that reason, or has too ma
 A leader with a log adds each notice to the script's stderr once. Any other leader shows it like a
 task's stderr.
 """
-ATTEMPT = "GRID_ATTEMPT"
-"""The variable that tells a resumable program how many attempts came before its own."""
-USE_CHECKPOINTS = "leave out --resumable, and save the script's state with grid.checkpoint"
-"""The advice for a resumable script that makes calls."""
 LONG_RUN_S = 600.0
 """A program that loses this much work is told of `--resumable`."""
 WROTE_FILES_FD = 6

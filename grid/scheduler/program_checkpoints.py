@@ -10,7 +10,8 @@ and the copies are those of other tasks' checkpoints (`task_checkpoints.py`). Th
   are copied or deleted.
 - A checkpoint is logged once the record and the output have a copy. The snapshots follow in the
   background, and give way to other traffic. The record keeps an older snapshot until then.
-- The checkpoint of a program that has not succeeded outlives its task, for `grid retry`.
+- The checkpoint of a program that has not succeeded outlives its task, for `grid retry` and
+  `--reuse`.
 
 For example, A saves a snapshot of 1 GB, and is paused before any of it has been copied. The log
 names that snapshot already, so the next attempt downloads it from A. Had A lost its power instead,
@@ -130,7 +131,7 @@ class ProgramCheckpoints(Extension):
                 self._programs[saved.position] = _Program(name, saved)
 
     def inherit(self, notes: Mapping[str, bytes], holders: Iterable[bytes]) -> None:
-        """Take over the checkpoints of the job that this one retries, which `holders` keep."""
+        """Take over the checkpoints of the job that this one reuses, which `holders` keep."""
         for name, note in notes.items():
             saved = codec.decode(note, Saved)
             program = _Program(name, replace(saved, holders=(*saved.holders, *holders)))
@@ -197,7 +198,7 @@ class ProgramCheckpoints(Extension):
             if (record := await self._fetch(ref, [peer])) is None:
                 return replace(answer, warning="the job's leader can't fetch the record")
             with trio.move_on_after(COPY_S):
-                await self._copies.copied([ref.id, *record.stream_blobs()], peer)
+                await self._copies.copied([ref.id, *record.output_blobs()], peer)
             old_blobs = program.blobs()
             program.saved = replace(program.saved, record=ref, holders=(peer,))
             program.record = record
@@ -240,10 +241,10 @@ class ProgramCheckpoints(Extension):
             return None
         # The record goes to all replicas, so that whichever of them leads next can read it.
         copies.add(ref.id, ref.size, vital=True, holders=[*holders, self._scheduler.me])
-        streams = record.stream_blobs()
+        output = record.output_blobs()
         for blob, size in record.blobs().items():
             if blob not in copies:
-                copies.add(blob, size, copies=2, vital=blob in streams, holders=holders)
+                copies.add(blob, size, copies=2, vital=blob in output, holders=holders)
         return record
 
     def _uncopied_bytes(self, snapshot: Snapshot | None, writer: bytes) -> int:
@@ -297,7 +298,7 @@ class ProgramCheckpoints(Extension):
 
     def _state(self, program: _Program) -> tuple[bool, float, str]:
         """Return whether a program's snapshots work, the time of its safe one, and a sentence."""
-        record = program.record or Progress(b"", ([], [], []))
+        record = program.record or Progress()
         newest = record.newest
         if newest != program.safe:
             is_safe = not self._uncopied_bytes(newest, program.saved.writer)

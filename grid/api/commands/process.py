@@ -254,7 +254,7 @@ def execute(
         return Ended(128 + signal.SIGTERM, STOPPED)
     if attempt is not None:
         # Output in Python's buffer would be lost with the machine.
-        env = {"PYTHONUNBUFFERED": "1", **env, wire.ATTEMPT: str(attempt.number)}
+        env = {"PYTHONUNBUFFERED": "1", **env, "GRID_ATTEMPT": str(attempt.number)}
     processes.adopt_orphans()
     # Scripts often stop their children with `kill 0`, which signals the worker too. A handler is
     # used because the command would inherit SIG_IGN. We bypass the grid's patch of `signal`, which

@@ -98,7 +98,7 @@ def run(settings: plan.Settings, line: str) -> Result:
         if current().setup.is_resumable:
             from grid.api.commands.resumable import attempt
 
-            execute = partial(attempt.execute, execute, settings.has_items)
+            execute = partial(attempt.execute, execute, [call.item, *call.argv], settings.has_items)
         ended = execute()
         if ended.is_unfinished:
             process.settle_stop()

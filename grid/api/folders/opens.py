@@ -33,7 +33,7 @@ from __future__ import annotations
 import functools
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from io import FileIO
 from typing import Final, TypeAlias
 
@@ -322,6 +322,12 @@ def complete() -> None:
     if _root:
         for entry in observer.reports(_log, remove=_script_log is None):
             _add_report(entry)
+
+
+def repeat(entries: Iterable[Entry]) -> None:
+    """Add what the kernel has reported during an earlier attempt of the running task."""
+    for entry in entries:
+        _add_report(entry)
 
 
 def _add_report(entry: Entry) -> None:

@@ -138,10 +138,6 @@ def start() -> Session:
     The caller must hold the lock `starting`.
     """
     global _embedded
-    if wire.ATTEMPT in os.environ:
-        raise GridError(
-            f"a program with --resumable can't make calls on the grid: {wire.USE_CHECKPOINTS}"
-        )
     if wants_in_process():
         from grid.api.session.in_process import InProcess
 

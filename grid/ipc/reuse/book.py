@@ -127,7 +127,7 @@ class Earlier(_Row, frozen=True):
     variables: tuple[str, ...] = ()
     """The names of the job's `--env` variables, for `grid retry`."""
     programs: dict[str, bytes] = {}
-    """The notes that name the snapshots of a resumable job's programs, for `grid retry`."""
+    """The notes that name the snapshots of an unsuccessful job with `--resumable`."""
 
 
 class Book(_Row, frozen=True):

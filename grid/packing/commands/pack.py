@@ -40,7 +40,7 @@ from pathlib import Path
 from typing import Final
 
 from grid.api.commands import plan
-from grid.ipc import patterns, script_header, wire
+from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import format_size, warning_note
 from grid.packing import (
@@ -432,7 +432,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
         if script_imports.uses_grid and "resumable" in options:
             raise PackError(
                 f"{script.name} imports grid, but a program with --resumable can't make calls",
-                wire.USE_CHECKPOINTS,
+                "leave out --resumable, and save the script's state with grid.checkpoint",
             )
         if script_imports.uses_grid:
             raise PackError(

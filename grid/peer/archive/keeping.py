@@ -98,6 +98,9 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     epochs = [epoch for _, epoch in recorded_leaders(replica, first_leader(spec))]
     variables = env_encryption.decrypt_env(spec, replica.key)
     call_index = replace(earlier.extract(replica.job, state, epochs), variables=tuple(variables))
+    has_succeeded = unpack_outcome(state.outcome).state == FINISHED
+    if has_succeeded:
+        call_index = replace(call_index, programs={})
     # `replica.key` encrypts the job's `--env` values. It is empty if there are none, and the
     # digest's key is then empty too.
     key = replica.key and blake3(replica.key, derive_key_context=KEY_DOMAIN).digest()
@@ -119,12 +122,11 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     # `replica.info.blobs` lists the files that a peer needs in order to run the job's script.
     inputs = {blob: size for blob, size in replica.info.blobs if store.has(BlobId(blob))}
     is_small = sum(inputs.values()) <= SMALL_INPUTS_BYTES_MAX
-    has_succeeded = unpack_outcome(state.outcome).state == FINISHED
     if is_small and not has_succeeded:
         # `grid retry` needs all that the job was submitted with. Large inputs would crowd out the
         # results, so they only stay in the machines' caches.
         blobs |= inputs
-    if kept.sealed or (call_index.programs and not has_succeeded):
+    if kept.sealed or call_index.programs:
         # Only reading the volumes, or the records of resumable programs, would tell which blobs
         # they refer to. Keep the volumes, and every blob that this machine has pinned for the job.
         blobs |= {blob: store.size(blob) or 0 for blob in store.pinned_by(owner_of(replica.job))}

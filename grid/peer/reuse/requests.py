@@ -155,9 +155,6 @@ class ReuseRequests:
         job, holders, old_spec, earlier, env_digest, env_key = await self.with_results(
             named_job, pins
         )
-        # Only a retry has the same commands and files, and so can continue from their snapshots.
-        if not submission.get("retry"):
-            earlier = replace(earlier, programs={})
         # A job with `--in-place` works directly in the user's folder, and can only be retried.
         if old_spec.in_place and not submission.get("retry"):
             text = f"job {short_id(job)} can't be reused, because it was submitted with --in-place"

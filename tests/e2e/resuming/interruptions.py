@@ -117,5 +117,7 @@ class Ordeal:
         costs = []
         for earlier, later in zip(runs := list(attempts.values()), runs[1:], strict=False):
             assert min(later) >= min(earlier)
-            costs.append(round(max(earlier.values()) - earlier.get(min(later), max(earlier.values())), 1))
+            costs.append(
+                round(max(earlier.values()) - earlier.get(min(later), max(earlier.values())), 1)
+            )
         return costs

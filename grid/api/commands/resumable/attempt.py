@@ -24,10 +24,12 @@ from grid.api.session.current import current
 from grid.ipc import wire
 
 BLAMELESS_STATUSES: Final = process.TIMED_OUT, process.SIGILL_STATUS, 128 + signal.SIGKILL
-"""These failures come from the clock, the processor or another process, and not from a torn save."""
+"""These failures come from the clock, the processor or another process. No save is to blame."""
 
 
-def execute(run: Callable[..., process.Ended], has_items: bool) -> process.Ended:
+def execute(
+    run: Callable[..., process.Ended], command: list[str], has_items: bool
+) -> process.Ended:
     """Have `run` run the program, and return its outcome with the output of all its attempts.
 
     The worker exits instead if the program must run again from a fallback, or is stopped before
@@ -38,9 +40,8 @@ def execute(run: Callable[..., process.Ended], has_items: bool) -> process.Ended
         root = ""
         if folder.current is not None and not session.setup.in_place:
             root = stack.enter_context(lasting_path(folder.current, session.setup, session.task[1]))
-        saver, number, line = start.begin(root)
-        outputs = saver.stream_paths[:2]
-        streams = [stack.enter_context(open(path, "ab", 0)) for path in outputs]
+        saver, number, line = start.begin(root, command)
+        streams = [stack.enter_context(open(path, "ab", 0)) for path in saver.output_paths]
         streams[1].write(line)
         has_ended = threading.Event()
         thread = threading.Thread(target=saver.run, args=[has_ended], name="grid-snapshots")
@@ -62,5 +63,5 @@ def execute(run: Callable[..., process.Ended], has_items: bool) -> process.Ended
         # The peer queues the task of such a worker again, and counts no failure.
         session.channel.send(wire.Outdated())
         os._exit(0)
-    out, err = map(changes.read, outputs)
+    out, err = map(changes.read, saver.output_paths)
     return ended._replace(out=out, err=err)

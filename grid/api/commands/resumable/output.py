@@ -58,9 +58,10 @@ class EarlyOutput:
         if record.salt != self._salt:
             self._salt = record.salt
             self._printed = [(0, 0), (0, 0)]
-        for number, stream in enumerate((sys.stdout.buffer, sys.stderr.buffer)):
+        outputs = (sys.stdout.buffer, record.out), (sys.stderr.buffer, record.err)
+        for number, (stream, pieces) in enumerate(outputs):
             end = 0
-            for piece in record.streams[number]:
+            for piece in pieces:
                 end += piece.size
                 length, checksum = self._printed[number]
                 if end <= length:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final
 
 from grid.api.channel import requests
+from grid.api.errors import GridError
 from grid.ipc import wire
 from grid.ipc.progress import SALT_BYTES, Piece
 
@@ -23,6 +24,16 @@ SHORT_PIECES_MAX: Final = 32
 """Once a file ends in this many short pieces, they are joined. A log would otherwise have one for
 every snapshot.
 """
+
+
+def hand_over(parts: list[bytes], is_piece: bool) -> wire.Reply:
+    """Give the peer a piece or a record, and return its reply. Raises GridError."""
+    path = requests.current().spool(parts)
+    try:
+        return requests.current().ask(partial(wire.SaveTask, path=path, is_piece=is_piece))
+    except GridError:
+        requests.current().unlink(path)
+        raise
 
 
 class Pieces:
@@ -39,8 +50,7 @@ class Pieces:
             return Piece(len(data), data)
         digest = hashlib.sha256(data).digest()
         if digest not in self._blobs:
-            path = requests.current().spool([self.salt, data])
-            reply = requests.current().ask(partial(wire.SaveTask, path=path, is_piece=True))
+            reply = hand_over([self.salt, data], is_piece=True)
             self._blobs[digest] = bytes.fromhex(reply.text)
         return Piece(len(data), self._blobs[digest], digest)
 

@@ -16,13 +16,13 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import Final
 
 from grid.api.commands.resumable.folder import Changes, ProgramFolder
-from grid.api.commands.resumable.pieces import Pieces
+from grid.api.commands.resumable.pieces import Pieces, hand_over
 from grid.api.commands.resumable.timing import Timing
 from grid.api.errors import GridError
+from grid.api.folders import opens
 from grid.api.scratch import scratch
 from grid.api.session import interruptions
 from grid.api.session.current import current
@@ -43,6 +43,8 @@ TRIES: Final = 200
 """Once a snapshot is due, this many instants are tried. That takes a few seconds."""
 STALLED_S: Final = 20.0
 """The copy of a snapshot is not waited for once it has made no progress for this long."""
+OPENS_MAX: Final = 256
+"""The record has this many opens. For further files, the merge can't tell an append."""
 PROBATION_S: Final = 600.0
 """A program that has run for this long has evidently been able to use its snapshot."""
 
@@ -54,12 +56,10 @@ class Saver:
         self._session = current()
         self.record = record
         self.pieces = Pieces(record.salt)
-        self.stream_paths = [
-            str(scratch()),
-            str(scratch()),
-            open_log.path_for(self._session.setup.code),
-        ]
-        """The files with the content of `Progress.streams`."""
+        self.output_paths = str(scratch()), str(scratch())
+        """The files with the stdout and the stderr of all attempts."""
+        self.pieces.write_file(self.output_paths[0], record.out)
+        self.pieces.write_file(self.output_paths[1], record.err)
         self._folder = ProgramFolder(root, self.pieces) if root else None
         self._worked_before_s = 0.0
         self._began_s = self._save_at_s = self._look_at_s = 0.0
@@ -72,6 +72,7 @@ class Saver:
         self.record.resume_from(snapshot)
         if snapshot is not None and self._folder is not None:
             self._folder.restore(snapshot)
+            opens.repeat(map(open_log.Entry._make, self.record.opens))
             self._worked_before_s = snapshot.worked_s
         self._began_s = time.monotonic()
 
@@ -154,15 +155,16 @@ class Saver:
         interruptions.exit_if_interrupted(self._session)
         record = self.record
         with self._noting_errors():
-            for path, stream in zip(self.stream_paths, record.streams, strict=True):
+            for path, stream in zip(self.output_paths, (record.out, record.err), strict=True):
                 stream[:] = self.pieces.store_file(
                     path, os.stat(path).st_size, stream, only_grows=True
                 )
+        logged = open_log.read(open_log.path_for(self._session.setup.code), remove=False)
+        record.opens = [*dict.fromkeys([*record.opens, *logged])][:OPENS_MAX]
         self.pieces.forget_all_but(record.blobs())
         data = progress.encode(record)
-        requests = self._session.requests
         with contextlib.suppress(GridError):
-            self._follow_copy(requests.ask(partial(wire.SaveTask, path=requests.spool([data]))))
+            self._follow_copy(hand_over([data], is_piece=False))
         self._save_at_s = time.monotonic() + SAVE_S + len(data) / RECORD_BYTES_PER_S
 
     def _follow_copy(self, reply: wire.Reply) -> None:

@@ -28,27 +28,29 @@ within these bounds. After a power cut, the machines return one by one.
 """
 
 
-def begin(root: str) -> tuple[Saver, int, bytes]:
+def begin(root: str, command: list[str]) -> tuple[Saver, int, bytes]:
     """Restore the folder `root`, unless that is "", and the output. Raises GridError or OSError.
 
     Return the attempt's saver, its number, and the line by which it appears in stderr.
     """
+    setup = current().setup
     reply = _ask_for_record()
-    record = Progress(os.urandom(SALT_BYTES), ([], [], []))
+    record, loss = Progress(), reply.warning
     if reply.path:
         record = progress.decode(changes.read(reply.path))
         current().requests.unlink(reply.path)
-    if not _can_fetch(record.stream_blobs()):
-        # The new salt tells the job's script that the streams begin anew.
-        record.salt, record.streams = os.urandom(SALT_BYTES), ([], [], [])
+        if record.command != command or (record.has_succeeded and record.job != setup.job):
+            record, loss = Progress(), "it is not the unfinished command of the earlier job"
+    record.job, record.command = setup.job, command
+    if not (record.salt and _can_fetch(record.output_blobs())):
+        # A new salt also tells the job's script that the output begins anew.
+        record.salt, record.out, record.err = os.urandom(SALT_BYTES), [], []
     saver = Saver(record, root)
-    for path, pieces in zip(saver.stream_paths, record.streams, strict=True):
-        saver.pieces.write_file(path, pieces)
     snapshot = _reachable_snapshot(saver)
-    origin = _origin(record, snapshot, reply.warning) if root else "the files that it has left"
-    line = f"grid: the program resumes on {current().setup.name} from {origin}\n"
+    origin = _origin(record, snapshot, loss) if root else "the files that it has left"
+    line = f"grid: the program resumes on {setup.name} from {origin}\n"
     # A progress bar leaves its line open.
-    if (stderr := record.streams[1]) and not saver.pieces.read(stderr[-1]).endswith(b"\n"):
+    if record.err and not saver.pieces.read(record.err[-1]).endswith(b"\n"):
         line = f"\n{line}"
     saver.resume_from(snapshot)
     number = int(reply.text)

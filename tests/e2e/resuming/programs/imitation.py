@@ -1,4 +1,4 @@
-"""Computes a chain of hashes, and saves it in the way of some real program: imitation.py STYLE STEPS
+"""Computes a chain of hashes, and saves it as some real program would: imitation.py STYLE STEPS
 
 Each style fails, or gets a wrong result, if it resumes from files that are not from one instant
 between two saves.

@@ -1,0 +1,182 @@
+"""A snapshot is the folder at one instant, and only what has changed is stored."""
+
+import os
+import random
+import shutil
+import stat
+import subprocess
+import sys
+
+import pytest
+
+from grid.api.commands.resumable import pieces
+from grid.api.commands.resumable.folder import ProgramFolder
+from grid.api.commands.resumable.pieces import Pieces
+from grid.api.commands.resumable.timing import Timing
+from grid.platform.features import HAS_PROC
+from tests.e2e.grids import until
+from tests.e2e.resuming.interruptions import PROGRAMS
+from tests.e2e.resuming.test_programs import STYLES
+
+NAMES = "a", ".b", "d", "d/a", "d/e", "d/e/a", os.fsdecode(b"caf\xe9")
+
+
+def folder_at(path):
+    path.mkdir(exist_ok=True)
+    return ProgramFolder(str(path), Pieces(bytes(16)))
+
+
+def snapshot_of(folder, last=None):
+    return folder.snapshot(last, "desk", 1.0, folder.copy(lambda changes: True, tries=5))
+
+
+def contents(root):
+    """Return all that a program can see of the files below `root`."""
+    found = {}
+    for path in root.rglob("*"):
+        status = path.lstat()
+        if path.is_symlink():
+            found[path.relative_to(root)] = os.readlink(path)
+        elif not any(parent.is_symlink() for parent in path.parents):
+            data = path.is_file() and (path.read_bytes(), status.st_mtime_ns)
+            found[path.relative_to(root)] = stat.S_IMODE(status.st_mode), data
+    return found
+
+
+def change(root, rng):
+    path, other = (root / rng.choice(NAMES) for _ in range(2))
+    data = rng.randbytes(rng.choice((0, 9, 40_000)))
+
+    def write(mode):
+        with path.open(mode) as file:
+            file.write(data)
+
+    actions = (
+        *(lambda mode=mode: write(mode) for mode in ("wb", "ab", "r+b")),
+        path.mkdir,
+        path.unlink,
+        lambda: shutil.rmtree(path),
+        lambda: path.rename(other),
+        lambda: path.symlink_to(other.name),
+        lambda: path.chmod(rng.choice((0o700, 0o755))),
+        lambda: os.utime(path, (7, 7)),
+    )
+    try:
+        rng.choice(actions)()
+    except OSError:
+        return
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 25))]
+)
+def test_random_changes_are_restored_attempt_after_attempt(store, tmp_path, seed):
+    rng = random.Random(seed)
+    (submitted := tmp_path / "submitted").mkdir()
+    for _ in range(20):
+        change(submitted, rng)
+    last = expected = None
+    for attempt in range(4):
+        root = shutil.copytree(submitted, tmp_path / str(attempt), symlinks=True)
+        folder = folder_at(root)
+        if last is not None:
+            folder.restore(last)
+            assert contents(root) == expected
+        for _ in range(2):
+            for _ in range(10):
+                change(root, rng)
+            last = snapshot_of(folder, last) or last
+        expected = contents(root)
+
+
+def test_only_new_bytes_are_stored(store, tmp_path, monkeypatch):
+    monkeypatch.setattr(pieces, "PIECE_BYTES_MAX", 1 << 18)
+    folder, rng, size = folder_at(tmp_path), random.Random(0), 1 << 21
+    (tmp_path / "model").write_bytes(rng.randbytes(size))
+    (tmp_path / "log").write_bytes(rng.randbytes(size + 5))
+    first = snapshot_of(folder)
+    before = store.stored_bytes
+    shutil.copy(tmp_path / "model", tmp_path / "best")
+    with (tmp_path / "log").open("ab") as log:
+        log.write(rng.randbytes(20_000))
+    second = snapshot_of(folder, first)
+    assert 20_000 < store.stored_bytes - before < 24_000
+    assert snapshot_of(folder, second) is None
+    with (tmp_path / "log").open("ab") as log:
+        log.write(b"more")
+    assert (first.generation, second.generation, snapshot_of(folder, second).generation) == (
+        1,
+        2,
+        2,
+    )
+
+
+def test_log_that_grows_for_days_has_few_pieces_and_travels_a_few_times(store, tmp_path):
+    stored, kept, path = Pieces(bytes(16)), [], tmp_path / "log"
+    path.write_bytes(random.Random(0).randbytes(3000 * 1000))
+    for size in range(1000, 3000 * 1000 + 1, 1000):
+        kept = stored.store_file(str(path), size, kept, only_grows=True)
+        assert len(kept) <= pieces.SHORT_PIECES_MAX + 1
+    assert b"".join(map(stored.read, kept)) == path.read_bytes()
+    assert store.stored_bytes < 4 * path.stat().st_size
+
+
+def run_imitation(style, root, steps):
+    command = [sys.executable, "-B", PROGRAMS / "imitation.py", style, str(steps)]
+    env = os.environ | {"SLOW_S": "0.02", "CONTROL": str(root.parent) if steps > 10_000 else ""}
+    return subprocess.Popen(command, cwd=root, env=env if steps > 10_000 else env | {"SLOW_S": "0"})
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not HAS_PROC, reason="only /proc shows which files are being written")
+@pytest.mark.parametrize("style", [style for style in STYLES if style != "Folders"])
+def test_quiet_snapshots_of_a_running_program_can_be_resumed(store, tmp_path, style, monkeypatch):
+    """The saves of the style "Folders" are told by their timing alone, so it is tested below."""
+    monkeypatch.setattr("grid.api.commands.resumable.timing.STILL_S", -1.0)
+    if style in ("Database", "OpenOutputs", "Mapped"):
+        monkeypatch.setattr("grid.api.commands.resumable.timing.LOG_S", 0.0)
+    # Other tests may have left children in this process, which must not be held.
+    monkeypatch.setattr("grid.platform.holding._descendants", lambda pid: [program.pid])
+    folder, snapshots = folder_at(tmp_path / "first"), []
+    timing = Timing(folder)
+    with run_imitation(style, tmp_path / "first", 10**9) as program:
+        try:
+            until((tmp_path / "steps").exists, "the program has saved")
+            while len(snapshots) < 4:
+                if folder.copy(timing.is_quiet, tries=200):
+                    snapshots += filter(None, [folder.snapshot(None, "desk", 1.0, is_quiet=True)])
+        finally:
+            program.kill()
+    steps = len((tmp_path / "steps").read_text().splitlines()) + 2
+    results = set()
+    for number, snapshot in enumerate([None, *snapshots]):
+        folder = folder_at(root := tmp_path / str(number))
+        if snapshot:
+            folder.restore(snapshot)
+        assert run_imitation(style, root, steps).wait() == 0
+        results.add((root / "result").read_text())
+    assert len(results) == 1
+
+
+def test_new_files_must_be_still_for_a_time_that_shrinks_but_a_log_need_not(
+    store, tmp_path, monkeypatch
+):
+    folder = folder_at(tmp_path)
+    timing = Timing(folder)
+    (tmp_path / "log").write_text("1")
+    snapshot_of(folder)
+    (tmp_path / "model").write_text("1")
+    saved_s = (tmp_path / "model").stat().st_ctime
+    clock = {"time": saved_s + 0.3, "monotonic": 1000.0}
+    fake_time = type("Time", (), {name: staticmethod(lambda n=name: clock[n]) for name in clock})
+    monkeypatch.setattr("grid.api.commands.resumable.timing.time", fake_time)
+    assert not timing.is_due()
+    clock["monotonic"] += 2
+    assert timing.is_due()
+    snapshot_of(folder)
+    timing.waits_since_s = None
+    clock["time"] = saved_s + 1.001
+    assert not timing.is_due()
+    with (tmp_path / "log").open("a") as log:
+        log.write("2")
+    assert timing.is_due()

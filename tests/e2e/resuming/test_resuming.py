@@ -1,0 +1,308 @@
+"""A program with --resumable continues from the files that it has left."""
+
+import re
+import signal
+import textwrap
+
+import pytest
+
+from grid.worker.sandbox.probe import probe
+from tests.e2e.grids import runs, until
+from tests.e2e.lab.labs import lab, queue
+from tests.e2e.resuming.interruptions import await_snapshot, said, snapshot_time
+
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
+
+PROGRAM = """
+import os, signal, sys, time
+from pathlib import Path
+
+control, attempt = Path(os.environ["CONTROL"]), os.environ["GRID_ATTEMPT"]
+
+def note(event):
+    with open(control / "events", "a") as events:
+        print(event, file=events)
+
+def wait_for(name):
+    while not (control / name).exists():
+        time.sleep(0.05)
+
+def save(name, text):
+    Path(name).write_text(text)
+
+def load(name):
+    return Path(name).read_text()
+
+exec(load(control / f"attempt-{attempt}"))
+"""
+
+
+class Story:
+    """A program whose attempts run the given texts."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.options = "--env", f"CONTROL={folder}"
+        (folder / "events").touch()
+
+    def begin(self, peer, attempts, *words):
+        for number, text in enumerate(attempts):
+            (self.folder / f"attempt-{number}").write_text(textwrap.dedent(text))
+        peer.script(PROGRAM, "train.py")
+        return queue(peer, "--resumable", *self.options, *(words or ["train.py"]))
+
+    @property
+    def events(self):
+        return (self.folder / "events").read_text().split()
+
+    def reaches(self, event, count=1):
+        until(lambda: self.events.count(event) >= count, f"the program has noted {event}")
+
+    def allow(self, name):
+        (self.folder / name).touch()
+
+
+@pytest.fixture
+def story(tmp_path):
+    return Story(tmp_path)
+
+
+def is_safe(peer, job):
+    until(lambda: snapshot_time(peer, job), "a snapshot is safe")
+
+
+def desks(grid, *options, slots=None):
+    """Return a laptop, a desk that takes the next job, and a paused one."""
+    grid.options += options
+    laptop = grid.home("laptop").start("--no-work")
+    first, second = (grid.home(name).start(laptop.invite, slots=slots) for name in ("one", "two"))
+    assert second("pause").status == 0
+    return laptop, first, second
+
+
+@pytest.mark.parametrize(("sandbox", "slots"), [("on", 1), ("off", 64)])
+def test_other_machine_continues_with_every_kind_of_change(grid, story, sandbox, slots):
+    has_sandbox = sandbox == "on" and not probe().why
+    if sandbox == "off":
+        grid.wrapper = ["env", "GRID_SANDBOX=off"]
+    laptop, first, second = desks(grid, "--trust", "all", slots=slots)
+    laptop.script("old", "gone.txt")
+    before = """
+        os.remove("gone.txt")
+        os.makedirs("deep/empty")
+        save(".state", os.path.abspath("deep/model"))
+        save("deep/model", "half" * 10_000)
+        os.utime("deep/model", (5, 5))
+        os.chmod("deep/model", 0o440)
+        os.symlink(os.path.abspath("deep/model"), "best")
+        log = open("log", "a", buffering=1)
+        print("one", file=log), print("first"), print("bar", end="", file=sys.stderr)
+        wait_for("never")
+    """
+    after = f"""
+        assert sorted(os.listdir()) == [".state", "best", "deep", "log", "train.py"]
+        status = os.stat("best")
+        assert (status.st_mtime, status.st_mode & 0o777, os.listdir("deep/empty")) == (5, 0o440, [])
+        assert not {has_sandbox} or load(".state") == os.path.abspath("deep/model")
+        save("log", load("log") + "two")
+        print("second")
+    """
+    job = story.begin(laptop, [before, after], "--file", "gone.txt", "train.py")
+    is_safe(laptop, job)
+    until(lambda: laptop("logs", job).out == "first\n", "the log has the output so far")
+    assert laptop("result", job, "--now", "-o", "early").status == 0
+    assert (laptop.folder / "early/log").read_text() == "one\n"
+    first.kill()
+    assert second("resume").status == 0
+    assert laptop("wait", job).status == 0, laptop("logs", job).err
+    runs(laptop("result", job, "-o", "got"), "first\nsecond\n")
+    assert re.match(
+        r"bar\ngrid: the program resumes on two from the snapshot that one took at .* UTC\n",
+        laptop("logs", job).said,
+    )
+    assert (laptop.folder / "got/log").read_text() == "one\ntwo"
+    assert (laptop.folder / "got/best").read_text() == "half" * 10_000
+
+
+TEARS = """
+    signal.signal(signal.SIGTERM, lambda *_: (save("model", ""), sys.exit(0)))
+    save("model", "whole")
+    wait_for("never")
+"""
+
+
+@pytest.mark.parametrize("status", [0, 3])
+def test_failure_after_a_torn_save_tries_the_quiet_snapshot_once(grid, story, status):
+    laptop, first, second = desks(grid)
+    reads = f'note(len(load("model"))); sys.exit({status} if load("model") else 1)'
+    job = story.begin(laptop, [TEARS, reads, reads, reads])
+    is_safe(laptop, job)
+    assert first("pause").status == second("resume").status == 0
+    assert laptop("wait", job).status == status
+    assert story.events == ["0", "5"]
+    log = said(laptop("logs", job))
+    assert (log.count("resumes on"), log.count("may be torn")) == (2, 1)
+
+
+def test_handler_that_deletes_the_checkpoint_is_told(grid, story):
+    laptop, first, second = desks(grid)
+    deletes = TEARS.replace('save("model", "")', 'os.remove("model")')
+    job = story.begin(laptop, [deletes, ""])
+    is_safe(laptop, job)
+    assert first("pause").status == second("resume").status == 0
+    assert laptop("wait", job).status == 0
+    assert "lacks most files of the one before" in said(laptop("logs", job))
+
+
+def test_machine_that_was_cut_off_does_not_overwrite_its_successor(grid, story):
+    laptop, first, second = desks(grid)
+    stale = 'save("model", "old"); wait_for("cut"); save("model", "stale"); wait_for("never")'
+    successor = 'save("model", "new"); note("saved"); wait_for("never")'
+    job = story.begin(laptop, [stale, successor, *['print(load("model"))'] * 2])
+    is_safe(laptop, job)
+    first.will_fail()
+    frozen = first.processes()
+    for pid in frozen:
+        pid.send(signal.SIGSTOP)
+    story.allow("cut")
+    assert second("resume").status == 0
+    story.reaches("saved")
+    until(lambda: "two" in str(laptop("logs", job).err), "the successor's record is in the log")
+    for pid in frozen:
+        pid.send(signal.SIGCONT)
+    programs = [pid for pid in frozen if "./train.py" in pid.arguments]
+    until(lambda: not any(pid.lives for pid in programs), "the replaced attempt is killed")
+    assert second("pause").status == 0
+    runs(laptop("result", job), "new\n")
+
+
+def test_items_resume_from_their_own_files_and_their_appends_are_merged(grid, story):
+    (desk,) = lab(grid, 1)
+    before = """
+        save(f"state-{sys.argv[1]}", sys.argv[1])
+        with open("results.csv", "a") as results:
+            print(sys.argv[1], file=results)
+        print("begun", sys.argv[1])
+        sys.exit(1)
+    """
+    after = 'print("ended", load(f"state-{sys.argv[1]}"), len(os.listdir()))'
+    job = story.begin(desk, [before, after], "--retries", "1", "--array", "1-3", "train.py", "{}")
+    done = desk("result", job, "-o", "got")
+    runs(done, "".join(f"begun {item}\nended {item} 3\n" for item in "123"))
+    if not probe().why:
+        assert (desk.folder / "got/results.csv").read_text() == "1\n2\n3\n"
+        assert "warning" not in said(desk("logs", job))
+
+
+def test_slurm_script_gets_its_restart_count_and_keeps_its_log(grid):
+    (desk,) = lab(grid, 1)
+    script = """#!/bin/bash
+#SBATCH --output=run.log
+echo "restart ${SLURM_RESTART_COUNT:-none}"
+[ -e state ] || { touch state; exit 1; }
+"""
+    job = queue(desk, "--resumable", "--retries", "1", desk.script(script, "run.sbatch"))
+    assert desk("result", job, "-o", "got").status == 0
+    first, line, second = (desk.folder / "got/run.log").read_text().splitlines()
+    assert (first, "resumes" in line, second) == ("restart none", True, "restart 1")
+
+
+@pytest.mark.parametrize("end", ["cancel", "task-timeout", "failure"])
+def test_retry_continues_from_the_last_snapshot_after_its_machine_is_gone(grid, story, end):
+    laptop, first, second = desks(grid)
+    saves = f"""
+        signal.signal(signal.SIGTERM, lambda *_: (save("model", "last"), sys.exit(0)))
+        note("begun")
+        sys.exit(save("model", "last") or 2) if {end == "failure"} else wait_for("never")
+    """
+    options = ["--task-timeout", "8s"] if end == "task-timeout" else []
+    job = story.begin(laptop, [saves, 'print(load("model"))'], *options, "train.py")
+    story.reaches("begun")
+    if end == "cancel":
+        assert laptop("cancel", job).status == 0
+    assert laptop("wait", job).status != 0
+    first.kill()
+    assert second("resume").status == 0
+    retry = laptop("retry", "-d", job, *story.options).out.strip()
+    runs(laptop("result", retry), "last\n")
+
+
+def test_corrected_script_continues_with_reuse_but_another_command_does_not(grid):
+    (desk,) = lab(grid, 1)
+    job = queue(desk, "--resumable", desk.script('open("model", "w").write("1"); typo'))
+    assert "--reuse" in desk("wait", job).err
+    corrected = 'import os; print(os.path.exists("model"))'
+    assert desk.job(corrected, "--resumable", "--reuse", job, "--output", "got").out == "True\n"
+    other = desk.job(corrected, "--resumable", "--reuse", job, arguments=["--lr=2"])
+    assert (other.out, "from the submitted files" in said(other)) == ("False\n", True)
+
+
+def test_status_and_leave_say_what_is_not_safe(grid, story):
+    (desk,) = lab(grid, 1)
+    job = story.begin(desk, ['wait_for("save"); save("model", "1"); wait_for("never")', ""])
+    until(lambda: "there is no snapshot yet" in said(desk("status", job)), "the status warns")
+    story.allow("save")
+    until(lambda: "only peer0 has it" in said(desk("status", job)), "the snapshot has no copy")
+    assert "snapshot of train.py stays on this machine" in said(desk("leave"))
+
+
+def test_program_without_room_for_a_snapshot_goes_on_with_a_warning(grid, story):
+    desk = grid.home().start("--scratch", "70M")
+    grows = """
+        while not (control / "end").exists():
+            Path("model").write_bytes(os.urandom(25 << 20))
+            time.sleep(2)
+    """
+    job = story.begin(desk, [grows])
+    until(lambda: "leaves no room" in said(desk("status", job)), "the status warns")
+    story.allow("end")
+    assert desk("wait", job).status == 0
+
+
+def test_holds_never_count_as_interrupted_calls(grid, story):
+    laptop, _, _ = desks(grid)
+    (laptop.folder / "input.bin").write_bytes(b"x" * (65 << 20))
+    opens = """
+        import ctypes, mmap
+        libc = ctypes.CDLL(None)
+        save("map", "0" * 4096)
+        with open("map", "r+b") as file:
+            memory = mmap.mmap(file.fileno(), 0)
+        while not (control / "end").exists():
+            memory[:8] = os.urandom(8)
+            for name, flags in ((b"input.bin", os.O_RDONLY), (b"map", os.O_RDWR)) * 100:
+                assert (descriptor := libc.open(name, flags)) >= 0
+                assert name == b"map" or os.pread(descriptor, 1, 64 << 20) == b"x"
+                os.close(descriptor)
+        print("ended in attempt", attempt)
+    """
+    job = story.begin(laptop, [opens, opens], "--file", "input.bin", "train.py")
+    for _ in range(3):
+        await_snapshot(laptop, job)
+    story.allow("end")
+    runs(laptop("result", job), "ended in attempt 0\n")
+
+
+def test_program_in_place_gets_its_attempt_and_no_copy(grid, story):
+    (desk,) = lab(grid, 1)
+    attempts = ['save("model", "1"); sys.exit(1)', 'print(load("model"), attempt)']
+    job = story.begin(desk, attempts, "--in-place", "--retries", "1", "train.py")
+    runs(desk("result", job), "1 1\n")
+    assert "from the files that it has left" in said(desk("logs", job))
+
+
+POOL = """
+import multiprocessing, os
+def parent(_): return os.getppid()
+with multiprocessing.get_context("fork").Pool(2) as pool:
+    print(set(pool.map(parent, range(9))) == {os.getpid()})
+"""
+
+
+def test_combinations_are_right_or_refused(one):
+    runs(one.job(POOL, "--resumable", "--as-is"), "True\n")
+    done = one.job("import grid\nprint(list(grid.map(abs, [1])))", "--resumable")
+    assert (done.status, "grid.checkpoint" in said(done)) == (2, True)
+    for options in (["--verify", "quorum:2"], ["-m"], ["-d", "--script-on", "here"]):
+        done = one.job("", "--resumable", *options)
+        assert (done.status, "--resumable" in done.err) == (2, True)
