@@ -41,6 +41,7 @@ nav:
       - start/install.md
       - start/machines.md
       - start/python.md
+      - start/training.md
       - start/sweeps.md
       - start/slurm.md
       - start/packages.md
@@ -56,6 +57,7 @@ nav:
       - use/slurm.md
       - use/queue.md
       - use/stopping.md
+      - use/resuming.md
       - use/steps.md
       - use/in-place.md
       - use/workflows.md

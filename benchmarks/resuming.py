@@ -88,7 +88,7 @@ def main(words: list[str]) -> None:
             saves_s = [float(line.split()[1]) for line in text.splitlines() if "saved" in line]
             unsafe_s = saves_s[len(safe_after_s) :]
             # `snapshot_time` errs by up to two seconds, and no snapshot is taken during a save.
-            if unsafe_s and snapshot_time(desk, job) > unsafe_s[0] - 2:
+            if unsafe_s and snapshot_time(peers[1], job) > unsafe_s[0] - 2:
                 safe_after_s.append(round(time.time() - unsafe_s[0], 1))
             most_bytes = max(most_bytes, *map(_stored_bytes, peers))
             time.sleep(1)

@@ -20,7 +20,7 @@ of the saved state, and they share the blobs of the log.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
@@ -58,7 +58,7 @@ class Snapshot(msgspec.Struct, array_like=True, frozen=True):
     generation: int
     is_quiet: bool
     machine: str
-    taken_s: float
+    taken_s: Annotated[float, msgspec.Meta(ge=0, le=1e11)]
     """The Unix time of the instant."""
     worked_s: float
     """The running time that has led to these files. It orders snapshots without any clock."""

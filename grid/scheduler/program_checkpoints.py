@@ -33,7 +33,7 @@ from msgspec.structs import replace
 from dht.core.identity import PeerId
 from grid.ipc import progress, wire
 from grid.ipc.answers.jobs import Description, Remark
-from grid.ipc.phrases import format_duration
+from grid.ipc.phrases import LINE_CHARS_MAX, format_duration
 from grid.ipc.progress import Progress, Snapshot
 from grid.protocol import codec, remarks
 from grid.protocol.errors import NotLeadingError, PeerError
@@ -41,7 +41,7 @@ from grid.protocol.job import BlobRef
 from grid.protocol.messages import TaskCheckpoint, TaskResume, TaskSaved
 from grid.scheduler.extension import Extension
 from grid.scheduler.task_checkpoints import TASKS_MAX, Post
-from grid.storage.blobs.blob import BLOB_ERRORS
+from grid.storage.blobs.blob import BLOB_ERRORS, BLOB_ID_BYTES
 
 if TYPE_CHECKING:
     from grid.replication.state.events import Notes
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 NOTE: Final = "program-checkpoint:"
 """The start of the keys of the notes that hold a `Saved`. A key is reused once it is empty."""
 RECORD_BYTES_MAX: Final = 16 << 20
-"""A record of this size names more blobs than a job can have copied."""
+"""A record of this size names more blobs than a job can have copied. Those are smaller still."""
 COPY_S: Final = 10.0
 """A record that has no copy after this long is logged anyway. Its own machine still has it."""
 SWEEP_S: Final = 2.0
@@ -195,8 +195,8 @@ class ProgramCheckpoints(Extension):
         answer = TaskSaved(offer.job, offer.id, count=offer.count)
         ref = BlobRef(offer.blob, offer.size)
         if ref != program.saved.record or program.record is None:
-            if (record := await self._fetch(ref, [peer])) is None:
-                return replace(answer, warning="the job's leader can't fetch the record")
+            if (record := await self._fetch(program, ref, [peer])) is None:
+                return replace(answer, warning="the job's leader can't use the record")
             with trio.move_on_after(COPY_S):
                 await self._copies.copied([ref.id, *record.output_blobs()], peer)
             old_blobs = program.blobs()
@@ -226,11 +226,15 @@ class ProgramCheckpoints(Extension):
         """Try to fetch a record that an earlier leader has logged."""
         saved = program.saved
         if program.record is None and saved.record is not None:
-            program.record = await self._fetch(saved.record, [*map(PeerId, saved.holders)])
+            program.record = await self._fetch(program, saved.record, [*map(PeerId, saved.holders)])
             self._changed.unpark_all()
 
-    async def _fetch(self, ref: BlobRef, holders: list[PeerId]) -> Progress | None:
-        """Return a record, and have its blobs copied. Return None if it can't be had."""
+    async def _fetch(
+        self, program: _Program, ref: BlobRef, holders: list[PeerId]
+    ) -> Progress | None:
+        """Return a record, and have its blobs copied. Return None if it can't be had or is
+        invalid.
+        """
         copies = self._copies
         if not 0 < ref.size <= RECORD_BYTES_MAX:
             return None
@@ -239,6 +243,12 @@ class ProgramCheckpoints(Extension):
             record = progress.decode(await self._place.data.read(ref, sources))
         except (PeerError, OSError, *BLOB_ERRORS):
             return None
+        own_blobs = program.blobs()
+        for blob, size in (record.blobs() | {ref.id: ref.size}).items():
+            # The blobs are deleted later, so the job must have no other use for them.
+            is_foreign = blob in copies and blob not in own_blobs
+            if is_foreign or len(blob) != BLOB_ID_BYTES or not 0 < size <= RECORD_BYTES_MAX:
+                return None
         # The record goes to all replicas, so that whichever of them leads next can read it.
         copies.add(ref.id, ref.size, vital=True, holders=[*holders, self._scheduler.me])
         output = record.output_blobs()
@@ -303,7 +313,7 @@ class ProgramCheckpoints(Extension):
         if newest != program.safe:
             is_safe = not self._uncopied_bytes(newest, program.saved.writer)
             program.safe = newest if is_safe else record.safe
-        warning = record.warning
+        warning = record.warning[:LINE_CHARS_MAX]
         if (safe := program.safe) is not None and safe.files:
             text = f"the newest safe snapshot is {_age(safe)} old"
         elif newest is not None and newest.files:

@@ -133,3 +133,14 @@ def test_tasks_of_both_releases_see_the_modules_of_a_serial_run(pair, gate):
     runs(done, "{(3, 7, 20)}\n")
     is_helper_old = pair[1].python is not None
     assert done.err.count("runs a release before 0.13.0") == int(is_helper_old), done.err
+
+
+def test_resumable_job_stays_off_the_earlier_release(grid, old):
+    (earlier,) = start(grid, old)
+    today = grid.join(earlier)
+    assert today("pause").status == 0
+    job = queue(today, "--resumable", today.script('import os; print(os.environ["GRID_ATTEMPT"])'))
+    runs(earlier.job("import grid; print(grid.submit(abs, -1).result())"), "1\n")
+    assert today("resume").status == 0
+    runs(today("result", job), "0\n")
+    assert [*today.show(job)["peers"]] == [today.id]

@@ -38,7 +38,8 @@ IDLE_LOOK_S: Final = 1.0
 """The intervals between looks at the folder while changes wait for a snapshot, and otherwise."""
 PAUSE_S: Final = 5.0
 """The shortest time between two snapshots."""
-COST_FACTOR: Final = 20
+COST_FACTOR: Final = 30
+"""This is more than 20, because the peer spends further time on sending the snapshot."""
 TRIES: Final = 200
 """Once a snapshot is due, this many instants are tried. That takes a few seconds."""
 STALLED_S: Final = 20.0
