@@ -67,6 +67,11 @@ class ProgramCourier(CheckpointCourier):
         else:
             self._start(worker, message.id, partial(self._save, worker, message.path))
 
+    def finished(self, worker: WorkerHandle, stage: int, lo: int, hi: int) -> None:
+        """Forget the worker's attempt, whose program has its result."""
+        if (attempt := self._attempts.pop(worker, None)) is not None:
+            self.stranded.pop(attempt.task, None)
+
     def stop(self, worker: WorkerHandle, then: Callable[[], None], task: Task | None) -> None:
         """End the worker's attempt, whose request must not displace the next one. Call `then`."""
         if (attempt := self._attempts.pop(worker, None)) is not None:

@@ -136,8 +136,7 @@ def test_tasks_of_both_releases_see_the_modules_of_a_serial_run(pair, gate):
 
 
 def test_resumable_job_stays_off_the_earlier_release(grid, old):
-    (earlier,) = start(grid, old)
-    today = grid.join(earlier)
+    earlier, today = start(grid, old, None, same_owner=True)
     assert today("pause").status == 0
     job = queue(today, "--resumable", today.script('import os; print(os.environ["GRID_ATTEMPT"])'))
     runs(earlier.job("import grid; print(grid.submit(abs, -1).result())"), "1\n")
