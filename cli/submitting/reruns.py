@@ -110,9 +110,9 @@ def offer(home: Home, client: Client, job: str) -> None:
     is_resumable = features.RESUMABLE in description.needs
     has_items = features.COMMANDS in description.needs and any(stage.total > 1 for stage in stages)
     if has_items or is_resumable:
-        console.raw_stderr(
-            f"To retry with the files already sent: grid retry {short(job)}\n".encode()
-        )
+        purpose = "continue from the last snapshot" if is_resumable else "retry"
+        line = f"To {purpose} with the files already sent: grid retry {short(job)}\n"
+        console.raw_stderr(line.encode())
     has_progress = is_resumable or any(stage.done for stage in stages)
     if (command_line := _offers(home).get(job)) is None or not has_progress:
         return

@@ -238,7 +238,7 @@ class SubmitFlags(Flags, frozen=True):
         if self.resumable and self.script_on is not None:
             raise UsageError(
                 "a program with --resumable runs on any machine that has room",
-                "replace --script-on with --tag machine:NAME",
+                "leave out --script-on. To choose a machine, add --tag machine:NAME",
             )
         if self.notify is not None:
             notify.check(self.notify)

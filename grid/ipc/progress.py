@@ -62,6 +62,7 @@ class Snapshot(msgspec.Struct, array_like=True, frozen=True):
     """The Unix time of the instant."""
     worked_s: float
     """The running time that has led to these files. It orders snapshots without any clock."""
+    job: str = ""
 
 
 class Progress(msgspec.Struct, array_like=True):
@@ -70,7 +71,9 @@ class Progress(msgspec.Struct, array_like=True):
     salt: bytes = b""
     job: str = ""
     command: list[str] = []
-    """The job and the command of the latest attempt. A job with `--reuse` may have another."""
+    """The job of the latest attempt, and its item and words if that job has items. In a job with
+    `--reuse`, another item may have the same position.
+    """
     out: list[Piece] = []
     err: list[Piece] = []
     opens: list[tuple[str, str, int]] = []

@@ -112,8 +112,9 @@ def _live_lines(job: Description, explanation: Explanation) -> Iterator[Line]:
 
 def _warnings(tasks: NotableTasks, description: Description) -> Iterator[Line]:
     """Yield a sentence about the slow tasks, and one about the tasks that have a second copy."""
-    # With --in-place, a task with two runs was stopped before it began again, so it has no copy.
-    copied = [] if description.in_place else tasks.copied_tasks
+    # A command, or a task in place, gets no copy. One with two runs was stopped or lost before.
+    has_no_copies = description.in_place or features.COMMANDS in description.needs
+    copied = [] if has_no_copies else tasks.copied_tasks
     for keys, remark in (
         (tasks.slow_tasks, "run far longer than any finished task, and may be hanging"),
         (copied, "a second copy on another machine; the first result counts"),

@@ -142,6 +142,9 @@ class Outside:
         # A job "in place" works directly in the user's folder, which its machines share.
         if self._setup.in_place and path.startswith(f"{self._setup.workdir}/"):
             return
+        # A resumable program's folder has moved, and has left a link in its place.
+        if self._setup.is_resumable and path.startswith(f"{os.path.realpath(self._setup.code)}/"):
+            return
         # Ignore the job's code, the grid's own spool files, the Python environment, system folders
         # and hidden paths.
         if (

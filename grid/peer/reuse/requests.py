@@ -159,6 +159,9 @@ class ReuseRequests:
         if old_spec.in_place and not submission.get("retry"):
             text = f"job {short_id(job)} can't be reused, because it was submitted with --in-place"
             raise ControlError("not-reusable", text, f"type: grid retry {short_id(job)}")
+        if earlier.programs and features.RESUMABLE not in spec.needs:
+            text = f"job {short_id(job)} has snapshots, which only a resumable job continues"
+            raise ControlError("not-reusable", text, "add --resumable, or leave out --reuse")
         _check_verified(job, old_spec, spec)
         # A new random seed would make every result outdated, so the old one is the default.
         if (submission.get("options") or {}).get("seed") is None:

@@ -75,6 +75,9 @@ class Reuse(Extension):
 
     def conclude(self) -> str:
         """Tell the user how many results were reused."""
-        if (reuser := self.scheduler.reuser) is not None and not self._is_first_start:
+        # A resumed program has said what it continues from, and has no result to reuse.
+        commands = self.scheduler.commands
+        is_told = self.programs is not None and commands is not None and commands.total == 1
+        if (reuser := self.scheduler.reuser) is not None and not (self._is_first_start or is_told):
             self.scheduler.recorder.tell("reuse", reuser.summary())
         return ""

@@ -195,7 +195,7 @@ def test_items_resume_from_their_own_files_and_their_appends_are_merged(grid, st
 
 
 def test_slurm_script_gets_its_restart_count_and_keeps_its_log(grid):
-    (desk,) = lab(grid, 1)
+    desk, _, _ = desks(grid)
     script = """#!/bin/bash
 #SBATCH --output=run.log
 echo "restart ${SLURM_RESTART_COUNT:-none}"
@@ -203,6 +203,7 @@ echo "restart ${SLURM_RESTART_COUNT:-none}"
 """
     job = queue(desk, "--resumable", "--retries", "1", desk.script(script, "run.sbatch"))
     assert desk("result", job, "-o", "got").status == 0
+    assert "stays on" not in said(desk("logs", job))
     first, line, second = (desk.folder / "got/run.log").read_text().splitlines()
     assert (first, "resumes" in line, second) == ("restart none", True, "restart 1")
 
@@ -227,14 +228,36 @@ def test_retry_continues_from_the_last_snapshot_after_its_machine_is_gone(grid, 
     runs(laptop("result", retry), "last\n")
 
 
-def test_corrected_script_continues_with_reuse_but_another_command_does_not(grid):
+EDITS_ITS_INPUTS = """
+import sys
+for name in ("settings.txt", "data.txt"):
+    print(open(name).read(), sys.argv[1], flush=True)
+    open(name, "a").write("+")
+sys.exit(sys.argv[1] == "fail")
+"""
+
+
+def test_reuse_continues_with_new_arguments_and_keeps_the_users_edits(grid):
     (desk,) = lab(grid, 1)
-    job = queue(desk, "--resumable", desk.script('open("model", "w").write("1"); typo'))
+    desk.script("bad", "settings.txt")
+    desk.script("rows", "data.txt")
+    job = queue(desk, "--resumable", desk.script(EDITS_ITS_INPUTS), "fail")
     assert "--reuse" in desk("wait", job).err
-    corrected = 'import os; print(os.path.exists("model"))'
-    assert desk.job(corrected, "--resumable", "--reuse", job, "--output", "got").out == "True\n"
-    other = desk.job(corrected, "--resumable", "--reuse", job, arguments=["--lr=2"])
-    assert (other.out, "from the submitted files" in said(other)) == ("False\n", True)
+    assert "bad+ fail\nrows+ fail" in desk("retry", job).out
+    desk.script("good", "settings.txt")
+    assert "Add --resumable" in said(desk("submit", "--reuse", job, "job.py", "pass"))
+    done = desk("submit", "--resumable", "--reuse", job, "job.py", "pass")
+    assert done.out == "bad fail\nrows fail\ngood pass\nrows+ pass\n"
+    assert "with your edited " in said(done)
+
+
+def test_item_does_not_continue_from_the_files_of_another(grid):
+    (desk,) = lab(grid, 1)
+    script = desk.script('import os, sys; print(os.listdir()); open(sys.argv[1], "w"); exit(1)')
+    job = queue(desk, "--resumable", "--each-value", "a,b", script, "{}")
+    assert desk("wait", job).status == 1
+    done = desk("submit", "--resumable", "--reuse", job, "--each-value", "c", script, "{}")
+    assert (done.out, "from the submitted files" in said(done)) == ("['job.py']\n", True)
 
 
 def test_status_and_leave_say_what_is_not_safe(grid, story):

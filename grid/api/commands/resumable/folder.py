@@ -64,6 +64,8 @@ class Entry(NamedTuple):
     """The `st_mode`, or 0 if the name was removed."""
     mtime_ns: int = 0
     pieces: list[Piece] = []
+    origin: tuple[int, int] | None = None
+    """The size and the time of the submitted file that this one has replaced, if any."""
 
 
 Changes: TypeAlias = dict[str, State | None]
@@ -170,7 +172,7 @@ class ProgramFolder:
 
     def _entry(self, name: str, state: State | None) -> Entry:
         if state is None:
-            return Entry(name)
+            return Entry(name, origin=self._origin(name))
         path = f"{self.root}/{name}"
         pieces = []
         if stat.S_ISLNK(state.mode):
@@ -178,7 +180,11 @@ class ProgramFolder:
         elif stat.S_ISREG(state.mode):
             earlier = self._entries.get(name, Entry(name)).pieces
             pieces = self._pieces.store_file(path, state.size, earlier)
-        return Entry(name, state.mode, state.mtime_ns, pieces)
+        return Entry(name, state.mode, state.mtime_ns, pieces, self._origin(name))
+
+    def _origin(self, name: str) -> tuple[int, int] | None:
+        state = self._submitted.get(name)
+        return (state.size, state.mtime_ns) if state and stat.S_ISREG(state.mode) else None
 
     def snapshot(
         self, last: Snapshot | None, machine: str, worked_s: float, is_quiet: bool
@@ -216,13 +222,24 @@ class ProgramFolder:
             worked_s,
         )
 
-    def restore(self, snapshot: Snapshot) -> None:
-        """Apply a snapshot's changes to the submitted files."""
+    def restore(self, snapshot: Snapshot, *, keeps_edits: bool = False) -> list[str]:
+        """Apply a snapshot's changes to the submitted files.
+
+        With `keeps_edits`, the snapshot is an earlier job's. A file that the user has edited since
+        that job then stays as it is. Return the names of such files.
+        """
         groups = map(_DECODER.decode, map(self._pieces.read, snapshot.listing))
         self._entries = {entry.name: entry for group in groups for entry in group}
+        edited = [
+            name
+            for name, entry in self._entries.items()
+            if keeps_edits and entry.origin and self._origin(name) not in (None, entry.origin)
+        ]
+        for name in edited:
+            del self._entries[name]
         # Removals come first, because a link may take the place of a removed file's folder.
         entries = sorted(self._entries.values(), key=lambda entry: entry.mode != 0)
-        for name, mode, _, pieces in entries:
+        for name, mode, _, pieces, _ in entries:
             path = changes.path_of(self.root, name)
             if stat.S_ISDIR(mode):
                 changes.make(self.root, changes.Change(name, changes.FOLDER, stat.S_IRWXU))
@@ -233,10 +250,11 @@ class ProgramFolder:
             elif mode:
                 self._pieces.write_file(path, pieces)
         # A folder gets its time and its permissions only once its contents are complete.
-        for name, mode, mtime_ns, _ in reversed(entries):
+        for name, mode, mtime_ns, _, _ in reversed(entries):
             if mode and not stat.S_ISLNK(mode):
                 os.utime(f"{self.root}/{name}", ns=(mtime_ns, mtime_ns))
                 os.chmod(f"{self.root}/{name}", stat.S_IMODE(mode))
         self.copied = self.changes()
         self._read = {name: (self.copied.get(name), entry) for name, entry in self._entries.items()}
         time.sleep(TICK_S)
+        return edited

@@ -52,7 +52,9 @@ class EarlyOutput:
                 path = session.requests.ask(partial(wire.ResumeTask, stage=0, index=0)).path
                 record = progress.decode(changes.read(path))
                 session.requests.unlink(path)
-                self._print(record)
+                # The attempt may yet reject the record of a job that this one reuses.
+                if record.job == session.setup.job:
+                    self._print(record)
 
     def _print(self, record: progress.Progress) -> None:
         if record.salt != self._salt:

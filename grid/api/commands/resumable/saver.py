@@ -18,6 +18,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from grid.api.commands.resumable.folder import Changes, ProgramFolder
 from grid.api.commands.resumable.pieces import Pieces, hand_over
 from grid.api.commands.resumable.timing import Timing
@@ -68,14 +70,16 @@ class Saver:
         """The part of the newest snapshot that is on its way to a second machine."""
         self._copy_began_s = self._copy_advanced_s = 0.0
 
-    def resume_from(self, snapshot: Snapshot | None) -> None:
-        """Put the files of one of the record's snapshots into the folder."""
+    def resume_from(self, snapshot: Snapshot | None) -> list[str]:
+        """Put one of the record's snapshots into the folder, as `ProgramFolder.restore` does."""
+        edited = []
         self.record.resume_from(snapshot)
         if snapshot is not None and self._folder is not None:
-            self._folder.restore(snapshot)
+            edited = self._folder.restore(snapshot, keeps_edits=snapshot.job != self.record.job)
             opens.repeat(map(open_log.Entry._make, self.record.opens))
             self._worked_before_s = snapshot.worked_s
         self._began_s = time.monotonic()
+        return edited
 
     def run(self, has_ended: threading.Event) -> None:
         """Take snapshots and save the record, until the event is set."""
@@ -134,9 +138,10 @@ class Saver:
             return 0.0
         was_quiet = self._folder.copy(is_quiet, tries)
         worked_s = self._worked_before_s + time.monotonic() - self._began_s
-        machine = self._session.setup.name
-        if snapshot := self._folder.snapshot(self.record.newest, machine, worked_s, was_quiet):
-            self.record.add(snapshot)
+        setup = self._session.setup
+        last = self.record.newest
+        if snapshot := self._folder.snapshot(last, setup.name, worked_s, was_quiet):
+            self.record.add(replace(snapshot, job=setup.job))
             self._expect_copy()
         self.record.warning = ""
         return self._folder.spent_s

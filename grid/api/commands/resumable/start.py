@@ -18,9 +18,10 @@ from grid.api.errors import GridError
 from grid.api.folders import changes
 from grid.api.session.current import current
 from grid.ipc import progress, wire
-from grid.ipc.phrases import format_duration, format_moment, format_size, plural
+from grid.ipc.phrases import first_few, format_duration, format_moment, format_size, plural
 from grid.ipc.progress import SALT_BYTES, Progress, Snapshot
 
+NAMES_MAX: Final = 5
 SEARCH_S_MIN: Final = 10.0
 SEARCH_S_MAX: Final = 3600.0
 """If no snapshot can be reached, the attempt waits for as long as it would take to repeat the work,
@@ -40,7 +41,7 @@ def begin(root: str, command: list[str]) -> tuple[Saver, int, bytes]:
         record = progress.decode(changes.read(reply.path))
         current().requests.unlink(reply.path)
         if record.command != command or (record.has_succeeded and record.job != setup.job):
-            record, loss = Progress(), "it is not the unfinished command of the earlier job"
+            record, loss = Progress(), "the reused job had another command in its place"
     record.job, record.command = setup.job, command
     if not (record.salt and _can_fetch(record.output_blobs())):
         # A new salt also tells the job's script that the output begins anew.
@@ -48,11 +49,12 @@ def begin(root: str, command: list[str]) -> tuple[Saver, int, bytes]:
     saver = Saver(record, root)
     snapshot = _reachable_snapshot(saver)
     origin = _origin(record, snapshot, loss) if root else "the files that it has left"
+    if edited := saver.resume_from(snapshot):
+        origin += f", but with your edited {first_few(edited, NAMES_MAX)}"
     line = f"grid: the program resumes on {setup.name} from {origin}\n"
     # A progress bar leaves its line open.
     if record.err and not saver.pieces.read(record.err[-1]).endswith(b"\n"):
         line = f"\n{line}"
-    saver.resume_from(snapshot)
     number = int(reply.text)
     return saver, number, os.fsencode(line) if number else b""
 
@@ -108,14 +110,12 @@ def _origin(record: Progress, snapshot: Snapshot | None, loss: str) -> str:
     elif record.has_fallen_back:
         loss = "it has failed soon after it began with later files, whose save may be torn"
     if snapshot is None:
-        return f"the submitted files, because {loss or 'it has no snapshot with other files'}"
+        return f"the submitted files, because {loss or 'no snapshot has a file that it saved'}"
     text = f"{_named(snapshot)}, because {loss}" if loss else _named(snapshot)
     before = record.spare
-    if (
-        before
-        and before.files
-        and (2 * snapshot.files <= before.files or 2 * snapshot.size < before.size)
-    ):
+    if before is None or snapshot.files >= before.files:
+        return text
+    if 2 * snapshot.files <= before.files or 2 * snapshot.size < before.size:
         text += (
             f". Warning: that snapshot lacks most files of the one before. It has "
             f"{_extent(snapshot)} instead of {_extent(before)}. If the program deletes its "
