@@ -40,6 +40,7 @@ from grid.storage.disk import write_file
 from grid.worker.processes.environment import EnvironmentFailed
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.processes.watch import Limits
+from grid.worker.program_checkpoints import ANSWER_S
 from grid.worker.sandbox.probe import Probe
 from simulations.doubles.directory import DirectoryNode
 from simulations.doubles.disk import LifeDisk, MemoryDisk, Pace
@@ -439,7 +440,10 @@ class Host(Machine):
     async def _limit_leaving(self, scope: trio.CancelScope) -> None:
         """Cancel `scope` after `END_S`, not counting the time in which the machine is suspended."""
         awake_s = 0
-        while awake_s < END_S:
+        # A resumable program may wait for a lost leader twice: in its running save, and in its
+        # last.
+        is_resumable = any(job.is_resumable for job in self.setting.scenario.job)
+        while awake_s < END_S + (2 * ANSWER_S if is_resumable else 0):
             await trio.sleep(1)
             awake_s += not self.freezer.frozen
         scope.cancel()

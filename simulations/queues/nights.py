@@ -27,6 +27,7 @@ from typing import Any, Final, cast
 import trio
 from blake3 import blake3
 
+from grid.api.commands.resumable.saver import STALLED_S
 from grid.ipc import progress, wire
 from grid.ipc.control_client import ControlError
 from grid.ipc.progress import Progress, Snapshot
@@ -141,17 +142,23 @@ class Nights(QueueWorld):
 class _Worker(children._Worker):
     world: Nights
     is_stopped = False
+    is_restoring = False
 
     def take(self, message: Any, body: bytes) -> None:
         if isinstance(message, wire.Stop):
             self.is_stopped = True
+            if self.is_restoring:
+                self.child.terminate()
         else:
             super().take(message, body)
 
     async def _task(self, function: Function, argument: int) -> int:
         scene, host = self.world, cast("Host", here.get())
+        self.is_restoring = True
+        await self._exit_if_stopped()
         attempt, record = await self._begin()
         start = await self._reachable(record)
+        self.is_restoring = False
         hours = int(start.worked_s) if start else 0
         scene.trace.add("resumes", host.name, attempt, hours)
         scene.count("attempts")
@@ -171,7 +178,8 @@ class _Worker(children._Worker):
                 record.add(Snapshot([], blobs, 2, 0, hours, True, host.name, 0.0, hours))  # noqa: FBT003
                 await self._save(record, attempt)
         record.has_succeeded = not self.is_stopped
-        for _ in range(SEARCHES_MAX):
+        deadline_s = trio.current_time() + STALLED_S
+        while trio.current_time() < deadline_s:
             with suppress(TaskFailedError, OSError):
                 if await self._save(record, attempt) or record.has_succeeded:
                     break
@@ -187,7 +195,6 @@ class _Worker(children._Worker):
     async def _begin(self) -> tuple[int, Progress]:
         stage, index, _ = self.child.task
         while True:
-            await self._exit_if_stopped()
             with suppress(TaskFailedError):
                 path = await self.session.ask(partial(wire.ResumeTask, stage=stage, index=index))
                 break
@@ -202,7 +209,6 @@ class _Worker(children._Worker):
     async def _reachable(self, record: Progress) -> Snapshot | None:
         for _ in range(SEARCHES_MAX if record.snapshots() else 0):
             for snapshot in record.snapshots():
-                await self._exit_if_stopped()
                 with suppress(TaskFailedError, OSError):
                     for blob, size in snapshot.blobs.items():
                         path = await self.session.ask(

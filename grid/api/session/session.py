@@ -114,6 +114,8 @@ class Session:
         """True if the running task has made calls of its own."""
         self.stop_order: wire.Stop | None = None
         """The peer's order to stop a batch job's commands, once it has come."""
+        self.exits_at_stop = False
+        """True while such an order ends the worker at once, because there is nothing to save."""
         self.caller = Caller()
         """Counts the stages and actor calls of the running code, so a rerun's can be recognized."""
         self.trace_failure: Callable[[str], None] = lambda error: None

@@ -152,6 +152,8 @@ class Worker:
             stacks.dump()
         elif kind is wire.Stop:
             self._session.stop_order = message
+            if self._session.exits_at_stop:
+                os._exit(0)
         elif kind is wire.Forget:
             self._tasks.loader.forget(message.fn)
 

@@ -40,7 +40,8 @@ def execute(
         root = ""
         if folder.current is not None and not session.setup.in_place:
             root = stack.enter_context(lasting_path(folder.current, session.setup, session.task[1]))
-        saver, number, line = start.begin(root, command if has_items else [])
+        with start.exiting_at_stop():
+            saver, number, line = start.begin(root, command if has_items else [])
         streams = [stack.enter_context(open(path, "ab", 0)) for path in saver.output_paths]
         streams[1].write(line)
         has_ended = threading.Event()

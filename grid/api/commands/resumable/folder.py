@@ -39,6 +39,8 @@ therefore read only when the tick of its last write is over.
 """
 FREE_ROUNDS: Final = 10
 """This many rounds are tried before the program is held."""
+CPU_FACTOR: Final = 2
+"""The peer spends about as much processor time on storing a round as the worker on reading it."""
 GROUP_FILES: Final = 32
 """The listing is cut into pieces with this many files on average. The borders depend only on the
 names, so a change to one file changes one piece.
@@ -103,7 +105,11 @@ class ProgramFolder:
         self.copied: Changes = {}
         """The changes as the latest snapshot has them."""
         self.spent_s = 0.0
-        """The time that the rounds of the latest `copy` took."""
+        """The time that the latest `copy` may have cost the program.
+
+        A round in which the program runs on counts by its processor time. Its duration would say
+        more about the machine's other work, and put the next snapshot off for too long.
+        """
         self._pieces = pieces
         self._submitted = scan(root)
         self._entries: dict[str, Entry] = {}
@@ -131,7 +137,7 @@ class ProgramFolder:
             if tries_left and not is_quiet(self.changes()):
                 time.sleep(TICK_S)
                 continue
-            began_s = time.monotonic()
+            began_s, began_cpu_s = time.monotonic(), time.thread_time()
             # The first round does the bulk of the work, so it holds nothing if another can follow.
             must_hold = not tries_left or rounds >= FREE_ROUNDS or (rounds and unobservable)
             rounds += 1
@@ -141,7 +147,8 @@ class ProgramFolder:
                 unobservable = self._unobservable(found)
                 is_wanted = was_quiet or not tries_left
                 is_copied = is_wanted and self._copy_round(found, unobservable if must_hold else ())
-            self.spent_s += time.monotonic() - began_s
+            cpu_s = CPU_FACTOR * (time.thread_time() - began_cpu_s)
+            self.spent_s += time.monotonic() - began_s if must_hold else cpu_s
             if is_copied and (must_hold or found.keys().isdisjoint(unobservable)):
                 return was_quiet
         raise OSError("the program's files keep changing, and it can't be held still")

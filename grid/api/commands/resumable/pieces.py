@@ -48,7 +48,8 @@ class Pieces:
         """Return the piece with these bytes, and store it unless it is stored already."""
         if len(data) <= inline_bytes_max:
             return Piece(len(data), data)
-        digest = hashlib.sha256(data).digest()
+        # SHA-256 takes three times as long on processors without instructions for it.
+        digest = hashlib.blake2b(data, digest_size=32).digest()
         if digest not in self._blobs:
             reply = hand_over([self.salt, data], is_piece=True)
             self._blobs[digest] = bytes.fromhex(reply.text)

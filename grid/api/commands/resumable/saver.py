@@ -4,7 +4,7 @@ The record is saved every few seconds, which brings the program's output into th
 leader answers how much of the newest snapshot has yet to reach a second machine. No further
 snapshot is taken while that copy makes progress.
 
-A snapshot is followed by a pause of `COST_FACTOR` times the time that it took, and by one as long
+A snapshot is followed by a pause of `COST_FACTOR` times the time that it cost, and by one as long
 as its copy took. It thus uses at most 5 % of the program's time, and half of the link's.
 """
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
 
@@ -59,15 +59,22 @@ def begin(root: str, command: list[str]) -> tuple[Saver, int, bytes]:
     return saver, number, os.fsencode(line) if number else b""
 
 
-def _exit_if_stopped() -> None:
-    if current().stop_order is not None:
+@contextmanager
+def exiting_at_stop() -> Iterator[None]:
+    """Have an order to stop end the worker at once, even while it waits for a download."""
+    session = current()
+    session.exits_at_stop = True
+    if session.stop_order is not None:
         os._exit(0)
+    try:
+        yield
+    finally:
+        session.exits_at_stop = False
 
 
 def _ask_for_record() -> wire.Reply:
     stage, index, _ = current().task
     while True:
-        _exit_if_stopped()
         # The request fails from time to time while the job has no leader.
         with suppress(GridError):
             return current().requests.ask(partial(wire.ResumeTask, stage=stage, index=index))
@@ -76,7 +83,6 @@ def _ask_for_record() -> wire.Reply:
 def _can_fetch(blobs: Mapping[bytes, int]) -> bool:
     with suppress(GridError):
         for blob, size in blobs.items():
-            _exit_if_stopped()
             current().requests.fetch(blob.hex(), size)
         return True
     return False
