@@ -188,6 +188,9 @@ class Host(Machine):
     async def activity(self, within_s: float) -> Activity:
         return self.observed
 
+    async def gpus(self) -> None:
+        return None
+
     def counters(self, home: Home) -> Counters:
         return Counters()
 

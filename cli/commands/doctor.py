@@ -17,12 +17,14 @@ import shutil
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 
 import msgspec
 
 from cli.display.console import console
 from cli.errors import FAILED, Exit
 from cli.options import JSON, saved_options
+from cli.parameters import option
 from cli.records import Diagnosis
 from grid.ipc import release
 from grid.ipc.answers.machines import Check, Checks
@@ -56,10 +58,13 @@ SANDBOX_LOSSES = (
 """The things that a machine without a sandbox loses. The manual's install page lists them too."""
 
 
-def doctor(json: bool = JSON) -> None:
+def doctor(
+    gpu: bool = option("--gpu", help="Run a short job on each offered GPU instead."),
+    json: bool = JSON,
+) -> None:
     """Check this machine's Python, kernel, uv, sandbox, network, clock and disk."""
     checks = []
-    for check in _checks():
+    for check in _gpu_trials() if gpu else _checks():
         checks.append(check)
         # The tests of the network can take seconds, so the earlier lines don't wait for them.
         if not json:
@@ -241,6 +246,20 @@ def _gpus(home: Home) -> list[Check]:
     from grid.worker.gpu_devices import checks
 
     return checks(saved_options(home).gpus)
+
+
+def _gpu_trials() -> list[Check]:
+    """Try the GPUs of the running peer, or else those that it would offer."""
+    from grid.peer.policy.shares import sandbox_of, shares_of
+    from grid.worker import gpu_devices, gpu_trials
+    from grid.worker.sandbox.probe import probe
+
+    home = Home.open()
+    with suppress(NoPeer), Client.open(home.path) as client:
+        return client.ask(Checks, "try_gpus").checks
+    options = saved_options(home)
+    devices = gpu_devices.still_offered(options.gpus or "all")
+    return gpu_trials.checks(devices, sandbox_of(probe(), home, shares_of(options)))
 
 
 def _ports(home: Home) -> Check:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cli.display import offers
+from cli.display.gpus import device_facts
 from cli.display.jobs import owner_of
 from cli.display.overview import full_status
 from cli.display.text import CELL_CHARS_MAX, Lines, one_line, short
@@ -27,6 +28,7 @@ def machine_lines(machine: Machine, jobs: Sequence[JobRow], load: MachineLoad | 
         "version": machine.version,
         "slots": f"{slots.busy} busy, {slots.total} offered" if slots.total or slots.busy else "",
         **{title: cell for title, (cell,) in offered.items()},
+        **device_facts(machine),
     }
     memory = [f"{format_size(machine.memory_bytes)} offered"] if machine.memory_bytes else []
     if load:

@@ -248,6 +248,7 @@ def as_arguments(options: JoinOptions) -> list[str]:
         ("--discovery", "--no-discovery"): options.discovery,
         ("--allow-network", "--no-network"): options.allow_network,
         ("--when-idle", "--no-when-idle"): options.when_idle,
+        ("--yield-gpus", "--no-yield-gpus"): options.yields_gpus,
         ("--relay", "--no-relay"): options.relay,
     }
     words: list[str] = []

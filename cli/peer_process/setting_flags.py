@@ -60,6 +60,10 @@ class SettingFlags(Flags, frozen=True):
         "--when-idle/--no-when-idle",
         help="Run tasks only while nobody uses this machine and it isn't on battery.",
     )
+    yields_gpus: bool | None = _when(
+        "--yield-gpus/--no-yield-gpus",
+        help="Leave a GPU to programs outside the grid while they compute on it (default: on).",
+    )
     hours: str | None = _when(
         metavar="FROM-TO",
         help="Run tasks only at these local times, e.g. 19:00-07:00 (default: off).",
@@ -157,6 +161,7 @@ class SettingFlags(Flags, frozen=True):
             name=checked_name(self.name),
             no_work=True if self.slots == 0 else self.no_work,
             when_idle=self.when_idle,
+            yields_gpus=self.yields_gpus,
             hours=checked_hours(self.hours),
             until_s=checked_until(self.until, is_service),
             discovery=self.discovery,

@@ -11,7 +11,7 @@ from cli.options import requirements_option
 from cli.parameters import Flags, Repeated, argument, option
 from cli.submitting import notify
 from cli.submitting.reuse import check_options
-from grid.ipc.units import GPUS_MAX, PRIORITY_MAX, checked_gpus
+from grid.ipc.units import GPUS_MAX, PRIORITY_MAX, checked_gpus, too_little_memory
 from grid.ipc.verification import parse_mode
 from grid.packing.terms import JobOptions, OptionValues
 from grid.peer.home import parse_duration, parse_size
@@ -86,6 +86,9 @@ class SubmitFlags(Flags, frozen=True):
     )
     memory: str | None = _need(metavar="SIZE", help="Memory per task, e.g. 4G.")
     gpus: str | None = _need(metavar="N", help="GPUs per task, or a part of one, e.g. 0.5.")
+    gpu_memory: str | None = _need(
+        metavar="SIZE", help="Memory that must be free on each GPU, e.g. 20G. Implies --gpus 1."
+    )
     tag: Repeated = _need(metavar="T", help="Use only machines with this tag. Repeatable.")
     each: Repeated = _items(
         metavar="PATTERN", help="Each file that matches this quoted pattern is an item. Repeatable."
@@ -295,6 +298,7 @@ class SubmitFlags(Flags, frozen=True):
             "limit-threads": self.cpus is not None or None,
             "memory": parse_size(self.memory) if self.memory else None,
             "gpus": None if self.gpus is None else _gpus(self.gpus),
+            "gpu-memory": _gpu_bytes(self.gpu_memory) if self.gpu_memory else None,
             "priority": self.priority,
             "tags": self.tag,
             "replicas": self.replicas,
@@ -314,7 +318,7 @@ class SubmitFlags(Flags, frozen=True):
 
 def check_local(options: JobOptions) -> None:
     """Raise UsageError if a local grid would have too few GPUs for the job's `--gpus`."""
-    if not (job_gpus := options.get("gpus")):
+    if not (job_gpus := options.get("gpus", int("gpu-memory" in options))):
         return
     from grid.worker.gpu_devices import available
 
@@ -344,6 +348,13 @@ def _gpus(text: str) -> float:
             f"--gpus {text!r} is not a number of GPUs for each task",
             f"give a whole number from 0 to {GPUS_MAX}, or a part of one GPU, such as --gpus 0.5",
         ) from None
+
+
+def _gpu_bytes(text: str) -> int:
+    size = parse_size(text)
+    if problem := too_little_memory(size, "--gpu-memory"):
+        raise UsageError(problem, "for example: --gpu-memory 20G")
+    return size
 
 
 def environment(words: list[str]) -> dict[str, str] | None:

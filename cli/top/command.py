@@ -25,6 +25,7 @@ def top() -> None:
         raise Exit(run())
 
     from cli.commands.watching.machine_status import wait_for_loads
+    from cli.display.gpus import device_cells
     from cli.top.history import History
     from cli.top.rows import JOBS, JOBS_MAX, MachineRows
     from cli.ui.readers import GridReader
@@ -40,3 +41,5 @@ def top() -> None:
         # The progress bars (the column without a title) and the load graphs are left out.
         cells = [without(columns.cells(row, CELL_CHARS_MAX), ("", "load")) for row in rows]
         console.lines([[], *table_of(cells)])
+    if devices := device_cells(status.peers):
+        console.lines([[], *table_of(devices)])

@@ -12,8 +12,9 @@ from textual.widgets import Static
 
 from cli.commands.status import Rate
 from cli.display import links, overview
+from cli.display.gpus import device_cells
 from cli.display.jobs import by_urgency, job_label
-from cli.display.text import Line, short
+from cli.display.text import Line, short, table_of
 from cli.top.details import JobPage, MachinePage
 from cli.top.history import ALL, History
 from cli.top.page import JOB_KEYS, NEXT_KEY, Page
@@ -28,6 +29,8 @@ FRAME_LINES: Final = 3
 """The headline, the line about the row under the cursor, and the footer."""
 TITLE_LINES: Final = 2
 GRAPH_LINES_LEAST: Final = 6
+DEVICES_SHARE: Final = 4
+"""The GPUs take at most the screen's height divided by this. A machine's own page has all."""
 TALL: Final = 40
 """A screen with this many lines shows the graph and the events, however long the tables are."""
 
@@ -52,11 +55,13 @@ class Overview(Page):
         self._rate = Rate()
         self._jobs = Table("jobs")
         self._machines = Table("machines")
+        self._devices = Static(id="devices")
         self._current = Static(id="current")
 
     def parts(self) -> ComposeResult:
         yield self._jobs
         yield self._machines
+        yield self._devices
         yield Horizontal(Graph(self._history, ALL), Pane(id="events", can_focus=False))
         yield self._current
 
@@ -94,6 +99,11 @@ class Overview(Page):
         """Give each table up to half of the lines, and more if the other one needs fewer."""
         status = self._snapshot.status
         room = self.size.height - FRAME_LINES
+        devices = device_cells(status.peers)[: max(0, room // DEVICES_SHARE)]
+        device_lines = [[], *table_of(devices)] if devices else []
+        self._devices.display = bool(devices)
+        self._devices.update(as_text(device_lines))
+        room -= len(device_lines)
         job_lines = len(status.jobs) + TITLE_LINES
         machine_lines = len(status.peers) + TITLE_LINES
         graph_lines = max(

@@ -42,6 +42,7 @@ from grid.api.stages.dependent_map import DependentMap, has_futures
 from grid.api.stages.map_stage import MapStage
 from grid.api.stages.submit_stage import GridFuture, SubmitStage
 from grid.ipc import segment_format, wire
+from grid.ipc.gpu_memory import needed as gpu_memory_tags
 from grid.ipc.units import checked_gpus, parse_size, too_little_memory
 
 if TYPE_CHECKING:
@@ -69,6 +70,7 @@ def options(
     cpus: int | None = None,
     memory: int | str | None = None,
     gpus: float | None = None,
+    gpu_memory: int | str | None = None,
     tags: Iterable[str] = (),
     pure: bool = True,
     stateless: bool = False,
@@ -90,6 +92,8 @@ def options(
     - `gpus` is the number of GPUs that each task gets, or a part of one, such as 0.5. The task
       finds them in `CUDA_VISIBLE_DEVICES`. It runs only on a machine that offers `--gpus`.
       The calls that a task makes get no GPU unless they ask for one.
+    - `gpu_memory` is the memory that must be free on each of a task's GPUs, written like `memory`.
+      It implies one GPU, unless `gpus` or the job says otherwise.
     - `tags` restricts the tasks to machines that have all of these tags.
     - `pure=False` declares that tasks have side effects. The grid then never starts a second copy
       of a task to save time. It still runs a task again if the task's machine is lost.
@@ -97,8 +101,8 @@ def options(
       model. After a failure it is just constructed again, and its calls aren't repeated.
 
     Raises `ValueError` if `retries` is negative, `cpus` is below 1, `task_timeout` is not positive,
-    `memory` is not a positive size, or `gpus` is neither a whole number from 0 to 64 nor between 0
-    and 1.
+    `memory` or `gpu_memory` is not a positive size, or `gpus` is neither a whole number from 0 to
+    64 nor between 0 and 1.
     """
     if retries is not None and retries < 0:
         raise ValueError(f"retries must be 0 or more, not {retries}")
@@ -108,11 +112,9 @@ def options(
         raise ValueError(f"cpus must be 1 or more, not {cpus}")
     if isinstance(tags, str):
         tags = (tags,)
-    memory_bytes = parse_size(memory) if isinstance(memory, str) else memory
-    if memory_bytes is not None and memory_bytes <= 0:
-        raise ValueError(f"memory must be more than 0 bytes, not {memory}")
-    if problem := too_little_memory(memory_bytes, f"memory={memory!r}"):
-        warn(problem)
+    memory_bytes = _checked_size("memory", memory)
+    if gpu_bytes := _checked_size("gpu_memory", gpu_memory):
+        tags = (*tags, *gpu_memory_tags(int(gpu_bytes)))
     if gpus is not None:
         gpus = checked_gpus(gpus)
     call_options = Options(
@@ -121,6 +123,16 @@ def options(
     if stateless:
         call_options._stateless = True
     return call_options
+
+
+def _checked_size(option: str, size: int | str | None) -> int | None:
+    """Return an option's size in bytes. Raises ValueError, and warns if a unit seems missing."""
+    size_bytes = parse_size(size) if isinstance(size, str) else size
+    if size_bytes is not None and size_bytes <= 0:
+        raise ValueError(f"{option} must be more than 0 bytes, not {size}")
+    if problem := too_little_memory(size_bytes, f"{option}={size!r}"):
+        warn(problem)
+    return size_bytes
 
 
 def put(obj: T) -> Ref[T]:

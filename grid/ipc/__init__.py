@@ -32,6 +32,7 @@ Other shared code:
 
 - `errors.py` has the base class of errors that are reported to users.
 - `phrases.py` formats lists, counts, sizes, durations and progress for a message.
+- `gpu_memory.py` expresses amounts of GPU memory as tags.
 - `secrets.py` lists the secrets that are stored on this machine.
 - `thread_variables.py` names the variables that limit the threads of numerical libraries.
 - `sql_parser.py` names the tested version of sqlglot.

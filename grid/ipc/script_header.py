@@ -52,6 +52,7 @@ OPTIONS: dict[str, Any] = {
     "cpus": Annotated[int, msgspec.Meta(ge=1, le=4096)],
     "memory": Annotated[int, msgspec.Meta(gt=0)] | str,
     "gpus": float,
+    "gpu-memory": Annotated[int, msgspec.Meta(gt=0)] | str,
     "priority": Annotated[int, msgspec.Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)],
     "tags": _TEXTS,
     "output": str,
@@ -175,7 +176,7 @@ def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
             checked_gpus(value)
         if OPTIONS[key] is _TEXTS or key == "env":
             value = [value] if isinstance(value, str) else value
-        elif key == "memory" and isinstance(value, str):
+        elif key.endswith("memory") and isinstance(value, str):
             value = parse_size(value)
         elif OPTIONS[key] is _SECONDS and isinstance(value, str):
             value = parse_duration(value)

@@ -44,6 +44,7 @@ from typing import Any
 import msgspec
 
 from grid import msgpack
+from grid.ipc import gpu_memory
 from grid.ipc.frames import Buffer as Buffer
 
 INLINE_BYTES_MAX = 1 << 20
@@ -129,6 +130,14 @@ LONG_RUN_S = 600.0
 """A program that loses this much work is told of `--resumable`."""
 WROTE_FILES_FD = 6
 """A `Print` with this value and no text says that a long command has written files."""
+UNUSED_GPU_FD, RETURNED_GPU_FD = 7, 8
+"""These values mark the notices that a task hasn't used its GPU, and that a machine has taken a GPU
+back.
+"""
+MACHINE_NOTICES = FEWER_TASKS_FD, STOPPED_TASKS_FD, WAITING_TASKS_FD, RETURNED_GPU_FD
+"""The notices that are shown once for each machine."""
+UNUSED_GPU_KEY = "unused GPU"
+"""The key in a job's log that limits the warnings about unused GPUs to one."""
 RESERVED_BYTES = 1 << 44
 """The amount that is added to a task's memory limit when the kernel enforces the limit.
 
@@ -174,6 +183,11 @@ class Options(Message, frozen=True):
     """The key of the executor that makes the calls. Only the caller's own process uses it."""
     per_machine: tuple[int, int] | None = None
     """For a process pool under `--as-is`: (its number, the most calls that one machine runs)."""
+
+    @property
+    def asks_for_gpus(self) -> bool:
+        """True if the tasks need GPUs whatever the job's default is."""
+        return bool(self.gpus or (self.tags and gpu_memory.need_in(self.tags)))
 
     def __reduce__(self) -> tuple[Any, ...]:
         # A task's function may refer to the result of `grid.options`, and be unpickled by a release

@@ -23,6 +23,7 @@ also answers the user's commands. A *blob* is a stored file that is named by its
 - `rest/` stops the work of a machine that is paused, in use, or about to be taken away.
 - `members/` joins a grid, and invites, renews and revokes its members.
 - `usage/` counts the work that this machine does for each owner, and `owners.py` labels owners.
+- `gpus/` watches who uses the GPUs that this machine offers.
 - `offered.py` describes the settings that can change while the peer runs.
 - `notification.py` is the file that holds the command of `grid submit --notify`.
 - `reuse/` prepares a job that takes an earlier job's results.

@@ -248,7 +248,7 @@ def _defaults(options: dict[str, Any]) -> StageOptions:
         task_timeout_s=options.get("task-timeout", 0.0),
         cpus=options.get("cpus", 1),
         memory_bytes=options.get("memory", 0),
-        gpus=options.get("gpus", 0.0),
+        gpus=options.get("gpus", float("gpu-memory" in options)),
     )
 
 

@@ -185,6 +185,8 @@ class JoinOptions(msgspec.Struct, frozen=True):
     tags: tuple[str, ...] | None = None
     gpus: str | None = None
     """The value of `--gpus` as it was typed, so that "all" is resolved again at each start."""
+    yields_gpus: bool | None = None
+    """False if jobs get a GPU even while a program outside the grid computes on it."""
     shares: tuple[str, ...] | None = None
     """The folders that sandboxed jobs may access, each as PATH (read-only) or PATH:rw."""
     name: str | None = None
@@ -246,6 +248,7 @@ SAVED = (
     "relay",
     "relay_bytes_per_s",
     "when_idle",
+    "yields_gpus",
     "hours",
     "metrics",
 )

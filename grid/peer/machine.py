@@ -20,6 +20,7 @@ import trio
 from dht.node import Node
 from grid.peer.control import Control
 from grid.peer.home import Home
+from grid.platform import nvidia
 from grid.platform.activity import Activity, observe
 from grid.platform.resources import Counters, machine_counters
 from grid.storage.blobs.disk import Disk, RealDisk
@@ -42,6 +43,10 @@ class Machine:
     async def activity(self, within_s: float) -> Activity:
         """Return whether the machine was used within this time, and whether it is on battery."""
         return await trio.to_thread.run_sync(observe, within_s, abandon_on_cancel=True)
+
+    async def gpus(self) -> tuple[nvidia.Card, ...] | None:
+        """Return a new reading of the GPUs, or None if their driver doesn't give one in time."""
+        return await trio.to_thread.run_sync(nvidia.read, abandon_on_cancel=True)
 
     def counters(self, home: Home) -> Counters:
         """Return the processor time that the machine has used, its memory and its free disk."""

@@ -262,6 +262,7 @@ class Peer:
         await leadership.rest_controller.start(
             leaving.hand_over_files, leaving.leave, self.stop.cancel
         )
+        await parts.monitor.read(local.slots.gpus.devices)
         await nursery.start(leadership.replicas.run)
         self.router.ready.set()
         wiring.start(net.supervisor)

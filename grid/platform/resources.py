@@ -136,6 +136,23 @@ def parent_of(pid: int) -> int:
     return 0
 
 
+def lineage(pid: int) -> list[int]:
+    """Return a process and its ancestors, as far as they are visible, or [] if it doesn't exist."""
+    if pid <= 0:
+        return []
+    try:
+        os.kill(pid, 0)
+    # Another user's process exists even if /proc hides it.
+    except PermissionError:
+        pass
+    except (ProcessLookupError, OverflowError):
+        return []
+    line = [pid]
+    while len(line) < PROCESSES_MAX and (pid := parent_of(pid)):
+        line.append(pid)
+    return line
+
+
 def own_bytes(pid: int) -> int:
     """Return the resident memory of one process. Mapped files are excluded if the system reports
     them separately.

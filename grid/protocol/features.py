@@ -123,6 +123,9 @@ MODELS: Final = "models"
 GPUS: Final = "gpus"
 """A call of the job asks for GPUs."""
 
+GPU_MEMORY: Final = "gpu-memory"
+"""The job has `--gpu-memory`, whose tag its leader must understand. See `grid.ipc.gpu_memory`."""
+
 ACTORS: Final = "actors"
 """The job has actors."""
 
@@ -182,6 +185,7 @@ SUPPORTED: Final = (
     MODULE_DIFFS,
     ORDERLY,
     RESUMABLE,
+    GPU_MEMORY,
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),
     *("libraries", "reuse", "setup", "slurm-signal", "sql-guards", "warnings", "wheels"),

@@ -22,8 +22,19 @@ TEXT_CHARS_MAX: Final = 200
 
 Amount = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 Part = Annotated[float, msgspec.Meta(ge=0, le=1 << 36)]
+Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
 Id = Annotated[bytes, msgspec.Meta(max_length=32)]
 Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
+
+
+class DeviceUse(codec.Struct, frozen=True):
+    """The use of one GPU by the grid's processes, and by all others on its machine."""
+
+    grid_bytes: Amount = 0
+    owner_bytes: Amount = 0
+    grid_utilization: Share | None = None
+    """The share of time for which it worked for the grid, or None if the driver doesn't say."""
+    owner_utilization: Share | None = None
 
 
 class Device(codec.Struct, frozen=True):
@@ -33,6 +44,10 @@ class Device(codec.Struct, frozen=True):
     """The device, as CUDA_VISIBLE_DEVICES names it."""
     name: Text = ""
     memory_bytes: Amount = 0
+    use: DeviceUse | None = None
+    """Its current use, or None if the driver doesn't tell it. It is None before 0.13.0."""
+    withheld_because: Text = ""
+    """The reason why some or all jobs don't get it, as words that follow its name, or ""."""
 
 
 class Holder(codec.Struct, frozen=True):
@@ -57,13 +72,13 @@ class Holder(codec.Struct, frozen=True):
 class Load(codec.Struct, frozen=True):
     """The use of a machine's cores and memory by all its programs, and its peer's traffic."""
 
-    cpu: Annotated[float, msgspec.Meta(ge=0, le=1)]
+    cpu: Share
     """The share of time for which the cores were busy."""
     memory_used: Amount
     memory_total: Amount
     sent_bytes_per_s: Amount
     received_bytes_per_s: Amount
-    grid_cpu: Annotated[float, msgspec.Meta(ge=0, le=1)] | None = None
+    grid_cpu: Share | None = None
     """The part of `cpu` that the peer and its descendants have used."""
     disk_free: Amount | None = None
 

@@ -10,6 +10,7 @@ from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
+from grid.ipc import gpu_memory
 from grid.ipc.units import GPUS_MAX as GPUS_MAX
 
 Gpus: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=GPUS_MAX)]
@@ -39,7 +40,11 @@ class Resources(NamedTuple):
         Cores are never lacking. A task that asks for more than the machine has takes all of them.
         """
         if not self.tags.issuperset(needs.tags):
-            return "tags"
+            if not self.tags.issuperset(gpu_memory.other_tags(needs.tags)):
+                return "tags"
+            need_bytes = gpu_memory.need_in(needs.tags)
+            if needs.gpus > sum(size >= need_bytes for size in gpu_memory.sizes_in(self.tags)):
+                return "gpus"
         if needs.gpus > self.gpus:
             return "gpus"
         if 0 < self.memory_bytes < needs.memory_bytes:

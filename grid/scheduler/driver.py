@@ -115,6 +115,7 @@ async def serve_driver(
         actors=scheduler.actors,
     )
     is_clean = False
+    began_s = trio.current_time()
     try:
         async for message, data in driver.frames:
             # A script is *independent* until it sends a request that enters the job's log. Until
@@ -151,6 +152,12 @@ async def serve_driver(
                 case _:
                     producer.handle(message, data)
         is_clean = True
+        if (
+            script is not None
+            and script.is_independent
+            and not (script.is_stopped or driver.status)
+        ):
+            await _check_gpu_use(place, scheduler, trio.current_time() - began_s)
     except (RefusedError, ValueError) as error:
         driver.kill("protocol")
         return f"the driver broke the protocol: {error}. {PROTOCOL_HINT}"
@@ -171,6 +178,15 @@ async def serve_driver(
         if driver.why == "protocol"
         else ""
     )
+
+
+async def _check_gpu_use(place: Workspace, scheduler: Scheduler, program_s: float) -> None:
+    """Warn if a queued script has ended without using the GPUs that were reserved for it."""
+    slots = place.runner.slots
+    lease = slots.reservations.lease_of(place.job)
+    observer = slots.gpus.observer
+    if lease and observer and (warning := await observer.verdict(lease, program_s)):
+        scheduler.recorder.tell(wire.UNUSED_GPU_KEY, warning)
 
 
 def _arguments(

@@ -17,10 +17,11 @@ from typing import Final, TypeAlias
 
 from dht.core.callbacks import NameOf, PeerPredicate
 from dht.core.identity import PeerId, short_id
+from grid.ipc import gpu_memory
 from grid.ipc.answers.jobs import Holding, Reason
-from grid.ipc.phrases import format_duration, format_limit, plural, series
+from grid.ipc.phrases import format_duration, format_limit, format_size, plural, series
 from grid.protocol.job import JobId, JobSpec
-from grid.protocol.occupancy import Holder, Occupancy
+from grid.protocol.occupancy import DeviceUse, Holder, Occupancy
 from grid.protocol.resources import Resources
 
 NAMED_MAX: Final = 3
@@ -155,6 +156,22 @@ class Machines:
             reasons.append(Reason("resting", f"{self.names(group)} {rests}: {why}"))
         return reasons
 
+    def why_withheld(self, needs: Resources) -> list[Reason]:
+        """Return a reason for each suitable GPU that programs outside the grid keep from a task."""
+        need_bytes = gpu_memory.need_in(needs.tags)
+        texts = []
+        for peer in self.suitable(needs) if needs.gpus else ():
+            occupancy = self.occupancies[peer]
+            for device in occupancy.gpus if occupancy else ():
+                where = f"GPU {device.id} on {self.name(peer)}"
+                use = device.use or DeviceUse()
+                free_bytes = device.memory_bytes - use.owner_bytes - use.grid_bytes
+                if device.withheld_because:
+                    texts.append(f"{where} {device.withheld_because}")
+                elif free_bytes < need_bytes <= device.memory_bytes:
+                    texts.append(f"{where} has only {format_size(max(0, free_bytes))} free")
+        return [Reason("gpu-in-use", text) for text in texts[:LINES_MAX]]
+
     def _holders(self, peers: Iterable[PeerId]) -> list[tuple[PeerId, Holder]]:
         """Return a pair for each job on each of these peers: the peer, and the job's use of it."""
         return [
@@ -231,9 +248,11 @@ class Machines:
 
 def in_words(needs: Resources) -> str:
     """Describe needs other than slots, as in "the tag big, 2 GPUs and 512 MiB of memory"."""
-    words = [f"the tag {tag}" for tag in sorted(needs.tags)]
+    words = [f"the tag {tag}" for tag in sorted(gpu_memory.other_tags(needs.tags))]
     if needs.gpus:
-        words.append(plural(needs.gpus, "GPU"))
+        gpu_bytes = gpu_memory.need_in(needs.tags)
+        size = f" of at least {format_limit(gpu_bytes)}" if gpu_bytes else ""
+        words.append(plural(needs.gpus, "GPU") + size)
     if needs.memory_bytes:
         words.append(f"{format_limit(needs.memory_bytes)} of memory")
     return series(words)
@@ -241,13 +260,18 @@ def in_words(needs: Resources) -> str:
 
 def _parts(needs: Resources) -> list[Resources]:
     """Split needs other than slots into needs of one thing each."""
-    parts = [Resources(tags=frozenset({tag})) for tag in sorted(needs.tags)]
-    parts += [Resources(gpus=needs.gpus), Resources(memory_bytes=needs.memory_bytes)]
+    tags = gpu_memory.other_tags(needs.tags)
+    parts = [Resources(tags=frozenset({tag})) for tag in sorted(tags)]
+    if needs.gpus:
+        parts.append(Resources(gpus=needs.gpus, tags=needs.tags.difference(tags)))
+    parts.append(Resources(memory_bytes=needs.memory_bytes))
     return [part for part in parts if part != NOTHING]
 
 
 def _remedy(part: Resources) -> str:
     """Return a sentence that says how to provide the one thing that `part` needs."""
+    if part.gpus and part.tags:
+        return "Ask for less with --gpu-memory, or on a machine with such GPUs: grid set --gpus all"
     if part.gpus:
         return "On a machine with GPUs, type: grid set --gpus all"
     if part.memory_bytes:

@@ -41,7 +41,7 @@ from weakref import WeakValueDictionary
 import msgspec
 from blake3 import blake3
 
-from grid.ipc import wire
+from grid.ipc import gpu_memory, wire
 from grid.protocol import codec, limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.resources import GPUS_MAX
@@ -561,6 +561,9 @@ def merged(
     gpus = options.gpus
     if gpus is None:
         gpus = 0.0 if nested else defaults.gpus
+        # A call that asks only for GPU memory needs a GPU.
+        if not gpus and gpu_memory.need_in(options.tags):
+            gpus = 1.0
     retries = defaults.retries if options.retries is None else max(0, options.retries)
     timeout_s = defaults.task_timeout_s
     if options.task_timeout_s is not None:
@@ -569,13 +572,16 @@ def merged(
     memory_bytes = defaults.memory_bytes
     if options.memory_bytes is not None:
         memory_bytes = max(0, options.memory_bytes)
-    tags = tuple(sorted({*defaults.tags, *options.tags}))
+    tags = {*defaults.tags, *options.tags}
+    # On a local grid, which has a lower `gpus_max`, a task takes whatever GPUs there are.
+    gpu_bytes = gpu_memory.need_in(options.tags) or gpu_memory.need_in(defaults.tags)
+    gpu_tags = gpu_memory.needed(gpu_bytes) if gpus > 0 and gpus_max == GPUS_MAX else ()
     return StageOptions(
         retries=retries,
         task_timeout_s=timeout_s,
         cpus=cpus,
         memory_bytes=memory_bytes,
-        tags=tags,
+        tags=tuple(sorted([*gpu_memory.other_tags(tags), *gpu_tags])),
         pure=options.pure,
         per_machine=options.per_machine,
         gpus=min(gpus, float(gpus_max)) if gpus > 0 else 0.0,

@@ -374,14 +374,13 @@ class Scheduler(Dispatcher):
 
     def print_from(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
         """Take the output that task `index` of `stage` wrote on `peer`."""
-        # The values of `fd` in this range are no real file descriptors. They mark a machine's
-        # notices that it is short of memory or has too many waiting tasks. `recorder.keeps` is True
-        # if the job has a log. `tell` then adds the text to the script's stderr, once per job for
-        # each key. The key is never shown, and begins with "memory" for all of these notices. Its
-        # `fd` and `peer` let each machine give each kind of notice once.
-        if wire.FEWER_TASKS_FD <= fd <= wire.WAITING_TASKS_FD and self.recorder.keeps:
+        # The values of `fd` above 2 are no real file descriptors, but mark a machine's notices. If
+        # the job has a log (`keeps`), `tell` adds the text to the script's stderr, once for each
+        # key. For compatibility with older logs, each machine's keys begin with "memory".
+        if fd in (*wire.MACHINE_NOTICES, wire.UNUSED_GPU_FD) and self.recorder.keeps:
             text = data[: limits.TEXT_MAX].decode(errors="replace").removeprefix("grid: ")
-            self.recorder.tell(f"memory {fd} {peer.hex()}", "".join(filter(str.isprintable, text)))
+            key = f"memory {fd} {peer.hex()}" if fd in wire.MACHINE_NOTICES else wire.UNUSED_GPU_KEY
+            self.recorder.tell(key, "".join(filter(str.isprintable, text)))
         elif fd == wire.WROTE_FILES_FD:
             self.hooks.wrote_files((stage, index))
         elif not self.gate.intercepts_print(data):

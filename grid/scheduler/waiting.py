@@ -243,9 +243,12 @@ def _queued_reasons(
         yield _reason_with_count(code, tasks, one, many)
     if machines is not None:
         queued_needs = [needs for needs, _ in tasks_by_needs][:PEERS_MAX]
-        # Say why no machine suits a need. The dictionary removes reasons that have the same text.
+        # Say why no machine suits a need, or its GPUs are withheld. The dictionary removes reasons
+        # that have the same text.
         yield from {
-            reason.text: reason for needs in queued_needs for reason in machines.why_none(needs)
+            reason.text: reason
+            for needs in queued_needs
+            for reason in (*machines.why_none(needs), *machines.why_withheld(needs))
         }.values()
         # Then say who occupies the machines that would suit, and those on which tasks of this job
         # are queued already (`queuing`).

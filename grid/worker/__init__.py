@@ -21,6 +21,7 @@ the submitted calls of one function. A *blob* is a file that is named by the has
   holds the state of one worker.
 - `slots.py` shares the machine's capacity between owners and jobs, by the rules in `sharing/`.
 - `gpu_devices.py` finds the GPUs that the machine offers, and tells each process its own.
+- `gpu_trials.py` tries those GPUs for `grid doctor --gpu`.
 - `thread_limits.py` tells a command's or a queued script's libraries how many cores it has.
 - `task_queue.py` is a job's queue, and `pace.py` decides how many tasks a worker gets at once.
 - `segment_store.py`, `segments.py` and `fetches.py` hold and download the tasks' functions and

@@ -8,10 +8,14 @@ valid and `--gpus 1` is an error. A saved list thus never comes to mean other de
 CUDA numbers the fastest GPU 0 by default, whereas NVML and nvidia-smi go by PCI address. Numbers in
 the owner's variable must keep the meaning that they have for the owner's programs. Without that
 variable, we use the numbers of nvidia-smi, and tell tasks to do so too (see `_order`).
+
+CUDA's numbers also skip a GPU that is lost, and one that has MIG partitions. On a machine with such
+a GPU, the offer keeps the numbers of nvidia-smi, and tasks get UUIDs (see `cuda_name`).
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import re
@@ -20,7 +24,7 @@ from typing import TYPE_CHECKING, Final
 from grid.ipc.control_client import ControlError
 from grid.platform import nvidia
 from grid.protocol.resources import GPUS_MAX
-from grid.worker.sharing.gpus import Gpus
+from grid.worker.sharing.gpus import LOST, Gpus
 
 if TYPE_CHECKING:
     from grid.ipc.answers.machines import Check
@@ -34,7 +38,7 @@ def parse_gpus(text: str) -> tuple[str, ...]:
 
     A list is believed unless NVML or this process's CUDA_VISIBLE_DEVICES contradicts it. Raises
     ControlError if it does, if `text` is malformed, or if "all" finds no GPU. This function may
-    block for seconds (see `nvidia.cards`).
+    block for seconds (see `nvidia.read`).
     """
     if text == "none":
         return ()
@@ -45,12 +49,13 @@ def parse_gpus(text: str) -> tuple[str, ...]:
             f"--gpus {text!r} is not a list of GPUs",
             "give their numbers or UUIDs, such as --gpus 0,1, or all or none",
         )
+    nvidia.read()
     if text == "all":
-        if not (devices := available()):
+        if not (devices := _available()):
             raise ControlError("usage", f"--gpus all finds no GPU, because {_known()}", _hint())
     else:
         devices = tuple(map(_resolve, words))
-    if len(set(devices)) < len(devices):
+    if len(set(map(cuda_name, devices))) < len(devices):
         raise ControlError("usage", f"--gpus {text} names a GPU twice", "name each GPU once")
     if len(devices) > GPUS_MAX:
         raise ControlError(
@@ -59,25 +64,72 @@ def parse_gpus(text: str) -> tuple[str, ...]:
     return devices
 
 
+def still_offered(text: str) -> tuple[str, ...]:
+    """Do what `parse_gpus` does for a saved value, but leave out the GPUs that are lost."""
+    try:
+        return parse_gpus(text)
+    except ControlError:
+        if not any(card.is_lost for card in nvidia.cards() or ()):
+            raise
+        devices: list[str] = []
+        for word in text.split(","):
+            with contextlib.suppress(ControlError):
+                devices.append(_resolve(word.strip()))
+        if not devices:
+            raise
+        return tuple(devices)
+
+
 def available() -> tuple[str, ...] | None:
-    """Return the devices that this process may use, or None if there is no way to know."""
+    """Return the devices that this process may use, or None if there is no way to know.
+
+    This function may block for seconds.
+    """
+    nvidia.read()
+    return _available()
+
+
+def _available() -> tuple[str, ...] | None:
     if (visible_devices := os.environ.get(nvidia.VISIBLE)) is not None:
         # CUDA ignores an invalid entry, such as -1, and all entries after it.
         words = (word.strip() for word in visible_devices.split(","))
         return tuple(dict.fromkeys(itertools.takewhile(_may_exist, words)))
-    cards = nvidia.cards()
-    return None if cards is None else tuple(map(str, range(len(cards))))
+    if (cards := nvidia.cards()) is None:
+        return None
+    devices = []
+    for number, card in enumerate(cards):
+        if not card.is_lost:
+            devices += [partition.uuid for partition in card.partitions] or [str(number)]
+    return tuple(devices)
 
 
 def card_of(device: str) -> nvidia.Card | None:
-    """Return the name and memory of a device, or None if NVML can't tell which GPU it is."""
+    """Return the last reading of a device, or None if NVML can't tell which GPU it is.
+
+    A GPU that has partitions stands for the first of them, which is what CUDA gives a process.
+    """
     cards = nvidia.cards() or ()
-    if not device.isdecimal():
-        matching_cards = [card for card in cards if card.uuid.startswith(device)]
-        return matching_cards[0] if len(matching_cards) == 1 else None
-    # GPUs of one model are equally fast, so CUDA leaves them in the order of their addresses.
-    is_nvml_order = _order() == nvidia.BY_BUS or len({card.name for card in cards}) == 1
-    return cards[int(device)] if is_nvml_order and int(device) < len(cards) else None
+    if device.isdecimal():
+        # GPUs of one model are equally fast, so CUDA leaves them in the order of their addresses.
+        is_nvml_order = _order() == nvidia.BY_BUS or len({card.name for card in cards}) == 1
+        may_skip = nvidia.VISIBLE in os.environ and _has_gaps(cards)
+        matching = [*cards[int(device) :][:1]] if is_nvml_order and not may_skip else []
+    else:
+        candidates = (each for card in cards for each in (card, *card.partitions))
+        matching = [card for card in candidates if card.uuid.startswith(device)]
+    if len(matching) != 1:
+        return None
+    return (matching[0].partitions or matching)[0]
+
+
+def cuda_name(device: str) -> str:
+    """Return the name by which CUDA knows an offered device."""
+    card = card_of(device)
+    return card.uuid if card and card.uuid and _has_gaps(nvidia.cards() or ()) else device
+
+
+def _has_gaps(cards: tuple[nvidia.Card, ...]) -> bool:
+    return any(card.is_lost or card.partitions for card in cards)
 
 
 def variables(gpus: Gpus, leased: tuple[str, ...], sees_all: bool) -> dict[str, str]:
@@ -91,7 +143,7 @@ def variables(gpus: Gpus, leased: tuple[str, ...], sees_all: bool) -> dict[str, 
     if not (leased or gpus.devices):
         return owner_variables()
     devices = leased or (gpus.devices if sees_all else ())
-    return {nvidia.VISIBLE: ",".join(devices), nvidia.ORDER: _order()}
+    return {nvidia.VISIBLE: ",".join(map(cuda_name, devices)), nvidia.ORDER: _order()}
 
 
 def owner_variables() -> dict[str, str]:
@@ -112,9 +164,8 @@ def checks(text: str | None, offered: tuple[str, ...] | None = None) -> list[Che
     def line(ok: bool | None, text: str, hint: str = "") -> list[Check]:
         return [Check("gpus", ok, text, hint)]
 
-    nvidia.cards.cache_clear()
     try:
-        devices = parse_gpus(",".join(offered or ()) or text or "none")
+        devices = offered or still_offered(text or "none")
     except ControlError as error:
         return line(None, error.message, error.hint)
     if not devices:
@@ -122,18 +173,35 @@ def checks(text: str | None, offered: tuple[str, ...] | None = None) -> list[Che
     if offered == ():
         hint = "grid set --restart"
         return line(None, "no GPU is offered, because none was found when the peer started", hint)
-    if nvidia.cards() is None:
+    if (cards := nvidia.read()) is None:
         return line(
             None,
             f"--gpus offers {','.join(devices)}, but NVIDIA's driver doesn't answer, "
             "so these GPUs may be missing",
             "nvidia-smi",
         )
-    labels = []
-    for device in devices:
-        card = card_of(device)
-        labels.append(f"{device} ({card.name})" if card else device)
-    return line(ok=True, text=f"offers {', '.join(labels)}")
+    lines = line(ok=True, text=f"offers {', '.join(map(label, devices))}")
+    for number, card in enumerate(cards):
+        if card.is_lost:
+            lines += line(None, f"GPU {number} {LOST}", "nvidia-smi")
+    if unknown := [device for device in devices if card_of(device) is None]:
+        lines += line(
+            None,
+            f"the driver doesn't say which GPU {unknown[0]} is, so the grid can't see who uses it",
+            f"start the peer without {nvidia.VISIBLE}, and choose GPUs with --gpus",
+        )
+    return lines
+
+
+def label(device: str) -> str:
+    """Return a device's id with what is known of it, as in "0 (NVIDIA A2, exclusive mode)"."""
+    card = card_of(device) or nvidia.Card("")
+    facts = [card.name] if card.name else []
+    if card.uuid.startswith("MIG-") and not device.startswith("MIG-"):
+        facts.append("only its first MIG partition")
+    if card.is_exclusive:
+        facts.append("exclusive mode")
+    return f"{device} ({', '.join(facts)})" if facts else device
 
 
 def _order() -> str:
@@ -153,14 +221,15 @@ def _may_exist(device: str) -> bool:
 
 def _resolve(word: str) -> str:
     """Return the name that `available` has for the device, so that no GPU gets two names."""
-    devices = available()
-    is_unlisted_partition = word.startswith("MIG-") and nvidia.VISIBLE not in os.environ
-    if devices is None or word in devices or is_unlisted_partition:
+    devices = _available()
+    card = card_of(word)
+    # The number of a GPU with partitions stays valid, and so does a partition that NVML hides.
+    is_partition = (card.uuid if card else word).startswith("MIG-")
+    if devices is None or word in devices or (is_partition and nvidia.VISIBLE not in os.environ):
         return word
-    if card := card_of(word):
-        for device in devices:
-            if card_of(device) == card:
-                return device
+    for device in devices:
+        if card and (other := card_of(device)) and other.uuid == card.uuid:
+            return device
     raise ControlError("usage", f"--gpus can't offer GPU {word}, because {_known()}", _hint())
 
 
@@ -168,13 +237,14 @@ def _known() -> str:
     """Say what is known about this machine's GPUs, as the end of an error message."""
     cards = nvidia.cards()
     facts = [] if cards is None else [f"NVIDIA's driver finds {len(cards)} on this machine"]
+    facts += [f"GPU {number} {LOST}" for number, card in enumerate(cards or ()) if card.is_lost]
     if (listed := os.environ.get(nvidia.VISIBLE)) is not None:
         facts.append(f"{nvidia.VISIBLE} is {listed!r}")
     return " and ".join(facts) or "NVIDIA's driver doesn't answer"
 
 
 def _hint() -> str:
-    if devices := available():
+    if devices := _available():
         return f"choose from --gpus {','.join(devices)}"
     if devices is None:
         return "check nvidia-smi, or list the GPUs yourself: --gpus 0,1"

@@ -44,7 +44,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from dht.core.rates import Buckets
-from grid.ipc import wire
+from grid.ipc import gpu_memory, wire
 from grid.ipc.ranges import RangeSet, StageTasks, TaskRange
 from grid.protocol import limits
 from grid.protocol.resources import Resources
@@ -60,6 +60,7 @@ from grid.worker.sandbox.visible import asks_for_gpu
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import HeldSegment, HeldStage, SegmentStore, forget_tasks
 from grid.worker.segments import Segment
+from grid.worker.sharing.gpus import Claim, Lease
 from grid.worker.sharing.turns import Demand, Party
 from grid.worker.slots import ONE_SLOT, Slots
 from grid.worker.supervisor import ServeRequest, WorkerSupervisor
@@ -235,7 +236,7 @@ class TaskRunner:
         output would not fit on its disk, and those that need a resource that it has stopped
         offering.
         """
-        offer = self.slots.offer
+        offer = self.offer
         works = [
             work
             for work in (*self.queue.ranges(), *self.fetches)
@@ -265,6 +266,11 @@ class TaskRunner:
         return stages
 
     # ---- current state ----
+
+    @property
+    def offer(self) -> Resources:
+        """The resources that this job can get on this machine, now or by waiting its turn."""
+        return self.slots.offer_to(self.party.owner)
 
     def held(self) -> StageTasks:
         """Return the ranges that this runner has not reported yet, by stage."""
@@ -417,7 +423,7 @@ class TaskRunner:
         return [
             Demand(self.party, needs, tasks)
             for needs, tasks in self._waiting().items()
-            if (needs == ONE_SLOT or self.slots.offer.covers(needs))
+            if (needs == ONE_SLOT or self.offer.covers(needs))
             and not (self.shunned and needs in self.shunned)
         ]
 
@@ -503,7 +509,7 @@ class TaskRunner:
         return (
             self._idle_worker(kind) is not None
             or self.supervisor.starting[kind] > demand.promised
-            or self.slots.gpus.has_room(kind.gpus)
+            or self.slots.gpus.has_room(Claim(self.party, kind.gpus, kind.gpu_bytes))
         )
 
     def keeps_gpus(self, demand: Demand) -> bool:
@@ -546,7 +552,8 @@ class TaskRunner:
         if not needs.gpus and not needs.tags:
             return PLAIN
         wants_gpu = bool(needs.gpus) or asks_for_gpu(needs.tags)
-        return WorkerKind(needs.gpus, self.separates_gpu_tasks and wants_gpu)
+        gpu_bytes = gpu_memory.need_in(needs.tags)
+        return WorkerKind(needs.gpus, self.separates_gpu_tasks and wants_gpu, gpu_bytes)
 
     def _cpus_of(self, stage: int) -> int:
         return min(self.store.stages[stage].needs.cpus, self.slots.total)
@@ -715,11 +722,13 @@ class TaskRunner:
     def stop_commands(self, *, keeps_output: bool) -> None:
         """Begin to stop the running commands, as the function `stop_commands` describes."""
         self.closed |= keeps_output
-        order = wire.Stop(keeps_output, stopping.grace_s(self.slots))
-        limit_s = stopping.limit_s(order, self.is_resumable)
         for worker in self.workers:
             if worker.bundles and not worker.gone:
-                stopping.stop(worker, order, limit_s, self._nursery)
+                self._stop_command(worker, keeps_output)
+
+    def _stop_command(self, worker: WorkerHandle, keeps_output: bool) -> None:
+        order = wire.Stop(keeps_output, stopping.grace_s(self.slots))
+        stopping.stop(worker, order, stopping.limit_s(order, self.is_resumable), self._nursery)
 
     def start_worker(self) -> None:
         """Start a worker without GPUs in the background, before any task needs it."""
@@ -770,7 +779,8 @@ class TaskRunner:
 
     def end_evicted_workers(self) -> None:
         """Kill the idle workers that may hold memory on a GPU that the owner has taken back, and
-        the workers that are stuck in a task which has been dropped.
+        the workers that are stuck in a task which has been dropped. Stop the commands that must
+        give a GPU back.
         """
         for worker in self.workers:
             bundle = worker.running
@@ -779,6 +789,19 @@ class TaskRunner:
                 worker.end("dropped")
             if worker.idle and worker.sees_gpus and self._has_stale_gpus(worker):
                 worker.end("idle")
+            elif worker.lease is not None and bundle and not worker.gone:
+                self._review_lease(worker, worker.lease)
+
+    def _review_lease(self, worker: WorkerHandle, lease: Lease) -> None:
+        """Deliver a busy worker's warning, and stop its command if that must give a GPU back."""
+        self.supervisor.warn_of_gpus(worker, lease.warning)
+        lease.warning = ""
+        gpus = self.slots.gpus
+        can_stop = self.runs_commands and (self.is_resumable or gpus.stops_all_programs)
+        if can_stop and (device := gpus.wanted_back(lease)):
+            text = f"stops a command, because GPU {device.id} {device.withheld_because}"
+            self.throttle.tell(worker, wire.RETURNED_GPU_FD, text)
+            self._stop_command(worker, keeps_output=False)
 
 
 async def stop_commands(runners: Iterable[TaskRunner], *, keeps_output: bool) -> None:

@@ -48,6 +48,7 @@ from typing import TYPE_CHECKING, Final, ParamSpec, Protocol, TypeAlias
 
 import trio
 
+from grid.ipc import gpu_memory
 from grid.platform import capacity
 from grid.protocol.messages import Ranges, Steal
 from grid.protocol.resources import UNLIMITED_BYTES, Resources
@@ -94,7 +95,7 @@ class Runner(Protocol):
       them out of turn.
     - `check_timeouts` kills overdue tasks, and returns True while any task has a time limit.
     - `held_s` is the longest time for which one of its workers has been busy without a break.
-    - `end_evicted_workers` kills idle workers on a GPU that is no longer offered, and workers that
+    - `end_evicted_workers` ends workers on a GPU that is no longer offered, and workers that
       are stuck in a task which has been dropped.
     """
 
@@ -102,6 +103,7 @@ class Runner(Protocol):
     workers: list[WorkerHandle]
     tracer: WorkerTracer
     throttle: Throttle
+    runs_commands: bool
 
     @property
     def busy(self) -> int: ...
@@ -161,7 +163,6 @@ class Slots:
         self._cores = capacity.cpus()
         self.memory_bytes = memory_bytes
         self.gpus = Gpus(gpus)
-        """Its `room` is the most GPUs that one task could get now, or once idle workers exit."""
         self.reservations = Reservations(self.gpus)
         self.meter = Meter()
         """Adds up the core-seconds and GPU-seconds that each job uses."""
@@ -203,10 +204,10 @@ class Slots:
 
     @property
     def tags(self) -> frozenset[str]:
-        """This machine's tags. They include "gpu" while it offers a GPU."""
-        if self.gpus.devices and not self._tags.issuperset([GPU_TAG]):
-            return self._tags | {GPU_TAG}
-        return self._tags
+        """This machine's tags. They include "gpu" while it offers a GPU, and its GPUs' sizes."""
+        if not self.gpus.devices:
+            return self._tags
+        return self._tags_with(each.memory_bytes for each in self.gpus.reports())
 
     @tags.setter
     def tags(self, tags: frozenset[str]) -> None:
@@ -216,6 +217,18 @@ class Slots:
     def offer(self) -> Resources:
         """The resources that this machine offers to tasks, including those in use."""
         return Resources(self.total, self.memory_bytes, len(self.gpus.devices), self.tags)
+
+    def offer_to(self, owner: bytes) -> Resources:
+        """Return `offer` without what programs outside the grid keep from an owner's jobs."""
+        if not self.gpus.conditions:
+            return self.offer
+        sizes = self.gpus.attainable(owner)
+        tags = self._tags_with(sizes) if self.gpus.devices else self._tags
+        return Resources(self.total, self.memory_bytes, len(sizes), tags)
+
+    def _tags_with(self, gpu_sizes: Iterable[int]) -> frozenset[str]:
+        automatic_tags = {GPU_TAG, *gpu_memory.offered(gpu_sizes)}
+        return self._tags if self._tags.issuperset(automatic_tags) else self._tags | automatic_tags
 
     @property
     def working(self) -> int:
@@ -249,7 +262,7 @@ class Slots:
         claimed = sum(self._promised.values()) + self._lent.only_to_tasks
         free_slots = 0 if self.draining else max(0, self.free - claimed)
         return Resources(
-            free_slots, UNLIMITED_BYTES if free_bytes is None else free_bytes, self.gpus.room
+            free_slots, UNLIMITED_BYTES if free_bytes is None else free_bytes, self.gpus.room()
         )
 
     @property
@@ -269,36 +282,37 @@ class Slots:
         kept = self._promised.get(party, 0) + self.reservations.held_by(party.job).cpus
         return 0 if self.draining else self.spare + kept
 
-    def request(self, job: bytes, epoch: int, slots: int, known_stages: Ranges = ()) -> Steal:
+    def request(self, party: Party, epoch: int, slots: int, known_stages: Ranges = ()) -> Steal:
         """Return the request with which this machine asks another for tasks to fill `slots`.
 
         `epoch` is the job's term of leadership. `known_stages` are the stages whose declarations
         this machine has, so that the reply can omit them.
         """
-        reserved = self.reservations.held_by(job)
+        reserved = self.reservations.held_by(party.job)
+        offer = self.offer_to(party.owner)
         free_bytes = self._free_memory_bytes()
         return Steal(
-            job,
+            party.job,
             epoch,
             slots,
-            tuple(sorted(self.tags)),
+            tuple(sorted(offer.tags)),
             known_stages,
             memory_bytes=self.memory_bytes,
-            gpus=len(self.gpus.devices),
-            free_gpus=max(self.gpus.room, reserved.gpus),
+            gpus=offer.gpus,
+            free_gpus=max(self.gpus.room(party.owner), reserved.gpus),
             free_memory_bytes=None if free_bytes is None else free_bytes + reserved.memory_bytes,
         )
 
-    def is_saving_for(self, needs: Resources) -> bool:
+    def is_saving_for(self, owner: bytes, needs: Resources) -> bool:
         """Return True if this machine could run a task with these needs, but must first gather
         more slots, GPUs or memory for it.
         """
-        if self.draining or not self.total or not self.offer.covers(needs):
+        if self.draining or not self.total or not self.offer_to(owner).covers(needs):
             return False
         free_bytes = self._free_memory_bytes()
         return (
             (self._is_holding_back and needs.cpus > self.free)
-            or needs.gpus > self.gpus.room
+            or needs.gpus > self.gpus.room(owner)
             or (free_bytes is not None and needs.memory_bytes > free_bytes)
         )
 
@@ -492,7 +506,8 @@ class Slots:
         runnable_parties = [demand.party for demand in queued if not room.shortage(demand.needs)]
         starved = {party for party in runnable_parties if not in_use[party].cpus}
         if not self.draining:
-            queued |= dict.fromkeys(self.reservations.demands(room, starved), self.reservations)
+            demands = self.reservations.demands(room, starved, self.offer_to)
+            queued |= dict.fromkeys(demands, self.reservations)
         return self.total + self._lent.to_tasks - self._held, room.memory_bytes
 
     def _open_bids(self, queued: Iterable[Demand], now_s: float) -> dict[Demand, Bid]:
@@ -615,15 +630,16 @@ class Slots:
             now_s = trio.current_time()
             if now_s - idle_checked_s >= IDLE_CHECK_S:
                 idle_checked_s = now_s
-                self._end_idle_workers(now_s)
+                self.evict(now_s)
                 # A bid that won a slot but brought no tasks stops competing for a few seconds at
                 # most. No event signals the end of that pause, and while only long tasks are
                 # running, nothing else would call `fill` to let the bid compete again.
                 self.fill()
 
-    def _end_idle_workers(self, now_s: float) -> None:
-        # This loop is kept out of its caller, which never returns. There, the loop variable would
-        # keep the last runner in memory, and with it the data of a job that may have ended.
+    def evict(self, now_s: float) -> None:
+        """End the workers that hold what they may not keep, and the surplus idle ones."""
+        # This loop is kept out of `_enforce_limits`, which never returns. There, the loop variable
+        # would keep the last runner in memory, and with it the data of a job that may have ended.
         for runner in self.runners:
             _guarded(runner, runner.end_evicted_workers)
         self._make_room(now_s)

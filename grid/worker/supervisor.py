@@ -41,7 +41,7 @@ from grid.worker.checkpoints import CheckpointCourier
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import SegmentStore, forget_tasks
-from grid.worker.sharing.gpus import Lease
+from grid.worker.sharing.gpus import Claim, Lease
 from grid.worker.sharing.turns import Party
 from grid.worker.slots import Slots
 from grid.worker.task_queue import TaskQueue
@@ -148,7 +148,8 @@ class WorkerSupervisor:
         """
         lease = None
         if kind.gpus:
-            lease = self._runner.slots.gpus.take(self._runner.party, kind.gpus, trio.current_time())
+            claim = Claim(self._runner.party, kind.gpus, kind.gpu_bytes)
+            lease = self._runner.slots.gpus.take(claim, trio.current_time())
             if lease is None:
                 return False
             self.leases.append(lease)
@@ -218,6 +219,8 @@ class WorkerSupervisor:
         self._runner.slots.fill()
         try:
             async for message, data in child.frames:
+                if worker.lease is not None:
+                    await self._check_gpu_use(worker, worker.lease, message)
                 # A disowned worker was killed, and even what it had already sent must not count.
                 if not worker.is_disowned:
                     self._handle(worker, message, data)
@@ -232,6 +235,24 @@ class WorkerSupervisor:
         self._handle_exit(worker)
         # If a requeued task has an unsent checkpoint, send it so that the next run begins there.
         self._runner.checkpoints.stop(worker, lambda: None, None)
+
+    async def _check_gpu_use(
+        self, worker: WorkerHandle, lease: Lease, report: wire.Message
+    ) -> None:
+        """Warn if a worker's first task has left its GPUs unused, before the job can end."""
+        observer = self._runner.slots.gpus.observer
+        # A task that fails has not got as far as its GPU, and the user has its error to read.
+        if isinstance(report, wire.Slow) and report.error:
+            lease.is_watched = False
+        elif isinstance(report, wire.Done) and observer:
+            program_s = report.elapsed_us / 1e6 if self._runner.runs_commands else None
+            self.warn_of_gpus(worker, await observer.verdict(lease, program_s))
+
+    def warn_of_gpus(self, worker: WorkerHandle, warning: str) -> None:
+        """Pass a warning about a busy worker's lease on to its job, unless it is empty."""
+        if warning and (bundle := worker.running):
+            notice = wire.Print(bundle.stage, bundle.at, wire.UNUSED_GPU_FD)
+            self._runner.scheduler.printed(notice, f"grid: {warning}\n".encode())
 
     # ---- messages from workers ----
 

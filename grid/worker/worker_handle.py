@@ -74,6 +74,8 @@ class WorkerKind(NamedTuple):
     """True if the worker has access to GPUs that the job's other processes lack. If the job is
     sandboxed, the worker runs in a second sandbox, which has the devices.
     """
+    gpu_bytes: int = 0
+    """The memory that the worker has asked for on each of its GPUs."""
 
 
 PLAIN: Final = WorkerKind()

@@ -59,6 +59,7 @@ class SimChild:
         self.name = ""
         """The name of that job."""
         self.devices: tuple[str, ...] = ()
+        self.cuda_devices: list[str] = []
         """The GPUs that the child may use."""
         self.rng = rng
         self.slowness = slowness

@@ -17,6 +17,7 @@ from grid.peer.members.inventory import Inventory
 from grid.peer.members.profile import Profile
 from grid.platform.nvidia import Card
 from grid.protocol import features
+from grid.worker import gpu_devices
 from grid.worker.processes.environment import python_minor
 from simulations import programs, world
 from simulations.doubles.session import segment
@@ -81,7 +82,12 @@ def play(monkeypatch):
     monkeypatch.setitem(programs.PROGRAMS, "endless", endless)
     # That check of the GPUs' leases knows only the jobs of a scenario's file.
     monkeypatch.setattr(Host, "_check_gpus", lambda host: None)
-    monkeypatch.setattr(inventory, "card_of", {"0": Card("GPU-0", "NVIDIA A2", 16 * GIB)}.get)
+    monkeypatch.setattr(gpu_devices, "card_of", {"0": Card("GPU-0", "NVIDIA A2", 16 * GIB)}.get)
+
+    async def no_other_gpus(host):
+        return ()
+
+    monkeypatch.setattr(Host, "gpus", no_other_gpus)
 
     def play(plot, peers=3, old="", dht=False):
         def describe(profile):
@@ -210,7 +216,8 @@ def test_gpus_and_their_holder_are_seen_through_a_relay(play, monkeypatch):
         assert held[1].startswith("train has held 1 slot and 0.75 GPUs on h1 for")
         row = await test_links.row(laptop, desk)
         assert (row["link"], row["tags"], row["gpus_busy"]) == ("relayed", ["big", "gpu"], 0.75)
-        assert row["gpus"] == [{"id": "0", "name": "NVIDIA A2", "memory_bytes": 16 * GIB}]
+        (gpu,) = row["gpus"]
+        assert (gpu["id"], gpu["name"], gpu["memory_bytes"]) == ("0", "NVIDIA A2", 16 * GIB)
         assert row["memory_bytes"] == slots_of(desk).memory_bytes == 3 * GIB
         assert await laptop.peer.inventory.count_slots() == (6, "")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -28,7 +28,7 @@ TWO = ["Slow", "Fast"]
 
 
 @pytest.fixture
-def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
+def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
     """A function that sets the models of the GPUs (None for no driver) and the owner's variable."""
 
     def install(names: list[str] | None, visible: str | None = None) -> None:
@@ -36,7 +36,13 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
             if names is None:
                 raise pynvml.NVMLError(pynvml.NVML_ERROR_LIBRARY_NOT_FOUND)
 
+        def unsupported(*_: object) -> None:
+            raise pynvml.NVMLError(pynvml.NVML_ERROR_NOT_SUPPORTED)
+
         models = names or []
+        for name in dir(pynvml):
+            if name.startswith("nvmlDeviceGet"):
+                monkeypatch.setattr(pynvml, name, unsupported)
         for name, function in {
             "nvmlInit": init,
             "nvmlShutdown": lambda: None,
@@ -44,17 +50,19 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
             "nvmlDeviceGetHandleByIndex": lambda index: index,
             "nvmlDeviceGetName": lambda index: models[index],
             "nvmlDeviceGetUUID": lambda index: f"GPU-a{index}-ff",
-            "nvmlDeviceGetMemoryInfo": lambda index: SimpleNamespace(total=(index + 1) << 30),
+            "nvmlDeviceGetMemoryInfo": lambda index: SimpleNamespace(
+                total=(index + 1) << 30, used=0
+            ),
         }.items():
             monkeypatch.setattr(pynvml, name, function)
         monkeypatch.delenv(nvidia.ORDER, raising=False)
         monkeypatch.delenv(nvidia.VISIBLE, raising=False)
         if visible is not None:
             monkeypatch.setenv(nvidia.VISIBLE, visible)
-        nvidia.cards.cache_clear()
+        monkeypatch.setattr(nvidia, "_latest", None)
+        nvidia.read()
 
-    yield install
-    nvidia.cards.cache_clear()
+    return install
 
 
 @pytest.mark.parametrize(
@@ -105,7 +113,7 @@ def test_wrong_offer_is_refused(
 
 def test_numbers_mean_the_same_to_nvml_and_to_tasks(machine: Machine) -> None:
     machine(TWO)
-    assert card_of("1") == ("GPU-a1-ff", "Fast", 2 << 30)
+    assert card_of("1")[:3] == ("GPU-a1-ff", "Fast", 2 << 30)
     assert variables(Gpus("01"), ("1",), sees_all=True) == {
         nvidia.VISIBLE: "1",
         nvidia.ORDER: "PCI_BUS_ID",
@@ -118,7 +126,7 @@ def test_numbers_in_the_owners_variable_keep_their_meaning(machine: Machine) -> 
     assert variables(Gpus("0"), ("0",), sees_all=True)[nvidia.ORDER] == "FASTEST_FIRST"
     assert variables(Gpus(), (), sees_all=True) == {nvidia.VISIBLE: "0"}
     machine(["Same", "Same"], "1")
-    assert card_of("1") == ("GPU-a1-ff", "Same", 2 << 30)
+    assert card_of("1")[:3] == ("GPU-a1-ff", "Same", 2 << 30)
 
 
 def test_service_keeps_the_owners_variable(machine: Machine, tmp_path: Path) -> None:

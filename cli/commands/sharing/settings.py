@@ -79,6 +79,7 @@ def _as_typed(duration_s: float) -> str:
 SETTINGS = {
     "name": Setting("name", ""),
     "when-idle": Setting("when_idle", "no", _yes),
+    "yield-gpus": Setting("yields_gpus", "yes", _yes),
     "hours": Setting("hours", "off"),
     "share": Setting("shares", "none", " ".join),
     "allow-network": Setting("allow_network", "no", _yes),
@@ -248,7 +249,7 @@ def _port(address: str | None) -> int | None:
 
 def _without_peer(home: Home, given: JoinOptions) -> Offer:
     """Save the given options, and return the values with which the next peer will start."""
-    from grid.worker.gpu_devices import parse_gpus
+    from grid.worker.gpu_devices import still_offered
 
     if given != JoinOptions():
         checked_gpus(given.gpus)
@@ -260,7 +261,7 @@ def _without_peer(home: Home, given: JoinOptions) -> Offer:
     devices: tuple[str, ...] = ()
     # A peer starts without GPUs if the saved ones are gone.
     with suppress(ControlError):
-        devices = parse_gpus(options.gpus or "none")
+        devices = still_offered(options.gpus or "none")
     return describe(options, devices)
 
 

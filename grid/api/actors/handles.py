@@ -133,7 +133,7 @@ def create(
         return Actor(local.create(factory, parcel), name, methods)
     # Declare the protocol features that a machine must support to run this job.
     session.need("actors")
-    if options.gpus:
+    if options.asks_for_gpus:
         session.need("gpus")
     # An actor is one long task that runs `serving.serve`. Send that function under the factory's
     # name, and pickle its remaining arguments. The last one is `keeps_slot`: an actor occupies a

@@ -9,7 +9,7 @@ therefore only notes them in a first pass. If some overlap, which is rare, the v
 again. Each group of overlapping arrays is then written as one buffer, and each of its members as a
 view of that. The buffer leaves out the parent array's other items (see `layouts.py`).
 
-The pickles name only the standard library, numpy and PyTorch, so every release can load them.
+The pickles name nothing that an earlier release lacks, so every release can load them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 
 from grid.api.call_types import CallOnLoad, Reduced
 from grid.api.errors import warn
-from grid.api.pickling import fingerprint
+from grid.api.pickling import fingerprint, gpu_tensors
 from grid.api.pickling.layouts import Layout, View, pack
 from grid.api.pickling.slices import reduce_slice, without_padding
 
@@ -96,7 +96,7 @@ class Arrays:
                 return _reduce_view(value, place)
         elif kind.__name__.endswith("BlockManager") and kind.__module__.startswith("pandas."):
             self._frames.append(value)
-        return reduce_slice(value)
+        return gpu_tensors.reduce_unusual(value) or reduce_slice(value)
 
     def _place_of(self, array: Any) -> _Place | None:
         return self._places.get(_layout_of(array)) if self._places and _can_share(array) else None
@@ -305,7 +305,7 @@ def reduce_tensor(value: Any, shared_place: _Place | None = None) -> Reduced | N
         torch.detach if shared_place or end - start < data.nbytes else torch.clone, tensor
     )
     if not value.is_cpu:
-        tensor = CallOnLoad(operator.methodcaller("to", value.device), tensor)
+        tensor = CallOnLoad(gpu_tensors.moved, tensor, value.device)
     if value.requires_grad:
         tensor = CallOnLoad(operator.methodcaller("requires_grad_"), tensor)
     if value.grad_fn is None:

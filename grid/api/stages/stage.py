@@ -96,7 +96,7 @@ class Stage(open_stages.Stage):
         stage's `ClassTable`.
         """
         # 1. Send the function. `need` declares a protocol feature that the job's peers must have.
-        if options.gpus:
+        if options.asks_for_gpus:
             session.need("gpus")
         definition = session.functions.define(function, given, pool=options.pool)
         self._lease = definition.lease

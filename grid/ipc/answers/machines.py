@@ -23,6 +23,16 @@ class Gpu(Struct):
     """Its model, or `""` if that is unknown."""
     memory_bytes: int
     """Its memory, or 0 if that is unknown."""
+    grid_bytes: int | None = None
+    """The memory that the grid's jobs use. This key and the next three are null if unknown."""
+    owner_bytes: int | None = None
+    """The memory that all other programs and the driver use."""
+    grid_utilization: float | None = None
+    """The share of time for which it works for the grid's jobs, from 0 to 1."""
+    owner_utilization: float | None = None
+    """The same for all other programs."""
+    withheld_because: str = ""
+    """Why some or all jobs don't get it at present, for people, or `""`."""
 
 
 class Quarantined(Struct):
@@ -43,6 +53,7 @@ class MachineChange(Struct):
     gpus_busy: float | None = None
     idle_because: str | None = None
     is_draining: bool | None = None
+    gpus: list[Gpu] | None = None
 
 
 class Machine(Named):

@@ -23,6 +23,7 @@ from grid.peer.commands.grid_commands import GridCommands
 from grid.peer.commands.job_commands import Commands
 from grid.peer.commands.notifications import Notifications
 from grid.peer.commands.settings import Settings
+from grid.peer.gpus.monitor import GpuMonitor
 from grid.peer.jobs.hubs import Hubs
 from grid.peer.jobs.job_messages import JobMessages, LogMessages
 from grid.peer.leaving import Leaving
@@ -117,8 +118,16 @@ class Parts:
                 lead.job_queue,
             ),
         )
+        self.monitor = GpuMonitor(
+            profile,
+            local.machine,
+            work.services.sandbox,
+            net.supervisor,
+            self._offer_changed,
+            work.helper.offer_changed,
+        )
         self.settings = Settings(
-            local.home, profile, work.services, work.helper, self._offer_changed
+            local.home, profile, work.services, work.helper, self.monitor, self._offer_changed
         )
         self.in_order = [router, *self._list()]
 
@@ -199,6 +208,7 @@ class Parts:
             lead.submissions,
             Notifications(home.path, lead.queries, net.supervisor, net.presence.tell),
             self.settings,
+            self.monitor,
             Polls(
                 jobs,
                 lead.job_list,

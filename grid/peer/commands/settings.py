@@ -24,6 +24,7 @@ from grid.worker.gpu_devices import parse_gpus
 
 if TYPE_CHECKING:
     from grid.peer.control import Call
+    from grid.peer.gpus.monitor import GpuMonitor
     from grid.peer.members.profile import Profile
     from grid.peer.wiring import Wiring
     from grid.worker.stealing.helper import Helper
@@ -40,6 +41,7 @@ class Settings:
     profile: Profile
     services: Services
     helper: Helper
+    monitor: GpuMonitor
     tell_others: Callable[[], None]
     """A function that tells the connected peers if this machine has stopped taking tasks."""
     _changing: trio.Lock = field(default_factory=trio.Lock)
@@ -69,6 +71,7 @@ class Settings:
             if change.gpus is not None:
                 # The peer's CUDA_VISIBLE_DEVICES decides, and may differ from the command's.
                 devices = await trio.to_thread.run_sync(parse_gpus, change.gpus)
+                await self.monitor.read(devices)
             if change != Change():
                 await self._apply(change, devices)
             offer = describe(self.profile.options, devices)
@@ -87,6 +90,7 @@ class Settings:
         slots.pool.reconfigure(memory_bytes, services.worker_bytes_max, keeps_spares=slot_count > 0)
         slots.given_tags = frozenset(options.tags or ())
         slots.gpus.devices = devices
+        self.monitor.wake()
         await self.secrets_changed()
         slot_count = descriptors.fit_slots(slot_count, log.warning)
         slots.resize(slot_count, memory_bytes or capacity.memory_bytes())

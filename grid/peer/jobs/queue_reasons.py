@@ -52,4 +52,4 @@ def why_queued(held: HostedJob, jobs: JobRegistry, machines: Machines) -> list[R
         text += f" on {machines.name(assigned_peer)}"
     if ahead := jobs.count_ahead(held):
         text += f", behind {plural(ahead, 'job')}"
-    return [Reason("busy", text), *machines.why_taken(suitable)]
+    return [Reason("busy", text), *machines.why_withheld(needs), *machines.why_taken(suitable)]

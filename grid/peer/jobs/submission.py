@@ -31,7 +31,7 @@ from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from dht.core.membership import Membership, Role
-from grid.ipc import release, script_header
+from grid.ipc import gpu_memory, release, script_header
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import format_size
 from grid.ipc.units import checked_gpus, too_little_memory
@@ -367,6 +367,8 @@ class Submissions:
             features.MINIMUM_VERSION,
             *msgspec.convert(submission.get("needs") or (), features.Names),
         }
+        if options.get("gpu-memory"):
+            needs.add(features.GPU_MEMORY)
         # Earlier releases would use Python 3.15 if it is installed, and give wrong results on it.
         # `COMMANDS` marks a batch job, which runs shell commands and no Python script.
         if submission["python"] == "3.15" and features.COMMANDS not in needs:
@@ -478,9 +480,10 @@ def _wheels(submission: dict[str, Any]) -> list[Path]:
 
 def _checked_demands(options: dict[str, Any]) -> tuple[float, int]:
     """Return the job's GPUs per task and its priority. Raises ControlError if one is invalid."""
+    gpus = options.get("gpus", 1 if options.get("gpu-memory") else 0)
     try:
         return (
-            checked_gpus(msgspec.convert(options.get("gpus") or 0, float)),
+            checked_gpus(msgspec.convert(gpus or 0, float)),
             msgspec.convert(options.get("priority") or 0, script_header.OPTIONS["priority"]),
         )
     except ValueError as error:
@@ -495,7 +498,7 @@ def job_options(options: dict[str, Any]) -> JobOptions:
         timeout_s=float(options.get("timeout") or 0.0),
         cpus=int(options.get("cpus") or 1),
         memory_bytes=int(options.get("memory") or 0),
-        tags=tuple(options.get("tags") or ()),
+        tags=(*(options.get("tags") or ()), *gpu_memory.needed(options.get("gpu-memory"))),
         replicas=int(options.get("replicas") or 5),
         verify=str(options.get("verify") or "").removeprefix("none"),
         strict=bool(options.get("strict")),

@@ -21,13 +21,13 @@ tasks, because a busy machine sends none until it is that job's turn.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 import trio
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from dht.core.callbacks import NameOf
 from dht.core.identity import PeerId, short_id
@@ -53,7 +53,6 @@ from grid.protocol.occupancy import (
 from grid.scheduler.obstacles import Machines
 from grid.scheduler.waiting import names_or_count
 from grid.transport.errors import TransportError
-from grid.worker.gpu_devices import card_of
 from grid.worker.sharing.reservations import State
 
 if TYPE_CHECKING:
@@ -101,8 +100,6 @@ class Inventory:
     """A function that returns a member's name, even if it has never been connected."""
 
     def __post_init__(self) -> None:
-        self._devices: tuple[Device, ...] = ()
-        """This machine's GPUs. They are looked up again only if the offered ids change."""
         self._beyond_routing_table: dict[PeerId, Contact] = {}
         """The members that the last crawl found, but that are not in the routing table."""
         self._crawls: Poll[bool] = Poll(self._crawl, self.nursery)
@@ -123,16 +120,11 @@ class Inventory:
 
     async def answer(self, peer: PeerId, message: Describe) -> Described:
         """Answer another member's request for this machine's occupancy."""
-        return Described(await self._own_occupancy())
+        return Described(self._own_occupancy())
 
-    async def _own_occupancy(self) -> Occupancy:
+    def _own_occupancy(self) -> Occupancy:
         """Return this machine's occupancy. Its holders are the jobs that use or await slots."""
         slots = self.profile.slots
-        if tuple(each.id for each in self._devices) != slots.gpus.devices:
-            # The first question to the GPUs' driver may take seconds.
-            self._devices = await trio.to_thread.run_sync(
-                _devices, slots.gpus.devices, abandon_on_cancel=True
-            )
         tags = sorted(tag for tag in slots.tags if len(tag) <= TEXT_CHARS_MAX)[:TAGS_MAX]
         # Each job that runs tasks on this machine has a runner.
         holders = [_holder(runner, slots) for runner in slots.runners]
@@ -151,7 +143,7 @@ class Inventory:
             slots.total,
             slots.busy,
             slots.memory_bytes,
-            self._devices,
+            slots.gpus.reports(),
             tuple(tags),
             tuple(holders[:HOLDERS_MAX]),
             rests_because[:TEXT_CHARS_MAX],
@@ -175,7 +167,7 @@ class Inventory:
         """
         with trio.move_on_after(SURVEY_S):
             await self._refresh(self._occupancies, rate, SURVEY_S)
-        occupancies: dict[PeerId, Occupancy | None] = {self.mesh.id: await self._own_occupancy()}
+        occupancies: dict[PeerId, Occupancy | None] = {self.mesh.id: self._own_occupancy()}
         for peer in self._members():
             occupancies[peer] = occupancy = self._occupancies.get(peer)
             if occupancy is not None:
@@ -344,7 +336,7 @@ def add_resources(row: Machine, occupancy: Occupancy | None) -> None:
     if occupancy is not None and (occupancy.is_whole or occupancy.tags):
         row.tags = [tag for tag in occupancy.tags if not tag.startswith(AUTOMATIC_TAGS)]
         row.memory_bytes, row.until_s = occupancy.memory_bytes, occupancy.until_s
-        row.gpus = [Gpu(each.id, each.name, each.memory_bytes) for each in occupancy.gpus]
+        row.gpus = [*map(_gpu_row, occupancy.gpus)]
         row.gpus_busy = occupancy.gpus_busy
         row.is_draining = occupancy.is_draining
 
@@ -357,17 +349,15 @@ def change_of(occupancy: Occupancy) -> MachineChange:
         occupancy.gpus_busy if occupancy.gpus else None,
         occupancy.idle_because,
         occupancy.is_draining,
+        [*map(_gpu_row, occupancy.gpus)] or None,
     )
 
 
-def _devices(ids: Iterable[str]) -> tuple[Device, ...]:
-    devices = []
-    for device_id in ids:
-        if card := card_of(device_id):
-            devices.append(Device(device_id, card.name[:TEXT_CHARS_MAX], card.memory_bytes))
-        else:
-            devices.append(Device(device_id))
-    return tuple(devices)
+def _gpu_row(device: Device) -> Gpu:
+    use = asdict(device.use) if device.use else {}
+    return Gpu(
+        device.id, device.name, device.memory_bytes, **use, withheld_because=device.withheld_because
+    )
 
 
 def _holder(runner: Runner, slots: Slots) -> Holder:

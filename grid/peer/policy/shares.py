@@ -18,7 +18,7 @@ import trio
 from grid.ipc.answers.machines import Check
 from grid.ipc.control_client import ControlError
 from grid.peer.home import ConfigError, Home, JoinOptions
-from grid.worker.gpu_devices import parse_gpus
+from grid.worker.gpu_devices import still_offered
 from grid.worker.sandbox.mount_guard import is_within
 from grid.worker.sandbox.probe import Probe
 from grid.worker.sandbox.sandbox import Sandbox
@@ -102,12 +102,12 @@ async def gpus_of(options: JoinOptions) -> tuple[str, ...]:
     """Return the devices that this peer offers at its start.
 
     `grid join` has checked a list that was typed, but a saved list may name a GPU that is gone. The
-    peer then starts without GPUs, because it may be a service that nobody is watching.
+    peer then starts all the same, because it may be a service that nobody is watching.
     """
     if options.gpus is None:
         return ()
     try:
-        return await trio.to_thread.run_sync(parse_gpus, options.gpus, abandon_on_cancel=True)
+        return await trio.to_thread.run_sync(still_offered, options.gpus, abandon_on_cancel=True)
     except ControlError as error:
         log.warning("this machine offers no GPUs: %s; %s", error.message, error.hint)
         return ()

@@ -215,7 +215,7 @@ class Placement:
         if (
             local_slots.total
             and not local_slots.draining
-            and local_slots.offer.covers(definition.needs)
+            and self._runner.offer.covers(definition.needs)
         ):
             slots_by_able_peer[self._scheduler.me] = local_slots.total
         # Without `peer`, the last queued task would start after this many rounds of tasks.

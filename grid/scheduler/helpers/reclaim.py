@@ -123,9 +123,7 @@ class Reclaimer:
         for victim in self._busiest(me)[:1]:
             slots = self._scheduler.runner.slots
             wanted = slots.open_to(self._bid.party)
-            return (
-                await self._ask(victim, slots.request(self._scheduler.job, self._epoch, wanted)) > 0
-            )
+            return await self._ask(victim, slots.request(self._bid.party, self._epoch, wanted)) > 0
         return False
 
     async def relieve(self, victim: PeerId, steal: Steal, excess: int) -> None:

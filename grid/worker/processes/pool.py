@@ -570,6 +570,7 @@ class JobProcesses:
             # `setup.code` is the child's own folder by now, and `self._setup.code` is the original.
             child.root = setup.code
             child.machine = setup.name
+            child.cuda_devices = [*filter(None, setup.pinned.get(nvidia.VISIBLE, "").split(","))]
             child.share_bytes = share_bytes
             terminate = functools.partial(server.send, orders.Terminate(number))
             child.on_fork(pid, functools.partial(server.kill, number), terminate)

@@ -58,6 +58,8 @@ class Child(ChildChannel):
         """The path of the process's private copy of the job's files, or "" if it has none."""
         self.machine = ""
         """The name of this machine, for messages."""
+        self.cuda_devices: list[str] = []
+        """The devices in the CUDA_VISIBLE_DEVICES that the process was given."""
         self.memory_bytes_max = 0
         """The memory that the current task has declared, or 0."""
         self.offer_bytes = 0
@@ -123,9 +125,12 @@ class Child(ChildChannel):
         The pool enforces the limit by measuring the process and its descendants. In addition, the
         process asks the kernel to refuse allocations above `size`. If `size` is 0, the kernel's
         limit only tells the process its share, because `RESERVED_BYTES` puts it out of reach.
+        The same goes for a process that may use CUDA, which reserves far more than it uses.
         """
         self.memory_bytes_max = size
         default = self.share_bytes + RESERVED_BYTES if self.share_bytes else 0
+        if size and self.cuda_devices:
+            size += RESERVED_BYTES
         with contextlib.suppress(ChildGone):
             self.post(LimitMemory(size or default))
 

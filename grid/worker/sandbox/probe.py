@@ -18,7 +18,7 @@ import tempfile
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from grid.platform import features, loader, progress
+from grid.platform import features, loader, mount_table, progress
 from grid.platform.memory import has_memfd
 from grid.worker.sandbox import seccomp
 from grid.worker.sandbox.sandbox import Sandbox
@@ -31,6 +31,7 @@ PROFILE: Final = "/etc/apparmor.d/bwrap-userns-restrict"
 OPTIONAL_PROFILE: Final = "/usr/share/apparmor/extra-profiles/bwrap-userns-restrict"
 SYSCTL_FILE: Final = "/etc/sysctl.d/99-userns.conf"
 AFTERWARDS: Final = "(then restart the peer: grid set --restart)"
+DRIVERS: Final = "/proc/driver"
 SWITCHES: Final = (
     ("kernel.unprivileged_userns_clone", "0", "1"),
     ("user.max_user_namespaces", "0", "10000"),
@@ -142,6 +143,13 @@ def _hint() -> str:
                 f"allow user namespaces: echo {name}={allows} | sudo tee -a {SYSCTL_FILE} "
                 f"&& sudo sysctl -p {SYSCTL_FILE} {AFTERWARDS}"
             )
+    # The kernel mounts a new /proc only if nothing hides a part of the old one.
+    if covered := [each.path for each in mount_table.read() if each.path.startswith(DRIVERS)]:
+        return (
+            f"the mount at {covered[0]}, which NVIDIA's container runtime makes, keeps the sandbox "
+            "from getting its own /proc, whatever Docker's options are; run the peer outside the "
+            "container, or trust the members whose jobs it should run: grid trust"
+        )
     return (
         "bubblewrap needs user namespaces; in Docker, pass --init, and --security-opt with each of "
         "seccomp=unconfined, apparmor=unconfined and systempaths=unconfined "

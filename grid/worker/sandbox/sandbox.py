@@ -130,6 +130,8 @@ class Sandbox:
             for each in outside["PATH"].split(os.pathsep)
         ]
         env = outside | {"TMPDIR": TMPDIR, "PATH": os.pathsep.join(path)}
+        # AMD's runtime would otherwise move its threads to all cores, which `--cores` forbids.
+        env["HSA_OVERRIDE_CPU_AFFINITY_DEBUG"] = "0"
         home = os.path.realpath(os.path.expanduser("~"))
         if home == "/" or any(
             mount.kind is Kind.READ_ONLY and is_within(home, mount.path) for mount in self._mounts
@@ -218,7 +220,8 @@ class Sandbox:
         seccomp_fd = anonymous_file("seccomp")
         try:
             refuses_setgid = self.has_writable_shares and not allows_setgid
-            os.pwrite(seccomp_fd, seccomp.program(os.uname().machine, refuses_setgid), 0)
+            program = seccomp.program(os.uname().machine, refuses_setgid, bool(gpu_devices))
+            os.pwrite(seccomp_fd, program, 0)
             options = [*ISOLATION]
             if network:
                 options.append("--share-net")

@@ -84,29 +84,35 @@ _CREATES: Final = 0o20000100  # O_CREAT, O_TMPFILE
 _SETUID, _SETGID = 0o4000, 0o2000
 _CLONE_FILES, _CLONE_THREAD, _CLOSE_RANGE_UNSHARE = 0x400, 0x10000, 2
 _SOL_SOCKET, _SO_SNDBUF, _SO_LINGER = 1, 7, 13
+ALLOCATION_BYTES_MAX: Final = 256 << 20
+"""The most that one call of `fallocate` may reserve where it is allowed. NCCL's buffers in /dev/shm
+take some tens of MiB each.
+"""
 _IGNORED: Final = 0
 """The error number 0, which makes a call report success without doing anything."""
 
 
 class _If(NamedTuple):
-    """A condition on the lower 32 bits of an argument. For the arguments that we test, the kernel
-    ignores the upper bits.
+    """A condition on 32 bits of an argument. The kernel ignores the upper ones of most arguments
+    that we test.
     """
 
     argument: int
     """The argument's position, counted from 0."""
     test: int
-    """The opcode that compares the argument with `value`: `_EQUAL` or `_ANY_BIT`."""
+    """The opcode that compares the argument with `value`: `_EQUAL`, `_ABOVE` or `_ANY_BIT`."""
     value: int
     holds: bool = True
     """False negates the test."""
+    offset: int = 0
+    """The position of the tested bits in bytes: 0 for the lower half, and 4 for the upper."""
 
 
 def _none_of(argument: int, *values: int) -> list[_If]:
     return [_If(argument, _EQUAL, value, holds=False) for value in values]
 
 
-def _rules(refuses_setgid: bool) -> Iterator[tuple[str, int, list[_If]]]:
+def _rules(refuses_setgid: bool, allows_fallocate: bool) -> Iterator[tuple[str, int, list[_If]]]:
     """Yield rules of the form (system call, error number, conditions).
 
     A rule matches if all its conditions hold. The first matching rule determines the call's error.
@@ -135,7 +141,14 @@ def _rules(refuses_setgid: bool) -> Iterator[tuple[str, int, list[_If]]]:
     # that file.
     yield "fcntl", errno.EINVAL, [_If(1, _EQUAL, _SET_LEASE)]
     # fallocate is so fast that it could fill the disk between two of the peer's measurements.
-    yield "fallocate", errno.EOPNOTSUPP, []
+    # NCCL has no other way to size its shared memory, so a sandbox with GPUs allows small amounts.
+    # The arguments are (descriptor, mode, offset, length).
+    if allows_fallocate:
+        yield "fallocate", errno.EOPNOTSUPP, _none_of(1, 0)
+        yield "fallocate", errno.EOPNOTSUPP, [_If(3, _ABOVE, ALLOCATION_BYTES_MAX)]
+        yield "fallocate", errno.EOPNOTSUPP, [_If(3, _ABOVE, 0, offset=4)]
+    else:
+        yield "fallocate", errno.EOPNOTSUPP, []
     yield "clone", errno.EPERM, [_If(0, _ANY_BIT, _NEW_NAMESPACES)]
     # The peer lists the open files of only one thread per process. The next two rules therefore
     # stop a thread from getting a descriptor table of its own.
@@ -164,7 +177,7 @@ def _rules(refuses_setgid: bool) -> Iterator[tuple[str, int, list[_If]]]:
 
 
 @functools.cache
-def program(machine: str, refuses_setgid: bool = False) -> bytes:
+def program(machine: str, refuses_setgid: bool = False, allows_fallocate: bool = False) -> bytes:
     """Return the compiled filter for `machine`, which must be a key of `ARCHITECTURES`."""
     # An instruction is (opcode, instructions to skip if true, to skip if false, operand).
     code = [
@@ -175,15 +188,16 @@ def program(machine: str, refuses_setgid: bool = False) -> bytes:
         (_ABOVE, 0, 1, NUMBER_MAX),
         (_RETURN, 0, 0, _ERRNO | errno.ENOSYS),
     ]
-    for name, error, conditions in _rules(refuses_setgid):
+    for name, error, conditions in _rules(refuses_setgid, allows_fallocate):
         number = NUMBERS[name][list(ARCHITECTURES).index(machine)]
         if number is None:
             continue
         rule = [(_RETURN, 0, 0, _ERRNO | error)]
         # The rule is built backwards, because a failed condition jumps over everything after it.
-        for argument, test, value, holds in conditions:
+        for argument, test, value, holds, offset in conditions:
             skips = (0, len(rule)) if holds else (len(rule), 0)
-            rule = [(_LOAD, 0, 0, _ARGUMENTS_AT + 8 * argument), (test, *skips, value), *rule]
+            position = _ARGUMENTS_AT + 8 * argument + offset
+            rule = [(_LOAD, 0, 0, position), (test, *skips, value), *rule]
         if conditions:
             rule.append((_LOAD, 0, 0, _NUMBER_AT))
         code += [(_EQUAL, 0, len(rule), number), *rule]

@@ -54,7 +54,11 @@ DEVICES: Final = "/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/ura
 """The devices that bubblewrap's `--dev` option provides."""
 GPU_TAG: Final = "gpu"
 """The prefix of the tags with which machines offer GPUs and jobs ask for them."""
-GPU_DEVICES: Final = "/dev/nvidia*", "/dev/dri/renderD*", "/dev/kfd", "/dev/dxg"
+GPU_DEVICES: Final = (
+    *("/dev/nvidia*", "/dev/dri/renderD*", "/dev/kfd", "/dev/dxg"),
+    # These are the devices of NVIDIA's Jetson boards.
+    *("/dev/nvmap", "/dev/nvgpu", "/dev/nvhost-*"),
+)
 GPU_FILES: Final = (
     "/sys/bus",
     "/sys/class",

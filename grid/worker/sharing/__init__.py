@@ -8,6 +8,7 @@ None of these files does I/O or reads a clock.
 - `bids.py` lets a job take its turn although its tasks are still on another machine.
 - `meter.py` measures what each job has used.
 - `gpus.py` assigns GPUs, whole or in parts, to worker processes.
+- `gpu_users.py` works out whether programs outside the grid use a GPU.
 - `idle.py` decides when idle workers must give up their memory.
 - `memory.py` decides which tasks stop when memory runs short, and how many run after that.
 """

@@ -28,14 +28,14 @@ slots: to tasks after `LEND_TO_TASKS_S`, and to queued jobs after `LEND_TO_JOBS_
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from operator import attrgetter
 from typing import Final, NamedTuple
 
 from grid.protocol.resources import Resources
-from grid.worker.sharing.gpus import Gpus, Lease
+from grid.worker.sharing.gpus import Claim, Gpus, Lease
 from grid.worker.sharing.idleness import Idleness
 from grid.worker.sharing.turns import Demand, Party
 
@@ -145,10 +145,13 @@ class Reservations:
                 to_jobs += owned
         return Lent(to_tasks, to_jobs)
 
+    def lease_of(self, job: bytes) -> Lease | None:
+        """Return the lease that is kept for a job's script."""
+        return self.by_job[job].lease if job in self.by_job else None
+
     def devices_of(self, job: bytes) -> tuple[str, ...]:
         """Return the GPUs that are kept for a job's script."""
-        reservation = self.by_job.get(job)
-        return reservation.lease.devices if reservation and reservation.lease else ()
+        return lease.devices if (lease := self.lease_of(job)) else ()
 
     def remove(self, job: bytes) -> None:
         """End a job's reservation, whatever its state."""
@@ -195,11 +198,13 @@ class Reservations:
             reservation is not None and reservation.state is State.YIELDING and not demand.promised
         )
 
-    def demands(self, room: Resources, starved: Collection[Party]) -> list[Demand]:
+    def demands(
+        self, room: Resources, starved: Collection[Party], offer_to: Callable[[bytes], Resources]
+    ) -> list[Demand]:
         """Return the demands of the pending reservations that take part in the next turn.
 
         `room` is what is free. `starved` are the jobs that run nothing here, although they have
-        tasks that would fit.
+        tasks that would fit. `offer_to` returns all that an owner's jobs can get here.
 
         For example, two slots are free, and one owner's jobs A, B and C need 4, 1 and 1 slots. Only
         B competes. Once A has been overtaken `OVERTAKES_MAX` times, it competes too.
@@ -212,12 +217,15 @@ class Reservations:
         for each in sorted(self.in_state(State.PENDING), key=lambda each: each.rank):
             if coreless >= CORELESS_MAX and not each.needs.cpus:
                 continue
+            # A job that waits for a program outside the grid must hold nothing back meanwhile.
+            if each.needs.gpus and not offer_to(each.party.owner).covers(each.needs):
+                continue
             starved_by_owner = Counter(
                 party.owner for party in starved if party.priority >= each.party.priority
             )
             if starved_by_owner[each.party.owner] < STARVED_MAX:
                 pending.append(each)
-        fitting = [each for each in pending if not room.shortage(each.needs)]
+        fitting = [each for each in pending if self._fits(each, room)]
         # A job that doesn't fit stays in the competition only if it must not be overtaken.
         if fitting:
             pending = [each for each in pending if each in fitting or _holds_back(each, fitting)]
@@ -233,11 +241,16 @@ class Reservations:
             if each in first_per_owner or each not in fitting
         ]
 
+    def _fits(self, reservation: Reservation, room: Resources) -> bool:
+        needs = reservation.needs
+        has_gpus = not needs.gpus or self._gpus.has_room(Claim.of(reservation.party, needs))
+        return has_gpus and not room.shortage(needs._replace(gpus=0.0))
+
     def grant(self, demand: Demand, now_s: float) -> None:
         """Grant a reservation whose turn has come, unless idle workers must first free its GPUs."""
         reservation = self.by_job[demand.party.job]
         if demand.needs.gpus:
-            reservation.lease = self._gpus.take(demand.party, demand.needs.gpus, now_s)
+            reservation.lease = self._gpus.take(Claim.of(demand.party, demand.needs), now_s)
             if reservation.lease is None:
                 # Stay pending. `promised` counts the tasks for which `Slots` keeps resources free,
                 # which it must do until the idle workers have exited.
@@ -252,7 +265,7 @@ class Reservations:
 
     def has_gpus_for(self, demand: Demand) -> bool:
         """Return True if the GPUs of a pending reservation are free."""
-        return self._gpus.has_room(demand.needs.gpus)
+        return self._gpus.has_room(Claim.of(demand.party, demand.needs))
 
     def keeps_gpus(self, demand: Demand) -> bool:
         """Return False, because a reservation never gets GPUs out of turn.

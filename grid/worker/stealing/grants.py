@@ -264,7 +264,7 @@ class Granter:
             # only while one is queued. Keep the last such task unless the thief can start it at
             # once. If it went to every machine that frees a slot, it might never start.
             is_last = runner.queue.count(stage) == 1 and not steal.can_start(held_stage.needs)
-            if is_last and runner.slots.is_saving_for(held_stage.needs):
+            if is_last and runner.slots.is_saving_for(runner.party.owner, held_stage.needs):
                 return None
             # The thief needs the current leader's declaration, either from us or from before. A
             # stage that has not been timed gives 0, which still allows stealing.

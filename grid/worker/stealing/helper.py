@@ -458,7 +458,9 @@ class Helper:
         if helped is not None and helped.remote is not None:
             steal = helped.remote.ask(ask.slots)
         else:
-            steal = self._slots.request(job, entry.announcement.epoch, ask.slots)
+            steal = self._slots.request(
+                Party.of(job, entry.spec), entry.announcement.epoch, ask.slots
+            )
         answer = await request(self._mesh, victim, steal)
         if isinstance(answer, Needs) and answer.give is not None:
             # An honest peer never grants tasks that need features which this peer lacks. Such a

@@ -364,7 +364,9 @@ class RemoteScheduler:
         """Build a request for tasks to fill `slots` slots. A slot normally runs one task."""
         known_stages = RangeSet((stage, stage + 1) for stage in self.intake.declarations)
         # A granter reads only the first 64 ranges (`grants.KNOWN_RANGES_MAX`).
-        return self.runner.slots.request(self.job, self.epoch, slots, tuple(known_stages)[:64])
+        return self.runner.slots.request(
+            self.runner.party, self.epoch, slots, tuple(known_stages)[:64]
+        )
 
     async def take(self, granter: PeerId, give: Give) -> int:
         """Queue the tasks of a grant, acknowledge it, and return the number of tasks in it.

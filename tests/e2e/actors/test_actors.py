@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.gpus.test_assignment import with_devices
 from tests.e2e.grids import Done, Grid, Peer, runs
-from tests.e2e.test_gpus import with_devices
 
 pytestmark = pytest.mark.slow
 
