@@ -188,8 +188,8 @@ class Host(Machine):
     async def activity(self, within_s: float) -> Activity:
         return self.observed
 
-    async def gpus(self) -> None:
-        return None
+    async def cards(self) -> tuple[()]:
+        return ()
 
     def counters(self, home: Home) -> Counters:
         return Counters()

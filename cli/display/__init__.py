@@ -8,7 +8,6 @@
 - `overview.py` fits the jobs, the machines and recent events on one screen.
 - `machine.py` describes one machine.
 - `offers.py` builds the columns about each machine's memory, GPUs and tags.
-- `gpus.py` describes the use of each GPU.
 - `links.py` describes how other machines are reached, or why they are not.
 - `progress.py` shows a running job's progress bars and its tasks' output.
 - `verify.py` describes how a job's results were verified.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cli.display import offers
-from cli.display.gpus import device_facts
 from cli.display.jobs import owner_of
+from cli.display.offers import device_facts
 from cli.display.overview import full_status
 from cli.display.text import CELL_CHARS_MAX, Lines, one_line, short
 from grid.ipc.answers.jobs import JobRow

@@ -1,4 +1,4 @@
-"""Builds the columns of `grid status` about each machine's memory, GPUs and tags.
+"""Describes each machine's memory, GPUs and tags, for `grid status` and `grid top`.
 
 A column is left out if no machine has anything in it. A machine of an earlier release doesn't tell
 what it offers, and neither does one that isn't reachable. Its cells then hold a question mark.
@@ -11,8 +11,9 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 
-from cli.display.text import clean, fit
-from grid.ipc.answers.machines import Machine
+from cli.display.text import Cells, clean, fit
+from grid.ipc.answers.machines import Gpu, Machine
+from grid.ipc.phrases import format_size
 
 UNKNOWN = "?"
 GIB = 1 << 30
@@ -55,7 +56,9 @@ def _gpus(peer: Machine, models: bool) -> str:
         f"{_model(each.name)} {_size(each.memory_bytes)}".strip() for each in devices if models
     )
     model_names = " + ".join(filter(None, kinds))
-    return f"{round(peer.gpus_busy or 0, 2):g}/{len(devices)} {model_names}".strip()
+    withheld = sum(bool(each.withheld_because) for each in devices)
+    busy = f"{round(peer.gpus_busy or 0, 2):g}/{len(devices)}"
+    return " ".join(filter(None, [busy, f"({withheld} withheld)" if withheld else "", model_names]))
 
 
 def _model(name: str) -> str:
@@ -67,3 +70,42 @@ def _size(size: int) -> str:
     if size >= GIB:
         return f"{size / GIB:.0f}G" if size >= 10 * GIB else f"{round(size / GIB, 1):g}G"
     return f"{size >> 20}M" if size else ""
+
+
+def device_cells(machines: Sequence[Machine]) -> list[Cells]:
+    """Return a row for each GPU whose use is known. "owner" is all that is not the grid's."""
+    return [
+        {
+            "gpu": clean(f"{machine.name}:{gpu.id}"),
+            "model": clean(gpu.name),
+            "memory": format_size(gpu.memory_bytes),
+            "grid": _part(gpu.grid_utilization, gpu.grid_bytes),
+            "owner": _part(gpu.owner_utilization, gpu.owner_bytes),
+            "note": (clean(gpu.withheld_because.removeprefix("is ")), "yellow"),
+        }
+        for machine in machines
+        for gpu in machine.gpus or ()
+        if machine.state != "gone" and (gpu.grid_bytes is not None or gpu.withheld_because)
+    ]
+
+
+def device_facts(machine: Machine) -> dict[str, str]:
+    """Return a description of each of a machine's GPUs whose use is known, by its title."""
+    return {f"gpu {gpu.id} ": _description(gpu) for gpu in machine.gpus or ()}
+
+
+def _description(gpu: Gpu) -> str:
+    parts = []
+    if gpu.grid_bytes is not None:
+        grid = _part(gpu.grid_utilization, gpu.grid_bytes)
+        owner = _part(gpu.owner_utilization, gpu.owner_bytes)
+        parts.append(f"grid {grid}, owner {owner}, of {format_size(gpu.memory_bytes)}")
+    if gpu.withheld_because:
+        parts.append(f"it {gpu.withheld_because}")
+    return "; ".join(parts)
+
+
+def _part(utilization: float | None, size: int | None) -> str:
+    """Return one party's use of a GPU, as in "93% 11.2 GiB"."""
+    words = [] if utilization is None else [f"{utilization:.0%}"]
+    return " ".join(words if size is None else [*words, format_size(size)])

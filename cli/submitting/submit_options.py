@@ -274,6 +274,10 @@ class SubmitFlags(Flags, frozen=True):
             )
         if self.null and not self.each_line and self.commands is None:
             raise UsageError("-0 needs --each-line or --commands", "write: -0 --each-line -")
+        if self.gpu_memory and self.gpus is not None and not _gpus(self.gpus):
+            raise UsageError(
+                "--gpus 0 asks for no GPU, but --gpu-memory needs one", "write --gpus 1"
+            )
         if self.no_header and not self.each_row:
             raise UsageError("--no-header needs --each-row", "leave it out")
         if self.dry_run and self.json:

@@ -25,7 +25,7 @@ def top() -> None:
         raise Exit(run())
 
     from cli.commands.watching.machine_status import wait_for_loads
-    from cli.display.gpus import device_cells
+    from cli.display.offers import device_cells
     from cli.top.history import History
     from cli.top.rows import JOBS, JOBS_MAX, MachineRows
     from cli.ui.readers import GridReader

@@ -12,8 +12,8 @@ from textual.widgets import Static
 
 from cli.commands.status import Rate
 from cli.display import links, overview
-from cli.display.gpus import device_cells
 from cli.display.jobs import by_urgency, job_label
+from cli.display.offers import device_cells
 from cli.display.text import Line, short, table_of
 from cli.top.details import JobPage, MachinePage
 from cli.top.history import ALL, History

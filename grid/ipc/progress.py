@@ -20,12 +20,15 @@ of the saved state, and they share the blobs of the log.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
 from grid import msgpack
 
+NOTE: Final = "program-checkpoint:"
+"""The start of the keys of the notes that hold a `Saved`. A key is reused once it is empty."""
 SALT_BYTES: Final = 16
 """Each blob begins with this many random bytes, which are the same for all attempts of a program.
 The blob is then no other program's, and no output file, so it can be deleted without a search.
@@ -141,3 +144,8 @@ class Progress(msgspec.Struct, array_like=True):
 encode: Final = msgpack.Encoder().encode
 decode: Final = msgpack.Decoder[Progress](Progress).decode
 """Raises ValueError if the data is no `Progress`."""
+
+
+def notes_in(notes: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the notes of a job's log that name the checkpoints of programs."""
+    return {name: note for name, note in notes.items() if name.startswith(NOTE) and note}

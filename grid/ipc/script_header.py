@@ -17,7 +17,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from grid.ipc.errors import PackError
-from grid.ipc.units import PRIORITY_MAX, checked_gpus, parse_duration, parse_size
+from grid.ipc.units import PRIORITY_MAX, checked_gpus, parse_duration, parse_size, too_little_memory
 
 BLOCK = re.compile(r"(?m)^# /// (?P<type>[a-zA-Z0-9-]+)$\s(?P<content>(^#(| .*)$\s)+)^# ///$")
 """The regular expression that PEP 723 gives for finding the header."""
@@ -180,6 +180,8 @@ def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
             value = parse_size(value)
         elif OPTIONS[key] is _SECONDS and isinstance(value, str):
             value = parse_duration(value)
+        if key == "gpu-memory" and (problem := too_little_memory(value, "it")):
+            raise ValueError(problem)
         if key == "env" and isinstance(value, list):
             value = dict(map(_variable, value))
         return key, value

@@ -127,7 +127,7 @@ class Leaving:
             telling.cancel_scope.cancel()
         for job in list(services.open):
             for place in services.workspaces_of(job):
-                if place.runner.checkpoints.stranded:
+                if place.runner.has_only_copy:
                     await note(
                         f"the newest snapshot of {place.setup.job_name} stays on this machine, "
                         "because no other has taken a copy. To continue from it, type: grid join -d"

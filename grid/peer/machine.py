@@ -44,7 +44,7 @@ class Machine:
         """Return whether the machine was used within this time, and whether it is on battery."""
         return await trio.to_thread.run_sync(observe, within_s, abandon_on_cancel=True)
 
-    async def gpus(self) -> tuple[nvidia.Card, ...] | None:
+    async def cards(self) -> tuple[nvidia.Card, ...] | None:
         """Return a new reading of the GPUs, or None if their driver doesn't give one in time."""
         return await trio.to_thread.run_sync(nvidia.read, abandon_on_cancel=True)
 

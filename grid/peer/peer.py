@@ -48,7 +48,6 @@ from grid.peer.members.membership import check_still_member, enrol, identity_of
 from grid.peer.metrics_option import OFF
 from grid.peer.migration import migrate
 from grid.peer.network.listening import listen
-from grid.peer.policy.shares import gpus_of
 from grid.peer.reports import BOOTSTRAP_S, Report, Reports
 from grid.peer.router import MessageRouter
 from grid.protocol.gossip.job_board import JobBoard
@@ -144,7 +143,6 @@ class Peer:
             self._rng,
             self._started_s,
             self.board,
-            await gpus_of(options),
             self._work.idle_because,
         )
         self.jobs = local.jobs
@@ -255,14 +253,14 @@ class Peer:
         wiring.command("stop_programs", lambda call: parts.leaving.stop_programs(call.note))
         wiring.command("restart", partial(self._restart, parts.leaving))
         # Two things must be known before `replicas.run` resumes a job. One is the machine's tags,
-        # which depend on its stored secrets. The other is whether the machine *rests*, which means
-        # that it takes no tasks at present, for example because its user has paused it.
+        # which depend on its stored secrets and its GPUs. The other is whether the machine *rests*,
+        # which means that it takes no tasks at present, for example because its user has paused it.
         await parts.settings.secrets_changed()
+        await parts.monitor.search()
         leaving = parts.leaving
         await leadership.rest_controller.start(
             leaving.hand_over_files, leaving.leave, self.stop.cancel
         )
-        await parts.monitor.read(local.slots.gpus.devices)
         await nursery.start(leadership.replicas.run)
         self.router.ready.set()
         wiring.start(net.supervisor)

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Any, Final, NamedTuple, TypeVar
 
 VISIBLE: Final = "CUDA_VISIBLE_DEVICES"
@@ -59,9 +59,11 @@ class Card(NamedTuple):
     utilization: float | None = None
     """The share of the last second or so in which it was working."""
     processes: Mapping[int, int] | None = None
-    """The memory of each process that can compute on it. Those that only draw are not listed."""
+    """The memory of each process that can compute on it."""
     activity: Mapping[int, float] | None = None
     """The highest recent utilization by each process that has had any."""
+    drawing: Container[int] = ()
+    """The processes that also draw. Many programs of a desktop could compute, but never do."""
 
 
 class _Reading(threading.Thread):
@@ -139,12 +141,11 @@ def _optional(nvml: Any, function: Callable[..., T], *arguments: object) -> T | 
     """Make a query that some GPUs or drivers can't answer. Raises NVMLError if the GPU is lost."""
     try:
         return function(*arguments)
-    # Some drivers under WSL2 give a name that isn't UTF-8.
-    except UnicodeDecodeError:
-        return None
-    except nvml.NVMLError as error:
-        if error.value == nvml.NVML_ERROR_GPU_IS_LOST:
-            raise
+    except nvml.NVMLError_GpuIsLost:
+        raise
+    # Not every failure is an NVMLError. pynvml has another class for a function that an old driver
+    # lacks, and raises UnicodeDecodeError for the names that some drivers give under WSL2.
+    except Exception:
         return None
 
 
@@ -153,6 +154,7 @@ def _query(nvml: Any, handle: object) -> Card:
     mode = _optional(nvml, nvml.nvmlDeviceGetComputeMode, handle)
     rates = _optional(nvml, nvml.nvmlDeviceGetUtilizationRates, handle)
     processes = _optional(nvml, _processes, nvml, handle)
+    drawing = _optional(nvml, nvml.nvmlDeviceGetGraphicsRunningProcesses, handle)
     return Card(
         uuid=nvml.nvmlDeviceGetUUID(handle),
         name=_optional(nvml, nvml.nvmlDeviceGetName, handle) or "",
@@ -163,6 +165,7 @@ def _query(nvml: Any, handle: object) -> Card:
         utilization=min(1.0, rates.gpu / 100) if rates else None,
         processes=processes,
         activity=_optional(nvml, _activity, nvml, handle) if processes else None,
+        drawing={process.pid for process in drawing or ()},
     )
 
 

@@ -152,12 +152,10 @@ async def serve_driver(
                 case _:
                     producer.handle(message, data)
         is_clean = True
-        if (
-            script is not None
-            and script.is_independent
-            and not (script.is_stopped or driver.status)
-        ):
-            await _check_gpu_use(place, scheduler, trio.current_time() - began_s)
+        if script is not None and script.is_independent and not script.is_stopped:
+            # A script that has failed counts as too brief to be judged by its use of resources.
+            program_s = 0.0 if driver.status else trio.current_time() - began_s
+            await place.runner.slots.reservations.script_ended(place.job, program_s)
     except (RefusedError, ValueError) as error:
         driver.kill("protocol")
         return f"the driver broke the protocol: {error}. {PROTOCOL_HINT}"
@@ -178,15 +176,6 @@ async def serve_driver(
         if driver.why == "protocol"
         else ""
     )
-
-
-async def _check_gpu_use(place: Workspace, scheduler: Scheduler, program_s: float) -> None:
-    """Warn if a queued script has ended without using the GPUs that were reserved for it."""
-    slots = place.runner.slots
-    lease = slots.reservations.lease_of(place.job)
-    observer = slots.gpus.observer
-    if lease and observer and (warning := await observer.verdict(lease, program_s)):
-        scheduler.recorder.tell(wire.UNUSED_GPU_KEY, warning)
 
 
 def _arguments(

@@ -68,7 +68,7 @@ def start_extensions(
         extensions.append(Compactor(run, recorder, scheduler.ledger, store, checkpoints.free))
     return [
         *extensions,
-        Reuse(scheduler, place, nursery, run, programs),
+        Reuse(scheduler, place, nursery, run, programs.inherit if programs else None),
         VerifyReport(lambda: scheduler.gate),
     ]
 

@@ -19,7 +19,7 @@ from dht.core.callbacks import NameOf, PeerPredicate
 from dht.core.identity import PeerId, short_id
 from grid.ipc import gpu_memory
 from grid.ipc.answers.jobs import Holding, Reason
-from grid.ipc.phrases import format_duration, format_limit, format_size, plural, series
+from grid.ipc.phrases import format_duration, format_limit, plural, series
 from grid.protocol.job import JobId, JobSpec
 from grid.protocol.occupancy import DeviceUse, Holder, Occupancy
 from grid.protocol.resources import Resources
@@ -168,8 +168,8 @@ class Machines:
                 free_bytes = device.memory_bytes - use.owner_bytes - use.grid_bytes
                 if device.withheld_because:
                     texts.append(f"{where} {device.withheld_because}")
-                elif free_bytes < need_bytes <= device.memory_bytes:
-                    texts.append(f"{where} has only {format_size(max(0, free_bytes))} free")
+                if max(0, free_bytes) < need_bytes <= device.memory_bytes:
+                    texts.append(f"{where} has only {max(0, free_bytes) >> 20:,} MiB free")
         return [Reason("gpu-in-use", text) for text in texts[:LINES_MAX]]
 
     def _holders(self, peers: Iterable[PeerId]) -> list[tuple[PeerId, Holder]]:

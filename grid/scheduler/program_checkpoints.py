@@ -34,7 +34,7 @@ from dht.core.identity import PeerId
 from grid.ipc import progress, wire
 from grid.ipc.answers.jobs import Description, Remark
 from grid.ipc.phrases import LINE_CHARS_MAX, format_duration
-from grid.ipc.progress import Progress, Snapshot
+from grid.ipc.progress import NOTE, Progress, Snapshot, notes_in
 from grid.protocol import codec, remarks
 from grid.protocol.errors import NotLeadingError, PeerError
 from grid.protocol.job import BlobRef
@@ -49,8 +49,6 @@ if TYPE_CHECKING:
     from grid.storage.copies import CopyManager
     from grid.worker.workspace import Workspace
 
-NOTE: Final = "program-checkpoint:"
-"""The start of the keys of the notes that hold a `Saved`. A key is reused once it is empty."""
 RECORD_BYTES_MAX: Final = 16 << 20
 """A record of this size names more blobs than a job can have copied. Those are smaller still."""
 COPY_S: Final = 10.0
@@ -91,11 +89,6 @@ class _Program:
             return {}
         named = self.record.blobs() if self.record is not None else {}
         return named | {self.saved.record.id: self.saved.record.size}
-
-
-def notes_in(notes: Notes) -> dict[str, bytes]:
-    """Return the notes of a job's log that name the checkpoints of programs."""
-    return {name: note for name, note in notes.items() if name.startswith(NOTE) and note}
 
 
 class ProgramCheckpoints(Extension):

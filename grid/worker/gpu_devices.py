@@ -32,6 +32,9 @@ if TYPE_CHECKING:
 DEVICE: Final = re.compile(r"0|[1-9][0-9]{0,3}|(GPU|MIG)-[0-9A-Za-z/-]{1,80}")
 """Matches a number, the UUID of a GPU or its beginning, or the UUID of a MIG partition."""
 
+_known_uuids: dict[str, str] = {}
+"""The GPU that each number has meant. CUDA's numbers shift if a GPU is lost later."""
+
 
 def parse_gpus(text: str) -> tuple[str, ...]:
     """Return the devices that a value of `--gpus` offers: "all", "none", or a list with commas.
@@ -109,11 +112,15 @@ def card_of(device: str) -> nvidia.Card | None:
     A GPU that has partitions stands for the first of them, which is what CUDA gives a process.
     """
     cards = nvidia.cards() or ()
+    may_skip = nvidia.VISIBLE in os.environ and _has_gaps(cards)
+    if may_skip:
+        device = _known_uuids.get(device, device)
     if device.isdecimal():
         # GPUs of one model are equally fast, so CUDA leaves them in the order of their addresses.
         is_nvml_order = _order() == nvidia.BY_BUS or len({card.name for card in cards}) == 1
-        may_skip = nvidia.VISIBLE in os.environ and _has_gaps(cards)
         matching = [*cards[int(device) :][:1]] if is_nvml_order and not may_skip else []
+        if matching and matching[0].uuid:
+            _known_uuids[device] = matching[0].uuid
     else:
         candidates = (each for card in cards for each in (card, *card.partitions))
         matching = [card for card in candidates if card.uuid.startswith(device)]

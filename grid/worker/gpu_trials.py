@@ -33,7 +33,9 @@ KILL_S: Final = 2.0
 def checks(devices: tuple[str, ...], sandbox: Sandbox | None) -> list[Check]:
     """Try these GPUs, and return a line of `grid doctor` for each. This function blocks."""
     if not devices:
-        return [Check("gpu", ok=False, text="no GPU is offered", hint="grid set --gpus all")]
+        if nvidia.read():
+            return [Check("gpu", ok=False, text="no GPU is offered", hint="grid set --gpus all")]
+        return [Check("gpu", ok=False, text="NVIDIA's driver finds no GPU", hint="nvidia-smi")]
     nvidia.create_devices()
     with ThreadPoolExecutor(len(devices)) as threads:
         return list(threads.map(partial(_check, sandbox), devices))
@@ -46,8 +48,10 @@ def _check(sandbox: Sandbox | None, device: str) -> Check:
         return Check("gpu", ok=True, text=f"{title} can {series(steps, len(steps))}")
     hint = "nvidia-smi"
     if sandbox is not None and not _run(device, None)[1]:
-        failure += ", although it works outside the sandbox"
-        hint = "report this, and meanwhile start the peer with GRID_SANDBOX=off"
+        failure += ". It works outside the sandbox"
+        hint = "report this line as a bug of peergrid"
+    if worked := steps[:-1]:
+        title += f" can {series(worked, len(worked))}, but"
     return Check("gpu", ok=False, text=f"{title} can't {steps[-1]}: {failure}", hint=hint)
 
 

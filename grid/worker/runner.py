@@ -305,6 +305,11 @@ class TaskRunner:
             self.scheduler.began()
 
     @property
+    def has_only_copy(self) -> bool:
+        """True if the newest snapshot of a program that ran here is on no other machine."""
+        return bool(self.checkpoints.stranded)
+
+    @property
     def has_no_backlog(self) -> bool:
         """True if no task is waiting for a worker or for its arguments."""
         return not (self.queue.total or self.fetches or self.supervisor.reruns)

@@ -84,11 +84,6 @@ def play(monkeypatch):
     monkeypatch.setattr(Host, "_check_gpus", lambda host: None)
     monkeypatch.setattr(gpu_devices, "card_of", {"0": Card("GPU-0", "NVIDIA A2", 16 * GIB)}.get)
 
-    async def no_other_gpus(host):
-        return ()
-
-    monkeypatch.setattr(Host, "gpus", no_other_gpus)
-
     def play(plot, peers=3, old="", dht=False):
         def describe(profile):
             kept = [each for each in features.SUPPORTED if each != features.DESCRIBE]

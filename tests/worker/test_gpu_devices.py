@@ -14,9 +14,9 @@ from cli.peer_process.service import unit_text
 from grid.ipc import script_header
 from grid.ipc.control_client import ControlError
 from grid.ipc.errors import PackError
-from grid.peer.home import Home, JoinOptions
-from grid.peer.policy.shares import gpus_of
+from grid.peer.home import Home
 from grid.platform import nvidia
+from grid.worker import gpu_devices
 from grid.worker.gpu_devices import card_of, checks, parse_gpus, variables
 from grid.worker.sharing.gpus import Gpus
 
@@ -60,6 +60,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
         if visible is not None:
             monkeypatch.setenv(nvidia.VISIBLE, visible)
         monkeypatch.setattr(nvidia, "_latest", None)
+        monkeypatch.setattr(gpu_devices, "_known_uuids", {})
         nvidia.read()
 
     return install
@@ -134,9 +135,8 @@ def test_service_keeps_the_owners_variable(machine: Machine, tmp_path: Path) -> 
     assert '\nEnvironment="CUDA_VISIBLE_DEVICES=2,3"\n' in unit_text(Home(tmp_path))
 
 
-async def test_peer_starts_although_a_saved_gpu_is_gone(machine: Machine) -> None:
+def test_doctor_says_that_a_saved_gpu_is_gone(machine: Machine) -> None:
     machine(TWO)
-    assert await gpus_of(JoinOptions(gpus="0,2")) == ()
     (check,) = checks("0,2", ())
     assert check.ok is None
     assert "can't offer GPU 2" in check.text

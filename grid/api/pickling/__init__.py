@@ -22,7 +22,7 @@ These files handle particular kinds of objects:
 
 - `arrays.py` pickles tensors, and keeps arrays that share memory together. `layouts.py` packs
   those into one buffer, and `slices.py` leaves out the bytes that a single view hides.
-- `gpu_tensors.py` lets a process without a GPU load a tensor from one.
+- `tensor_devices.py` lets a process without a GPU load a tensor from one.
 - `classes.py` preserves the identity of the script's classes across processes.
 - `definitions.py` collects the script's global names, and `main_module.py` builds a worker's
   `__main__` module from them.

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 
 from grid.api.call_types import CallOnLoad, Reduced
 from grid.api.errors import warn
-from grid.api.pickling import fingerprint, gpu_tensors
+from grid.api.pickling import fingerprint, tensor_devices
 from grid.api.pickling.layouts import Layout, View, pack
 from grid.api.pickling.slices import reduce_slice, without_padding
 
@@ -96,7 +96,7 @@ class Arrays:
                 return _reduce_view(value, place)
         elif kind.__name__.endswith("BlockManager") and kind.__module__.startswith("pandas."):
             self._frames.append(value)
-        return gpu_tensors.reduce_unusual(value) or reduce_slice(value)
+        return tensor_devices.reduce_unusual(value) or reduce_slice(value)
 
     def _place_of(self, array: Any) -> _Place | None:
         return self._places.get(_layout_of(array)) if self._places and _can_share(array) else None
@@ -305,7 +305,7 @@ def reduce_tensor(value: Any, shared_place: _Place | None = None) -> Reduced | N
         torch.detach if shared_place or end - start < data.nbytes else torch.clone, tensor
     )
     if not value.is_cpu:
-        tensor = CallOnLoad(gpu_tensors.moved, tensor, value.device)
+        tensor = CallOnLoad(tensor_devices.moved, tensor, value.device)
     if value.requires_grad:
         tensor = CallOnLoad(operator.methodcaller("requires_grad_"), tensor)
     if value.grad_fn is None:

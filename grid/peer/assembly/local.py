@@ -10,7 +10,7 @@ import functools
 import logging
 import random
 import shutil
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final
 
 from dht.core.membership import Membership
@@ -54,7 +54,6 @@ class Local:
         rng: random.Random,
         started_s: float,
         board: JobBoard,
-        gpus: Iterable[str],
         idle_because: Callable[[], str],
     ) -> None:
         self.home = home
@@ -75,7 +74,6 @@ class Local:
             slot_count,
             options.tags or (),
             options.memory_bytes or capacity.memory_bytes(),
-            gpus,
         )
         if options.memory_bytes:
             self.slots.pool.offer_bytes = options.memory_bytes

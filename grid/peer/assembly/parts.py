@@ -72,6 +72,14 @@ class Parts:
             lead.capacities,
             lead.rest_controller.apply,
         )
+        self.monitor = GpuMonitor(
+            profile,
+            local.machine,
+            work.services.sandbox,
+            net.supervisor,
+            self._offer_changed,
+            work.helper.offer_changed,
+        )
         self.grid_commands = GridCommands(
             node,
             mesh,
@@ -96,6 +104,7 @@ class Parts:
             ),
             net.inventory,
             work.services.shares,
+            self.monitor.checks,
         )
         self._job_commands = Commands(
             lead.queries,
@@ -117,14 +126,6 @@ class Parts:
                 lead.rest_controller.neighbours,
                 lead.job_queue,
             ),
-        )
-        self.monitor = GpuMonitor(
-            profile,
-            local.machine,
-            work.services.sandbox,
-            net.supervisor,
-            self._offer_changed,
-            work.helper.offer_changed,
         )
         self.settings = Settings(
             local.home, profile, work.services, work.helper, self.monitor, self._offer_changed

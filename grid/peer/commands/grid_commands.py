@@ -6,7 +6,7 @@ The command line sends these requests over the control socket. The handlers retu
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -32,7 +32,6 @@ from grid.peer.metrics_option import metrics_checks
 from grid.peer.policy import refusals, shares
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL, PENDING
-from grid.worker import gpu_devices
 from grid.worker.sandbox.shares import Share
 
 if TYPE_CHECKING:
@@ -85,6 +84,7 @@ class GridCommands:
     diagnostics: Diagnostics
     inventory: Inventory
     shares: tuple[Share, ...]
+    device_checks: Callable[[], Awaitable[list[Check]]]
 
     def declare(self, wiring: Wiring) -> None:
         """Handle the commands about the grid as a whole."""
@@ -277,18 +277,12 @@ class GridCommands:
         """Return those checks of `grid doctor` that need a running peer."""
         outdated = await self.releases.outdated()
         incompatible = [peer_from_hex(each.id) for each in outdated if not each.can_talk]
-        gpus = await trio.to_thread.run_sync(
-            gpu_devices.checks,
-            self.profile.options.gpus,
-            self.profile.slots.gpus.devices,
-            abandon_on_cancel=True,
-        )
         return Checks(
             [
                 *await self.diagnostics.run(incompatible),
                 *self.profile.trust.checks([share.text for share in self.shares]),
                 *await trio.to_thread.run_sync(shares.checks, self.shares, abandon_on_cancel=True),
-                *gpus,
+                *await self.device_checks(),
                 refusals.check(self.refused()),
                 *metrics_checks(self.profile.metrics),
                 # These are notes and not failures, because nothing is wrong with this machine.

@@ -37,6 +37,10 @@ OTHER_GPU: Final = (
     "warning: the job computes on a GPU that was not assigned to it. Don't change "
     "CUDA_VISIBLE_DEVICES: the job's own GPU is always cuda:0"
 )
+NOT_RESERVED: Final = (
+    "warning: no GPU was reserved for the script, because --gpus applies to its calls, and it made "
+    "none. To give the script itself a GPU, submit it with -d or --resumable"
+)
 NO_DEVICE: Final = (
     "warning: the job got a GPU on a machine that offers one, but has no GPU device, so it can "
     "only have used the CPU. To see why, type there: grid doctor --gpu"

@@ -14,10 +14,10 @@ time limit, and while it doesn't answer, the last conditions stay in force.
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -25,14 +25,14 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from grid.ipc import wire
-from grid.ipc.answers.machines import Checks
+from grid.ipc.answers.machines import Check, Checks
 from grid.ipc.control_client import ControlError
-from grid.peer.gpus.holders import Holder, Reading, lacks_devices, unused_warning
+from grid.peer.gpus.holders import NOT_RESERVED, Holder, Reading, lacks_devices, unused_warning
 from grid.peer.takeover.orderly_stop import running_script
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.platform import nvidia, resources
 from grid.protocol import queueing
-from grid.protocol.job import JobId
+from grid.protocol.job import JobId, JobKind, kind_of
 from grid.worker import gpu_devices
 from grid.worker.sharing.gpu_users import Users
 
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from grid.peer.machine import Machine
     from grid.peer.members.profile import Profile
     from grid.peer.wiring import Wiring
+    from grid.scheduler.job_run import JobRun
     from grid.worker.processes.pool import Child
     from grid.worker.sandbox.sandbox import Sandbox
     from grid.worker.sharing.gpus import Lease
@@ -58,6 +59,8 @@ SEARCH_S: Final = 30.0
 """The interval between searches for GPUs that were not found when the peer started."""
 TAKEN_BACK: Final = "took its GPU back"
 """The cause of a script's restart, as words that follow the machine's name."""
+
+log = logging.getLogger(__name__)
 
 
 @dataclass
@@ -76,6 +79,9 @@ class GpuMonitor:
     _lineages: dict[int, list[int]] = field(default_factory=dict, init=False)
     _stopping: set[JobId] = field(default_factory=set, init=False)
     """The jobs whose scripts are being stopped."""
+    _too_late: list[Lease] = field(default_factory=list, init=False)
+    """The leases whose devices were withheld while they had no running script."""
+    _has_searched: bool = field(default=False, init=False)
     _reading: trio.Lock = field(default_factory=trio.Lock, init=False)
     _wake: trio.Event = field(default_factory=trio.Event, init=False)
 
@@ -90,6 +96,11 @@ class GpuMonitor:
         self._gpus.stops_all_programs = bool(self.profile.options.when_idle)
         wiring.task(self._run)
         wiring.methods(self.try_gpus)
+
+    async def checks(self) -> list[Check]:
+        """Return the lines of `grid doctor` about the GPUs."""
+        check = partial(gpu_devices.checks, self.profile.options.gpus, self._gpus.devices)
+        return await trio.to_thread.run_sync(check, abandon_on_cancel=True)
 
     async def try_gpus(self, call: Call) -> Checks:
         """Try each offered GPU, for `grid doctor --gpu`."""
@@ -117,6 +128,22 @@ class GpuMonitor:
         lease.is_watched, lease.warning = False, ""
         return warning
 
+    async def script_ended(self, job: bytes, program_s: float) -> None:
+        """Warn the job of a script without calls if it has not used its GPUs, or has had none."""
+        run = self.profile.jobs.run_of(JobId(job))
+        if run is None or run.script is None or not run.spec.gpus:
+            return
+        reservation = self._slots.reservations.by_job.get(job)
+        if reservation and reservation.lease:
+            self._warn(run, await self.verdict(reservation.lease, program_s))
+        # The submission of an unreserved script has warned already.
+        elif not (run.script.driver.cuda_devices or run.spec.is_unreserved or run.spec.placement):
+            self._warn(run, NOT_RESERVED if kind_of(run.spec) is JobKind.SCRIPT else "")
+
+    def _warn(self, run: JobRun | None, warning: str) -> None:
+        if warning and run is not None and run.scheduler is not None:
+            run.scheduler.recorder.tell(wire.UNUSED_GPU_KEY, warning)
+
     async def _run(self) -> None:
         while True:
             with trio.move_on_after(self._interval_s()):
@@ -125,27 +152,37 @@ class GpuMonitor:
             if self._gpus.devices:
                 await self.read(self._gpus.devices)
             else:
-                await self._search()
+                await self.search()
 
     def _interval_s(self) -> float:
         if self._gpus.devices:
             return WATCH_S if any(lease.is_watched for lease in self._gpus.leases) else READ_S
         return math.inf if self.profile.options.gpus in (None, "none") else SEARCH_S
 
-    async def _search(self) -> None:
-        """Offer the saved GPUs if they have appeared, as when the driver was slow after a boot."""
-        text = self.profile.options.gpus
-        if text in (None, "none"):
+    async def search(self) -> None:
+        """Offer the GPUs of the setting `--gpus`, if they can be found.
+
+        `grid join` has checked a list that was typed, but a saved one may name a GPU that is gone.
+        The peer runs all the same, because it may be a service that nobody is watching. The search
+        is repeated, because the driver may only be slow after a boot.
+        """
+        text = self.profile.options.gpus or "none"
+        if text == "none":
             return
-        with suppress(ControlError):
-            devices = await trio.to_thread.run_sync(
-                gpu_devices.still_offered, text or "", abandon_on_cancel=True
-            )
+        try:
+            find = partial(gpu_devices.still_offered, text)
+            devices = await trio.to_thread.run_sync(find, abandon_on_cancel=True)
+        except ControlError as error:
+            if not self._has_searched:
+                log.warning("this machine offers no GPUs: %s; %s", error.message, error.hint)
+        else:
             await self.read(devices)
+            # `grid set` may have changed the setting meanwhile.
             if text == self.profile.options.gpus:
                 self._gpus.devices = devices
                 self.on_resize()
                 self._apply()
+        self._has_searched = True
 
     async def read(self, devices: tuple[str, ...]) -> None:
         """Update the conditions of these devices, and act on them.
@@ -155,16 +192,18 @@ class GpuMonitor:
         if not devices:
             return
         async with self._reading:
-            held = self._held()
-            cards = await self.machine.gpus()
+            held, leased = self._held(), self._leased()
+            cards = await self.machine.cards()
             if cards is None:
                 for lease in self._gpus.leases:
                     lease.is_watched = lease.is_watched and lacks_devices()
+                self._settle_unknown(set())
                 return
             cards = tuple(each for card in cards for each in card.partitions or [card])
             tags, outlook = self._slots.tags, self._outlook()
-            self._trace(pid for card in cards for pid in card.processes or ())
+            self._find_ancestors(pid for card in cards for pid in card.processes or ())
             self._judge(devices, held | self._held())
+            self._settle_unknown(leased | self._leased())
             foreign = {pid for device in devices for pid in self._foreign_on(device)}
             holders = [*self._holders()]
             Reading(self._gpus, cards, self._lineages, foreign, holders).follow(trio.current_time())
@@ -178,7 +217,20 @@ class GpuMonitor:
         """Return the devices that the grid's processes may use, by the names that CUDA has."""
         return {name for child in self._slots.pool.children() for name in child.cuda_devices}
 
-    def _trace(self, pids: Iterable[int]) -> None:
+    def _leased(self) -> set[str]:
+        return {device for lease in self._gpus.leases for device in lease.devices}
+
+    def _settle_unknown(self, leased: set[str]) -> None:
+        """Let no device wait for another reading, except those in `leased`.
+
+        An unknown process on any other belongs to no lease. It may be a script that has made its
+        first call, and whose tasks would then wait for ever.
+        """
+        for device, condition in self._gpus.conditions.items():
+            if device not in leased:
+                self._gpus.conditions[device] = condition._replace(has_unknown=False)
+
+    def _find_ancestors(self, pids: Iterable[int]) -> None:
         """Look up the ancestors of new processes. They are kept, as a dying one may lose them."""
         lineages = {}
         for pid in pids if nvidia.shares_process_ids() else ():
@@ -246,12 +298,22 @@ class GpuMonitor:
                     yield run, reservation.lease, script.driver
 
     def _review_scripts(self) -> None:
-        """Do for scripts what `TaskRunner.end_evicted_workers` does for commands."""
-        for run, lease, _ in self._scripts():
-            if lease.warning and run.scheduler is not None:
-                run.scheduler.recorder.tell(wire.UNUSED_GPU_KEY, lease.warning)
+        """Do for scripts what `TaskRunner.end_evicted_workers` does for commands.
+
+        A GPU may also be withheld after its reservation, while the job's packages are installed.
+        The script is then stopped as soon as it starts.
+        """
+        scripts = [*self._scripts()]
+        running = [lease for _, lease, _ in scripts]
+        self._too_late = [
+            lease
+            for lease in self._gpus.leases
+            if self._gpus.wanted_back(lease) and (lease in self._too_late or lease not in running)
+        ]
+        for run, lease, _ in scripts:
+            self._warn(run, lease.warning)
             must_stop = self._gpus.stops_all_programs and self._gpus.wanted_back(lease)
-            if must_stop and run.job not in self._stopping:
+            if (must_stop or lease in self._too_late) and run.job not in self._stopping:
                 self._stopping.add(run.job)
                 self.nursery.start_soon(self._stop_script, run)
 

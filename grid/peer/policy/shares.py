@@ -7,24 +7,18 @@ folders with `grid set --share` or the environment variable `GRID_SHARE`, and sh
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 from collections.abc import Iterable
 
 import platformdirs
-import trio
 
 from grid.ipc.answers.machines import Check
-from grid.ipc.control_client import ControlError
 from grid.peer.home import ConfigError, Home, JoinOptions
-from grid.worker.gpu_devices import still_offered
 from grid.worker.sandbox.mount_guard import is_within
 from grid.worker.sandbox.probe import Probe
 from grid.worker.sandbox.sandbox import Sandbox
 from grid.worker.sandbox.shares import Share, resolved, unanswered, unseen_mounts
-
-log = logging.getLogger(__name__)
 
 
 def parse_shares(texts: Iterable[str]) -> tuple[str, ...]:
@@ -96,18 +90,3 @@ def checks(shares: tuple[Share, ...]) -> list[Check]:
         for path in unanswered(shares)
     ]
     return unresponsive + [Check("share", None, *each) for each in unseen_mounts(shares)]
-
-
-async def gpus_of(options: JoinOptions) -> tuple[str, ...]:
-    """Return the devices that this peer offers at its start.
-
-    `grid join` has checked a list that was typed, but a saved list may name a GPU that is gone. The
-    peer then starts all the same, because it may be a service that nobody is watching.
-    """
-    if options.gpus is None:
-        return ()
-    try:
-        return await trio.to_thread.run_sync(still_offered, options.gpus, abandon_on_cancel=True)
-    except ControlError as error:
-        log.warning("this machine offers no GPUs: %s; %s", error.message, error.hint)
-        return ()

@@ -18,6 +18,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Iterable, Iterator
 
+from grid.ipc.progress import notes_in
 from grid.ipc.reuse import book
 from grid.protocol import codec, features
 from grid.protocol.job import Stored
@@ -28,7 +29,6 @@ from grid.replication.state.history import Volume
 from grid.replication.state.job_state import JobState
 from grid.replication.state.records import StageRecord
 from grid.scheduler.history.fragments import Fragment, newest_first
-from grid.scheduler.program_checkpoints import notes_in
 from grid.scheduler.replay.entries import covered
 
 COMPACTED_STAGES_MAX = 50_000

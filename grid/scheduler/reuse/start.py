@@ -7,7 +7,7 @@ script gets it to find the unchanged calls, and the scheduler's `Reuser` to fetc
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -22,7 +22,6 @@ from grid.scheduler.reuse.earlier import NAMESPACE, REUSED
 from grid.scheduler.reuse.reuser import Reuser
 
 if TYPE_CHECKING:
-    from grid.scheduler.program_checkpoints import ProgramCheckpoints
     from grid.scheduler.tasks.dispatcher import Dispatcher
     from grid.worker.workspace import Workspace
 
@@ -43,7 +42,8 @@ class Reuse(Extension):
     place: Workspace
     nursery: trio.Nursery
     run: Run
-    programs: ProgramCheckpoints | None
+    resume_programs: Callable[[Mapping[str, bytes], Iterable[bytes]], None] | None
+    """In a resumable job, a function that takes over the snapshots with these notes and holders."""
     _is_first_start: bool = False
     """True if the job repeats a dependent job that has never started, which needs no summary."""
 
@@ -63,8 +63,8 @@ class Reuse(Extension):
         self._is_first_start = bool(run.spec.after) and not book.earlier.stages
         scheduler.recorder.note(NAMESPACE, book.earlier.namespace.encode())
         scheduler.recorder.note(REUSED, bytes.fromhex(book.job))
-        if self.programs is not None:
-            self.programs.inherit(book.earlier.programs, book.holders)
+        if self.resume_programs is not None:
+            self.resume_programs(book.earlier.programs, book.holders)
         scheduler.reuser = Reuser(book, scheduler, run.copies, place.data.counts, self.nursery)
         place.setup = replace(place.setup, reuse=str(await place.data.expose(path)))
         if not place.setup.replay:
@@ -77,7 +77,7 @@ class Reuse(Extension):
         """Tell the user how many results were reused."""
         # A resumed program has said what it continues from, and has no result to reuse.
         commands = self.scheduler.commands
-        is_told = self.programs is not None and commands is not None and commands.total == 1
+        is_told = self.resume_programs is not None and commands is not None and commands.total == 1
         if (reuser := self.scheduler.reuser) is not None and not (self._is_first_start or is_told):
             self.scheduler.recorder.tell("reuse", reuser.summary())
         return ""

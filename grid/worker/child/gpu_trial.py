@@ -8,6 +8,7 @@ API returns 0 or an error code.
 from __future__ import annotations
 
 import ctypes
+import os
 import sys
 import tempfile
 from typing import Final
@@ -77,7 +78,7 @@ def _reserve_shared_memory() -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     with tempfile.TemporaryFile(dir="/dev/shm") as file:
         if libc.fallocate(file.fileno(), 0, ctypes.c_long(0), ctypes.c_long(SHARED_BYTES)):
-            raise OSError(f"fallocate gives error {ctypes.get_errno()}")
+            raise OSError(f"fallocate fails: {os.strerror(ctypes.get_errno())}")
 
 
 if __name__ == "__main__":

@@ -29,7 +29,7 @@ import types
 from grid.api.folders import folder, opens, outside_writes, unsent_hooks, watcher
 from grid.api.folders.private import Journal, Private
 from grid.api.pickling import exceptions, paths
-from grid.api.settings import gpu_assignment, locales, process
+from grid.api.settings import locales, pinned, process
 from grid.api.settings.import_hook import OWN_BUILTINS
 from grid.ipc import umask, wire
 from grid.ipc.channel import Channel
@@ -55,7 +55,7 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     # assign this machine's GPUs. They are remembered, so that the job can't override them.
     os.environ.clear()
     os.environ.update(setup.env | setup.pinned)
-    gpu_assignment.hold(setup.pinned, outside_writes.current.warn)
+    pinned.hold(setup.pinned, outside_writes.current.warn)
     if setup.base_snapshot and (mask := umask.of_job(setup.env)) is not None:
         os.umask(mask)
         del os.environ[umask.VARIABLE]

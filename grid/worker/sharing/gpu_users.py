@@ -1,7 +1,8 @@
 """Works out who uses a GPU, from the driver's readings: the grid, or programs outside it.
 
-The driver lists the processes that can compute on a GPU. A desktop that only draws is not among
-them. A process is *foreign* if it is proved not to be the grid's, in one of two ways:
+The driver lists the processes that can compute on a GPU. Some programs of a desktop are among
+them, and count only while they work harder than drawing takes. A process is *foreign* if it is
+proved not to be the grid's, in one of two ways:
 
 - Its id is valid on this system, and it doesn't descend from the peer.
 - It was listed while no process of the grid could use the GPU.
@@ -28,11 +29,11 @@ from grid.worker.sharing.gpus import LOST, Condition
 IDLE_S: Final = 600.0
 """A foreign process that has not computed for this long no longer withholds its GPU."""
 BUSY_UTILIZATION: Final = 0.5
-"""If the driver hides foreign processes, this much work shows that one computes. Drawing a desktop
-takes far less.
+"""Drawing a desktop takes far less than this. So much work therefore shows that a process computes,
+even if it also draws or the driver hides it.
 """
 HIDDEN_S: Final = 30.0
-"""Such a GPU stays withheld for this long, which bridges the pauses of a training."""
+"""A hidden process withholds its GPU for this long, which bridges the pauses of a training."""
 IN_USE: Final = "is in use by a program outside the grid"
 
 
@@ -77,7 +78,7 @@ class Users:
         )
         # In the exclusive mode, even an idle process keeps all others out.
         is_locked = card.is_exclusive and bool(self.foreign)
-        why = IN_USE if is_locked or (is_computing and self.yields) else ""
+        why = IN_USE if self.yields and (is_locked or is_computing) else ""
         report = Device(
             self.device,
             card.name[:TEXT_CHARS_MAX],
@@ -88,21 +89,24 @@ class Users:
         return Condition(
             report,
             card.is_exclusive,
-            has_others=is_computing or bool(self.foreign),
+            has_others=is_computing or any(pid not in card.drawing for pid in self.foreign),
             serves_owner=self.serves_owner and not (is_locked or card.is_lost),
             has_unknown=any(pid not in is_ours and pid not in self.foreign for pid in processes),
         )
 
     def _last_active_s(self, pid: int, card: Card, is_held: bool, now_s: float) -> float:
-        """Return the last time at which a foreign process computed. A new one has just done so."""
-        last_s = self.foreign.get(pid, now_s)
-        if card.activity is not None:
-            is_active = pid in card.activity
-        elif is_held or self._was_held:
+        """Return the last time at which a foreign process computed.
+
+        A new process that doesn't draw has just done so. So has any for which the driver gives no
+        utilization at all, as on a MIG partition.
+        """
+        draws = pid in card.drawing
+        last_s = self.foreign.get(pid, -math.inf if draws else now_s)
+        work = card.utilization if card.activity is None else card.activity.get(pid, 0.0)
+        is_active = work is None or (work >= BUSY_UTILIZATION if draws else work > 0)
+        if card.activity is None and (is_held or self._was_held):
             # The work may be the grid's own, so it wakes no process that has been idle.
-            is_active = card.utilization != 0 and now_s < last_s + IDLE_S
-        else:
-            is_active = card.utilization != 0
+            is_active &= now_s < last_s + IDLE_S
         return now_s if is_active else last_s
 
     def _use(self, card: Card, is_held: bool, is_computing: bool) -> DeviceUse:

@@ -124,6 +124,7 @@ class Observer(Protocol):
 
     def wake(self) -> None: ...
     async def verdict(self, lease: Lease, program_s: float | None) -> str: ...
+    async def script_ended(self, job: bytes, program_s: float) -> None: ...
 
 
 class Gpus:
@@ -241,13 +242,15 @@ class Gpus:
         """Return devices that have room for a claim beside `leases`, or () if there are none.
 
         Devices without programs from outside the grid come first. Among those, a part goes to the
-        fullest device on which it fits, which keeps whole devices free.
+        fullest device on which it fits, which keeps whole devices free. A claim of several takes
+        MIG partitions last, because CUDA shows a process only one of them, and no GPU beside it.
         """
 
-        def order(device: str) -> tuple[bool, bool, float]:
+        def order(device: str) -> tuple[bool, bool, bool, float]:
             condition = self._condition(device)
             is_withheld = bool(condition.report.withheld_because)
-            return is_withheld, condition.has_others, -self._load(device, leases)
+            is_unfit = claim.amount > 1 and device.startswith("MIG-")
+            return is_withheld, is_unfit, condition.has_others, -self._load(device, leases)
 
         fitting = sorted(
             (each for each in self.devices if self._fits(claim, each, leases)), key=order

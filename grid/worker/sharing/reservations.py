@@ -145,13 +145,15 @@ class Reservations:
                 to_jobs += owned
         return Lent(to_tasks, to_jobs)
 
-    def lease_of(self, job: bytes) -> Lease | None:
-        """Return the lease that is kept for a job's script."""
-        return self.by_job[job].lease if job in self.by_job else None
-
     def devices_of(self, job: bytes) -> tuple[str, ...]:
         """Return the GPUs that are kept for a job's script."""
-        return lease.devices if (lease := self.lease_of(job)) else ()
+        reservation = self.by_job.get(job)
+        return reservation.lease.devices if reservation and reservation.lease else ()
+
+    async def script_ended(self, job: bytes, program_s: float) -> None:
+        """Report the end of a script without calls, so that unused GPUs get a warning."""
+        if self._gpus.observer is not None:
+            await self._gpus.observer.script_ended(job, program_s)
 
     def remove(self, job: bytes) -> None:
         """End a job's reservation, whatever its state."""

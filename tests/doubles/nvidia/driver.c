@@ -19,7 +19,7 @@
 
 typedef unsigned long long u64;
 enum { CARDS_MAX = 8, PARTS_MAX = 7, PROCESSES_MAX = 64, MIB = 1 << 20, CONTEXT_MIB = 300 };
-enum { PROHIBITED = 2, EXCLUSIVE_PROCESS = 3, BUSY_PERCENT = 45, HOST_IDS = 1 << 30 };
+enum { PROHIBITED = 2, EXCLUSIVE_PROCESS = 3, BUSY_PERCENT = 45, HOST_IDS = 1 << 30, DESKTOP_PID = 1 };
 enum { CONTEXT_US = 250000 }; /* A real context takes at least this long to create. */
 enum { MEMORY_LOCK, BUSY_LOCK };
 
@@ -43,6 +43,7 @@ static int read_cards(void) {
 static Card *card_of(long device) { return &cards[(device - 1) / 8]; }
 static int is_part(long device) { return (device - 1) % 8 != 0; }
 static int mib_of(long device) { return card_of(device)->mib / (is_part(device) ? 8 : 1); }
+static int has_desktop(long device) { return !is_part(device) && card_of(device)->desktop_mib; }
 static int is_on(const char *path) { return access(path, F_OK) == 0; }
 
 static void uuid_of(long device, char *text) {
@@ -141,9 +142,20 @@ int nvmlDeviceGetComputeRunningProcesses_v3(long device, unsigned *count, Proces
     User users[PROCESSES_MAX];
     CHECK(device);
     unsigned room = *count;
-    if ((*count = users_of(device, MEMORY_LOCK, users)) > room) return INSUFFICIENT_SIZE;
+    if (has_desktop(device)) users[0] = (User){DESKTOP_PID, 0, card_of(device)->desktop_mib};
+    *count = find_users(range_of(device, MEMORY_LOCK), range_of(device, BUSY_LOCK), users, has_desktop(device));
+    if (*count > room) return INSUFFICIENT_SIZE;
     for (unsigned i = 0; i < *count; i++)
         processes[i] = (Process){users[i].pid, (u64)users[i].mib * MIB, ~0u, ~0u};
+    return 0;
+}
+
+/* Like a file manager on a real desktop, this process is listed as one that computes too. */
+int nvmlDeviceGetGraphicsRunningProcesses_v3(long device, unsigned *count, Process *processes) {
+    CHECK(device);
+    unsigned room = *count;
+    if ((*count = has_desktop(device)) > room) return INSUFFICIENT_SIZE;
+    if (*count) processes[0] = (Process){DESKTOP_PID, (u64)card_of(device)->desktop_mib * MIB, ~0u, ~0u};
     return 0;
 }
 

@@ -53,13 +53,24 @@ def test_discovery_survives_real_machines(tmp_path, cards, saved, offered):
     assert subprocess.check_output(command, text=True).split() == offered
 
 
-def test_saved_number_keeps_its_card_when_an_earlier_one_is_lost(grid: Grid):
+@pytest.mark.parametrize("variables", [[], ["CUDA_VISIBLE_DEVICES=0,1"]])
+def test_saved_number_keeps_its_card_when_an_earlier_one_is_lost(grid: Grid, variables):
     desk = Station(grid, "desk", Card(), Card(), Card())
+    desk.peer.wrapper += variables
     peer = desk.start(gpus="0,1")
     desk.driver.install(LOST, Card(), Card())
     desk.until_withheld(0)
     runs(peer.job(COMPUTES, "--gpus", "1"), "1\n")
     assert "GPU 0 is lost" in peer("doctor").out
+
+
+def test_peer_starts_although_a_saved_gpu_is_gone(grid: Grid):
+    desk = Station(grid, "desk", Card(), Card())
+    desk.start(gpus="0,1").stop()
+    desk.driver.install(Card())
+    desk.peer.start()
+    assert desk.gpus() == []
+    assert "this machine offers no GPUs" in desk.peer.log.read_text()
 
 
 def test_driver_that_hangs_never_stops_the_peer(grid: Grid):
@@ -108,6 +119,7 @@ def test_job_is_told_once_if_it_holds_a_card_in_vain(grid: Grid, sandbox):
         job = queue(peer, "--gpus", "1", *words)
         assert peer("wait", job).status == 0
         assert peer("logs", job).err.count("warning: the program held a GPU without") == 1
+    assert "submit it with -d" in peer("submit", "--gpus", "1", idle).err
     failing = peer("submit", "--gpus", "1", "--", "sh", "-c", "sleep 1.5; exit 3")
     assert (failing.status, "held a GPU" in failing.err) == (3, False)
 
@@ -117,6 +129,7 @@ def test_assignment_holds_from_the_first_import(grid: Grid):
     model = """
 import cuda, os
 os.environ["CUDA_VISIBLE_DEVICES"] = "0"
+assert os.environ["CUDA_VISIBLE_DEVICES"] != "0"
 HAS_GPU = cuda.is_available()
 def train():
     return cuda.compute()

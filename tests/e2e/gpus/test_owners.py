@@ -81,6 +81,7 @@ def test_busy_card_goes_only_to_its_owner_and_a_free_one_is_preferred(grid: Grid
     gpu = desk.gpus()[1]
     assert (gpu["owner_bytes"], gpu["grid_bytes"]) == (3 * GIB + (1200 << 20), 0)
     assert (gpu["owner_utilization"], gpu["grid_utilization"]) == (0.95, 0)
+    assert "0/2 (2 withheld)" in laptop("status").out
     assert "95% 4.2 GiB" in laptop("top").out
     assert "owner 95% 4.2 GiB" in laptop("status", "desk").out
     first.kill()
@@ -165,6 +166,20 @@ def test_in_a_container_a_card_is_judged_only_while_the_grid_does_not_hold_it(gr
     assert laptop("wait", second).status == 0
 
 
+def test_script_that_has_used_its_card_passes_it_to_its_task_although_ids_are_foreign(
+    grid: Grid, gate
+):
+    desk = Station(grid, "desk", Card())
+    desk.driver.switch("host-ids")
+    peer = desk.start()
+    script = peer.script(TRAINS + COMPUTES)
+    job = queue(peer, "--gpus", "1", script, str(gate))
+    desk.until_grid_uses()
+    gate.touch()
+    assert peer("wait", job).status == 0
+    assert peer("logs", job).out == "released\n0\n"
+
+
 def test_gpu_memory_chooses_a_card_with_that_much_free(grid: Grid):
     desk = Station(grid, "desk", Card(8), Card(24), Card(24))
     idle = desk.owner_runs(card=1, gib=10, how="allocate")
@@ -180,6 +195,8 @@ def test_gpu_memory_chooses_a_card_with_that_much_free(grid: Grid):
     assert peer("wait", both).status == 0
     assert peer.status()["peers"][0]["tags"] == ["gpu"]
     assert peer.job("", "--gpu-memory", "16").status == 2
+    assert peer.job("", "--gpu-memory", "16G", "--gpus", "0").status == 2
+    assert "write a size" in peer.job("# /// script\n# [tool.grid]\n# gpu-memory = 16\n# ///").error
 
 
 def test_exclusive_card_gets_one_process_at_a_time(grid: Grid):

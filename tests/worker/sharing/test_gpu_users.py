@@ -49,6 +49,13 @@ def test_process_that_has_been_idle_for_ten_minutes_is_only_memory(activity):
     assert not withholds(history, shared, IDLE_S + 2, {7: False, 8: True}, is_held=True)
 
 
+def test_program_that_draws_counts_only_while_it_works_hard():
+    history = users()
+    for now_s, work in enumerate([{}, {7: 0.1}, {7: 0.9}]):
+        reading = card({7: 54 << 20}, work, drawing={7})
+        assert withholds(history, reading, now_s, {7: False}) == (now_s == 2)
+
+
 def test_idle_process_that_wakes_takes_the_card_back_even_in_a_container():
     history = users(sees_all=False)
     withholds(history, card({7: GIB}, {}), 0)

@@ -1,9 +1,8 @@
 """Keeps a job's code from replacing the GPUs that this machine has assigned to its process.
 
 Many modules set CUDA_VISIBLE_DEVICES for their author's machine when they are imported. CUDA reads
-that variable once, at its first call, so it is too late to put the value back after the import. An
-assignment to `os.environ` therefore doesn't reach the C library's environment, which is the one
-that CUDA and subprocesses read. A value that only leaves out some of the assigned GPUs does.
+that variable once, at its first call, so it is too late to put the value back after the import.
+Such an assignment therefore has no effect, unless it only leaves out some of the assigned GPUs.
 """
 
 from __future__ import annotations
@@ -30,21 +29,25 @@ def hold(variables: dict[str, str], warn: Callable[[str], None]) -> None:
     if not PINNED:
         return
 
-    def guard_putenv(putenv: Callable[[Any, Any], None]) -> Callable[[Any, Any], None]:
-        def guarded(name: Any, value: Any, /) -> None:
-            assigned = PINNED.get(os.fsencode(name))
-            if assigned is None:
-                putenv(name, value)
-            elif os.fsencode(name) == VISIBLE:
-                if {*os.fsencode(value).split(b",")} <= {*assigned.split(b","), *NO_DEVICE}:
-                    putenv(name, value)
-                else:
-                    warn(IGNORED)
+    def allows(name: Any, value: Any) -> bool:
+        # The original function raises the error for an argument of the wrong type.
+        if not (isinstance(name, str | bytes) and isinstance(value, str | bytes)):
+            return True
+        name, value = os.fsencode(name), os.fsencode(value)
+        if name != VISIBLE or name not in PINNED:
+            return name not in PINNED or PINNED[name] == os.fsencode(value)
+        is_subset = {*value.split(b",")} <= {*PINNED[name].split(b","), *NO_DEVICE}
+        if not is_subset:
+            warn(IGNORED)
+        return is_subset
 
-        return guarded
+    def guard_setter(setter: Callable[..., None]) -> Callable[..., None]:
+        return lambda *arguments: setter(*arguments) if allows(*arguments[-2:]) else None
 
     def guard_unsetenv(unsetenv: Callable[[Any], None]) -> Callable[[Any], None]:
         return lambda name: None if os.fsencode(name) in PINNED else unsetenv(name)
 
-    patches.replace("os.putenv", guard_putenv)
+    patches.replace("os._Environ.__setitem__", guard_setter)
+    patches.replace("os.putenv", guard_setter)
+    # The name may leave `os.environ`, whose `clear` would never end otherwise.
     patches.replace("os.unsetenv", guard_unsetenv)
