@@ -178,8 +178,7 @@ def checks(text: str | None, offered: tuple[str, ...] | None = None) -> list[Che
     if not devices:
         return []
     if offered == ():
-        hint = "grid set --restart"
-        return line(None, "no GPU is offered, because none was found when the peer started", hint)
+        return line(None, "no GPU is offered yet, because the peer's last search has found none")
     if (cards := nvidia.read()) is None:
         return line(
             None,

@@ -24,7 +24,7 @@ from grid.worker.sandbox.sandbox import Sandbox
 from grid.worker.sharing.gpus import Gpus
 
 SCRIPT: Final = Path(__file__).parent / "child" / "gpu_trial.py"
-TRIAL_S_MAX: Final = 30.0
+TRIAL_S_MAX: Final = 15.0
 """The time limit for a trial. All GPUs are tried at once, which normally takes a few seconds."""
 KILL_S: Final = 2.0
 """The time for a trial to die. One that is stuck in the driver never does, and is left behind."""

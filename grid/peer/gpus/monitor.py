@@ -24,15 +24,12 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from grid.ipc import wire
 from grid.ipc.answers.machines import Check, Checks
 from grid.ipc.control_client import ControlError
-from grid.peer.gpus.holders import NOT_RESERVED, Holder, Reading, lacks_devices, unused_warning
-from grid.peer.takeover.orderly_stop import running_script
-from grid.peer.takeover.replicated_run import ReplicatedRun
+from grid.peer.gpus.holders import Holder, Reading, lacks_devices, unused_warning
+from grid.peer.gpus.scripts import QueuedScripts
 from grid.platform import nvidia, resources
-from grid.protocol import queueing
-from grid.protocol.job import JobId, JobKind, kind_of
+from grid.protocol.job import JobId
 from grid.worker import gpu_devices
 from grid.worker.sharing.gpu_users import Users
 
@@ -42,8 +39,6 @@ if TYPE_CHECKING:
     from grid.peer.machine import Machine
     from grid.peer.members.profile import Profile
     from grid.peer.wiring import Wiring
-    from grid.scheduler.job_run import JobRun
-    from grid.worker.processes.pool import Child
     from grid.worker.sandbox.sandbox import Sandbox
     from grid.worker.sharing.gpus import Lease
 
@@ -57,8 +52,6 @@ VERDICT_S: Final = 2.0
 """The longest that a task's result waits for a reading."""
 SEARCH_S: Final = 30.0
 """The interval between searches for GPUs that were not found when the peer started."""
-TAKEN_BACK: Final = "took its GPU back"
-"""The cause of a script's restart, as words that follow the machine's name."""
 
 log = logging.getLogger(__name__)
 
@@ -77,10 +70,6 @@ class GpuMonitor:
     """A function that is called when the GPUs that some jobs can get have changed."""
     _users: dict[str, Users] = field(default_factory=dict, init=False)
     _lineages: dict[int, list[int]] = field(default_factory=dict, init=False)
-    _stopping: set[JobId] = field(default_factory=set, init=False)
-    """The jobs whose scripts are being stopped."""
-    _too_late: list[Lease] = field(default_factory=list, init=False)
-    """The leases whose devices were withheld while they had no running script."""
     _has_searched: bool = field(default=False, init=False)
     _reading: trio.Lock = field(default_factory=trio.Lock, init=False)
     _wake: trio.Event = field(default_factory=trio.Event, init=False)
@@ -88,6 +77,7 @@ class GpuMonitor:
     def __post_init__(self) -> None:
         self._slots = self.profile.slots
         self._gpus = self._slots.gpus
+        self._scripts = QueuedScripts(self.profile, self.nursery)
 
     def declare(self, wiring: Wiring) -> None:
         """Observe the machine's leases, and read its GPUs regularly."""
@@ -130,19 +120,11 @@ class GpuMonitor:
 
     async def script_ended(self, job: bytes, program_s: float) -> None:
         """Warn the job of a script without calls if it has not used its GPUs, or has had none."""
-        run = self.profile.jobs.run_of(JobId(job))
-        if run is None or run.script is None or not run.spec.gpus:
-            return
         reservation = self._slots.reservations.by_job.get(job)
         if reservation and reservation.lease:
-            self._warn(run, await self.verdict(reservation.lease, program_s))
-        # The submission of an unreserved script has warned already.
-        elif not (run.script.driver.cuda_devices or run.spec.is_unreserved or run.spec.placement):
-            self._warn(run, NOT_RESERVED if kind_of(run.spec) is JobKind.SCRIPT else "")
-
-    def _warn(self, run: JobRun | None, warning: str) -> None:
-        if warning and run is not None and run.scheduler is not None:
-            run.scheduler.recorder.tell(wire.UNUSED_GPU_KEY, warning)
+            self._scripts.warn(JobId(job), await self.verdict(reservation.lease, program_s))
+        else:
+            self._scripts.warn_if_unreserved(JobId(job))
 
     async def _run(self) -> None:
         while True:
@@ -207,7 +189,7 @@ class GpuMonitor:
             foreign = {pid for device in devices for pid in self._foreign_on(device)}
             holders = [*self._holders()]
             Reading(self._gpus, cards, self._lineages, foreign, holders).follow(trio.current_time())
-            self._review_scripts()
+            self._scripts.review()
             if self._slots.tags != tags:
                 self.on_resize()
             if self._outlook() != outlook:
@@ -285,42 +267,5 @@ class GpuMonitor:
                 if worker.lease is not None:
                     is_busy = bool(worker.bundles)
                     yield Holder(worker.lease, worker.child.pid, is_busy, runner.runs_commands)
-        for _, lease, process in self._scripts():
+        for _, lease, process in self._scripts.running():
             yield Holder(lease, process.pid, is_busy=True, is_program=True)
-
-    def _scripts(self) -> Iterator[tuple[ReplicatedRun, Lease, Child]]:
-        """Yield the queued scripts that run here and have GPUs of their own."""
-        for job, reservation in self._slots.reservations.by_job.items():
-            run = self.profile.jobs.run_of(JobId(job))
-            if reservation.lease and isinstance(run, ReplicatedRun):
-                script = running_script(run)
-                if script and queueing.is_placed_script(run.spec):
-                    yield run, reservation.lease, script.driver
-
-    def _review_scripts(self) -> None:
-        """Do for scripts what `TaskRunner.end_evicted_workers` does for commands.
-
-        A GPU may also be withheld after its reservation, while the job's packages are installed.
-        The script is then stopped as soon as it starts.
-        """
-        scripts = [*self._scripts()]
-        running = [lease for _, lease, _ in scripts]
-        self._too_late = [
-            lease
-            for lease in self._gpus.leases
-            if self._gpus.wanted_back(lease) and (lease in self._too_late or lease not in running)
-        ]
-        for run, lease, _ in scripts:
-            self._warn(run, lease.warning)
-            must_stop = self._gpus.stops_all_programs and self._gpus.wanted_back(lease)
-            if (must_stop or lease in self._too_late) and run.job not in self._stopping:
-                self._stopping.add(run.job)
-                self.nursery.start_soon(self._stop_script, run)
-
-    async def _stop_script(self, run: ReplicatedRun) -> None:
-        """Stop a script in order. The job's next leader puts it back into the queue."""
-        try:
-            if await run.stop_script(TAKEN_BACK) and not (run.abandoned or run.is_ending):
-                run.replica.resign()
-        finally:
-            self._stopping.discard(run.job)
