@@ -3,11 +3,13 @@
     python -m benchmarks resuming --megabytes 1000 --every 300 --saves 4
 
 Three real peers run on this machine. The program rewrites one file with new random bytes at each
-save, and appends to a log ten times a second. The file system should have no reflinks.
+save, computes in between, and appends to a log ten times a second. The file system should have no
+reflinks.
 
 - A save is *safe* when `grid status` first reports a safe snapshot from after it.
-- The program's loss is bounded by the processor time of all other processes of its machine's peer,
-  as if they had shared one core with it. Any time for which it was held is a part of that.
+- The program's loss is the time between its saves in which it wanted to compute and didn't. That
+  includes any time for which it was held, or waited for a core that one of the three peers had.
+- The processor time of all other processes of its peer is what it would lose on a single core.
 - The traffic is that of the loopback interface, so nothing else should use it meanwhile.
 """
 
@@ -31,15 +33,19 @@ import os, signal, sys, time
 megabytes, every_s, saves, notes = *map(int, sys.argv[1:4]), open(sys.argv[4], "a", buffering=1)
 signal.signal(signal.SIGCONT, lambda *_: print("held", 0, file=notes))
 log = open("log", "a", buffering=1)
+lost_s = 0.0
 for _ in range(saves):
     due_s = time.time() + every_s
     with open("model", "wb") as model:
         model.writelines(os.urandom(1_000_000) for _ in range(megabytes))
     print("saved", time.time(), file=notes)
-    while time.time() < due_s:
-        print("step", time.time(), file=log)
-        time.sleep(0.1)
-print("ended", 0, file=notes)
+    lost_s -= time.time() - time.process_time()
+    while (now_s := time.time()) < due_s:
+        print("step", now_s, file=log)
+        while time.time() < now_s + 0.1:
+            pass
+    lost_s += time.time() - time.process_time()
+print("ended", lost_s, file=notes)
 time.sleep(3600)
 """
 
@@ -92,9 +98,11 @@ def main(words: list[str]) -> None:
                 safe_after_s.append(round(time.time() - unsafe_s[0], 1))
             most_bytes = max(most_bytes, *map(_stored_bytes, peers))
             time.sleep(1)
+        elapsed_s = time.time() - began_s
         figures = {
             "safe_after_s": safe_after_s,
-            "loss_percent": round(100 * (_other_cpu_s(desk) - cpu_s) / (time.time() - began_s), 1),
+            "loss_percent": round(100 * float(text.split()[-1]) / elapsed_s, 1),
+            "peer_cpu_percent": round(100 * (_other_cpu_s(desk) - cpu_s) / elapsed_s, 1),
             "holds": text.count("held"),
             "crossings_per_version": round((_loopback_bytes() - sent) / size / options.saves, 2),
             "most_versions_stored": round(most_bytes / size, 2),
