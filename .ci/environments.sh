@@ -37,7 +37,7 @@ test_training() {
         torch hydra-core tqdm optuna scikit-learn pyarrow xarray "dask[array]" netCDF4 "h5netcdf[h5py]"
     PATH=$PWD/.uv/training/bin:$PATH pytest "${options[@]}" -m "not full" -n 3 \
         tests/e2e/training/test_torch.py tests/e2e/pools/test_libraries.py tests/api/analysis/test_loop_state.py \
-        tests/api/pickling/test_views.py
+        tests/api/pickling/test_views.py tests/api/pickling/test_tensor_devices.py
 }
 
 # Run the tests from $2 on with conda-forge's Python $1, which lacks some of Linux's calls.
