@@ -44,7 +44,6 @@ from typing import Any
 import msgspec
 
 from grid import msgpack
-from grid.ipc import gpu_memory
 from grid.ipc.frames import Buffer as Buffer
 
 INLINE_BYTES_MAX = 1 << 20
@@ -183,11 +182,6 @@ class Options(Message, frozen=True):
     """The key of the executor that makes the calls. Only the caller's own process uses it."""
     per_machine: tuple[int, int] | None = None
     """For a process pool under `--as-is`: (its number, the most calls that one machine runs)."""
-
-    @property
-    def asks_for_gpus(self) -> bool:
-        """True if the tasks need GPUs whatever the job's default is."""
-        return bool(self.gpus or (self.tags and gpu_memory.need_in(self.tags)))
 
     def __reduce__(self) -> tuple[Any, ...]:
         # A task's function may refer to the result of `grid.options`, and be unpickled by a release

@@ -562,7 +562,7 @@ def merged(
     if gpus is None:
         gpus = 0.0 if nested else defaults.gpus
         # A call that asks only for GPU memory needs a GPU.
-        if not gpus and gpu_memory.need_in(options.tags):
+        if not gpus and options.tags and gpu_memory.need_in(options.tags):
             gpus = 1.0
     retries = defaults.retries if options.retries is None else max(0, options.retries)
     timeout_s = defaults.task_timeout_s
@@ -572,16 +572,18 @@ def merged(
     memory_bytes = defaults.memory_bytes
     if options.memory_bytes is not None:
         memory_bytes = max(0, options.memory_bytes)
-    tags = {*defaults.tags, *options.tags}
-    # On a local grid, which has a lower `gpus_max`, a task takes whatever GPUs there are.
-    gpu_bytes = gpu_memory.need_in(options.tags) or gpu_memory.need_in(defaults.tags)
-    gpu_tags = gpu_memory.needed(gpu_bytes) if gpus > 0 and gpus_max == GPUS_MAX else ()
+    tags = tuple(sorted({*defaults.tags, *options.tags}))
+    if tags:
+        # On a local grid, which has a lower `gpus_max`, a task takes whatever GPUs there are.
+        gpu_bytes = gpu_memory.need_in(options.tags) or gpu_memory.need_in(defaults.tags)
+        gpu_tags = gpu_memory.needed(gpu_bytes) if gpus > 0 and gpus_max == GPUS_MAX else ()
+        tags = tuple(sorted([*gpu_memory.other_tags(tags), *gpu_tags]))
     return StageOptions(
         retries=retries,
         task_timeout_s=timeout_s,
         cpus=cpus,
         memory_bytes=memory_bytes,
-        tags=tuple(sorted([*gpu_memory.other_tags(tags), *gpu_tags])),
+        tags=tags,
         pure=options.pure,
         per_machine=options.per_machine,
         gpus=min(gpus, float(gpus_max)) if gpus > 0 else 0.0,

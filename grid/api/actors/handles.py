@@ -31,7 +31,7 @@ from grid.api.pickling import serialize
 from grid.api.session.current import current
 from grid.api.session.function_table import function_name
 from grid.api.stages.outcomes import Outcome
-from grid.ipc import segment_format, wire
+from grid.ipc import gpu_memory, segment_format, wire
 
 
 class Actor:
@@ -133,7 +133,7 @@ def create(
         return Actor(local.create(factory, parcel), name, methods)
     # Declare the protocol features that a machine must support to run this job.
     session.need("actors")
-    if options.asks_for_gpus:
+    if options.gpus or gpu_memory.need_in(options.tags):
         session.need("gpus")
     # An actor is one long task that runs `serving.serve`. Send that function under the factory's
     # name, and pickle its remaining arguments. The last one is `keeps_slot`: an actor occupies a

@@ -96,7 +96,9 @@ class Arrays:
                 return _reduce_view(value, place)
         elif kind.__name__.endswith("BlockManager") and kind.__module__.startswith("pandas."):
             self._frames.append(value)
-        return tensor_devices.reduce_unusual(value) or reduce_slice(value)
+        elif kind.__name__ == "Tensor":
+            return tensor_devices.reduce_unusual(value)
+        return reduce_slice(value)
 
     def _place_of(self, array: Any) -> _Place | None:
         return self._places.get(_layout_of(array)) if self._places and _can_share(array) else None

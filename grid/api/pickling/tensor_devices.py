@@ -45,10 +45,10 @@ moved: Final = _mover()
 def reduce_unusual(value: Any) -> Reduced | None:
     """Reduce a tensor on a GPU that `arrays.py` leaves to PyTorch, such as an empty one.
 
-    Return None for any other value. The classes that derive from `Tensor` have their own rules.
+    `value` has a class named "Tensor". Return None unless that is PyTorch's own class.
     """
     kind = type(value)
-    if kind.__name__ != "Tensor" or kind.__module__ != "torch" or not value.is_cuda:
+    if kind.__module__ != "torch" or not value.is_cuda:
         return None
     copy = value.detach().cpu()
     vars(copy).update(vars(value))

@@ -45,7 +45,7 @@ from grid.api.pickling.class_table import ClassTable
 from grid.api.session.function_table import Fixed
 from grid.api.session.session import Session
 from grid.api.stages.checked_table import CheckedTable
-from grid.ipc import wire
+from grid.ipc import gpu_memory, wire
 
 PAGE_READS_MAX = 2048
 """The maximum number of read hints in one page, which keeps the hints under half a megabyte.
@@ -96,7 +96,7 @@ class Stage(open_stages.Stage):
         stage's `ClassTable`.
         """
         # 1. Send the function. `need` declares a protocol feature that the job's peers must have.
-        if options.asks_for_gpus:
+        if options.gpus or (options.tags and gpu_memory.need_in(options.tags)):
             session.need("gpus")
         definition = session.functions.define(function, given, pool=options.pool)
         self._lease = definition.lease
