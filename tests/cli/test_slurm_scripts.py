@@ -15,7 +15,7 @@ from cli.submitting.command_jobs import command_of
 from cli.submitting.submit_options import SubmitFlags
 from grid.api.commands import plan, slurm
 from grid.api.commands.plan import Call
-from grid.ipc.answers.machines import Gpu, Machine, SlotUse
+from grid.ipc.answers.machines import Gpu, Machine, Members, SlotUse
 from grid.ipc.answers.status import Status
 from grid.packing import tarball
 from grid.packing.commands.pack import calls_of, pack_command
@@ -44,8 +44,8 @@ def peers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Machine]:
 
         def __exit__(self, *_): ...
 
-        def ask(self, *_):
-            return Status("", "", found)
+        def ask(self, kind, method):
+            return Members([]) if method == "capacities" else Status("", "", found)
 
     monkeypatch.setattr(slurm_scripts, "Client", Client)
     monkeypatch.setenv("GRID_HOME", str(tmp_path / "home"))
@@ -181,7 +181,8 @@ def test_command_line_wins_and_its_array_is_also_an_argument():
     text = "#SBATCH -a 1-9%2 -c 8 --mem=1T --gres=gpu:8 -t 5 -J a"
     given = {"cpus": 2, "memory": "1G", "gpus": "0", "task_timeout": "9s", "name": "b"}
     job = submit(text, array=["4"], **given)
-    assert job.options == {"cpus": 2, "memory": GIB, "gpus": 0, "task-timeout": 9, "name": "b"}
+    given = {"cpus": 2, "memory": GIB, "gpus": 0, "task-timeout": 9, "name": "b"}
+    assert job.options == given | {"limit-threads": True}
     assert (job.notes, job.command.limit, job.calls[0].argv) == ([], 0, ["bash", "./job.sh", "4"])
     names = "CPUS_PER_TASK", "MEM_PER_NODE", "JOB_NAME", "ARRAY_TASK_MAX"
     assert [job.batch.variables[f"SLURM_{name}"] for name in names] == ["2", "1024", "b", "4"]

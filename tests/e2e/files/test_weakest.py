@@ -28,7 +28,8 @@ def peer(two, tmp_path):
 
 
 def test_an_edit_of_a_shared_file_that_restores_its_time_fails_the_task(peer):
-    (peer.folder / "big").write_bytes(content := os.urandom(4 * thresholds.BUDGET_BYTES))
+    # The edit writes an X, which must differ from the first byte.
+    (peer.folder / "big").write_bytes(content := b"-" + os.urandom(4 * thresholds.BUDGET_BYTES))
     done = peer.job(f"import grid, os\ngrid.submit(os.system, {EDIT!r}).result()", "--file", "big")
     assert done.status == 1, done.err
     assert "changed the large file 'big' in place" in done.err, done.err
