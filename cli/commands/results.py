@@ -38,12 +38,11 @@ from cli.records import LogPiece, NamedFile, OfJob, Output
 from cli.submitting import in_place_hint
 from grid.ipc import patterns
 from grid.ipc.answers.following import Ending, Logs, Piece, Result
-from grid.ipc.answers.jobs import Description
+from grid.ipc.answers.jobs import SNAPSHOT_REMARK, Description
 from grid.ipc.control_client import Client, ConnectionLost, ControlError, Stream, typed
 from grid.ipc.phrases import format_duration, plural
 from grid.peer.home import Home, parse_duration
 from grid.platform import nfs
-from grid.protocol import remarks
 
 if TYPE_CHECKING:
     from cli.selection import Selection
@@ -432,7 +431,7 @@ def time_taken(job: Description) -> str:
 def remark_lines(job: Description) -> Lines:
     """Return a line for each remark about how the job has run, such as its restarts."""
     return [
-        [(clean(remark.text), "" if remark.code == remarks.SNAPSHOT else "yellow")]
+        [(clean(remark.text), "" if remark.code == SNAPSHOT_REMARK else "yellow")]
         for remark in job.remarks or ()
     ]
 

@@ -18,6 +18,7 @@ without them. The callers are users' processes, the command line and the peer.
 - `memory.py` creates and shares in-memory files.
 - `mount_table.py` lists the mounts, and `nfs.py` revalidates the caches of an NFS client.
 - `notifications.py` watches folders for changes.
+- `gpu_trial.py` is the program that `grid doctor --gpu` runs on each GPU.
 - `nvidia.py` asks NVIDIA's driver about the GPUs.
 - `open_filter.py` pauses the calls that append to files or open stubs.
   `open_monitor.py` answers them with the help of `paused_call.py`, and `open_log.py` is the format

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dht.core.identity import short_id
-from grid.ipc.answers.jobs import Remark
+from grid.ipc.answers.jobs import SNAPSHOT_REMARK, Remark
 from grid.protocol import restarts
 
 _PREFIX: Final = "remark "
@@ -18,7 +18,7 @@ RESTARTED: Final = "restarted"
 UNRESERVED: Final = "without-resources"
 WITHOUT_SHARES: Final = "without-shared-folders"
 FAILED_ONCE: Final = "failed-once"
-SNAPSHOT: Final = "snapshot"
+SNAPSHOT: Final = SNAPSHOT_REMARK
 NO_SNAPSHOT: Final = "no-snapshot"
 """These two are no notes. The leader of a resumable job adds one while a program is unfinished."""
 QUEUED_AGAIN: Final = ". It is queued again"

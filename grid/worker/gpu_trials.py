@@ -1,6 +1,6 @@
 """Tries each offered GPU from inside the sandbox, for `grid doctor --gpu`.
 
-The trial (`child/gpu_trial.py`) gets the same devices, system call filter and variables as a task
+The trial (`platform/gpu_trial.py`) gets the same devices, system call filter and variables as a task
 with that GPU. It doesn't queue, so it works while jobs run, and while no peer does.
 """
 
@@ -23,7 +23,7 @@ from grid.worker import gpu_devices
 from grid.worker.sandbox.sandbox import Sandbox
 from grid.worker.sharing.gpus import Gpus
 
-SCRIPT: Final = Path(__file__).parent / "child" / "gpu_trial.py"
+SCRIPT: Final = Path(nvidia.__file__).with_name("gpu_trial.py")
 TRIAL_S_MAX: Final = 15.0
 """The time limit for a trial. All GPUs are tried at once, which normally takes a few seconds."""
 KILL_S: Final = 2.0

@@ -106,6 +106,10 @@ class EarlierJob(Struct):
     """That job's working folder, relative to the later job's."""
 
 
+SNAPSHOT_REMARK = "snapshot"
+"""The code of the only remark that is good news."""
+
+
 class Remark(Struct):
     """A fact about how a job has run, which its user should know."""
 

@@ -10,12 +10,12 @@ tell, or lists a process that might be the holder's.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from grid.platform import nvidia
+from grid.platform.features import HAS_PROC
 from grid.worker import gpu_devices
 from grid.worker.sandbox import visible
 from grid.worker.sharing.gpus import Gpus, Lease
@@ -67,7 +67,7 @@ def unused_warning(is_program: bool) -> str:
 def lacks_devices() -> bool:
     """Return True if no process can be using a GPU here, whatever the machine offers."""
     has_driver = nvidia.cards() is not None
-    return sys.platform == "linux" and not (has_driver or visible.matching(visible.GPU_DEVICES))
+    return HAS_PROC and not (has_driver or visible.matching(visible.GPU_DEVICES))
 
 
 @dataclass

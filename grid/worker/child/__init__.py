@@ -14,7 +14,6 @@ Starting a process:
 - `in_place.py` keeps a shared folder's files up to date for a job with `--in-place`.
 - `notebook.py` runs a notebook in the driver. Only such a job imports it, and has its packages.
 - `network_use.py` warns of a use of the network that a sandbox would block.
-- `gpu_trial.py` is the program that `grid doctor --gpu` runs on each GPU.
 - `stacks.py` lets the peer ask where the process's threads are.
 
 Running tasks in a worker:

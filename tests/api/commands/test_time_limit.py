@@ -26,6 +26,8 @@ start = [0]
 clock = lambda: start.pop() if start else os.path.getsize("clock")
 process.time = types.SimpleNamespace(monotonic=clock)
 process.LIVE_AFTER_S = 1e9
+setup = types.SimpleNamespace(is_resumable=False)
+process.current = lambda: types.SimpleNamespace(stop_order=None, setup=setup)
 script, notice = json.loads(sys.argv[1])
 own = tempfile.mkdtemp(dir=".")
 env = slurm.install_tools(os.path.abspath(own))
