@@ -1,7 +1,7 @@
 """Tries each offered GPU from inside the sandbox, for `grid doctor --gpu`.
 
-The trial (`platform/gpu_trial.py`) gets the same devices, system call filter and variables as a task
-with that GPU. It doesn't queue, so it works while jobs run, and while no peer does.
+The trial (`platform/gpu_trial.py`) gets the same devices, system call filter and variables as a
+task with that GPU. It doesn't queue, so it works while jobs run, and while no peer does.
 """
 
 from __future__ import annotations
