@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from msgspec import UNSET
 
-from cli.commands.results import ending_lines, time_taken
+from cli.commands.results import ending_lines, remark_lines, time_taken
 from cli.display.console import console, is_terminal, size, stdout_width
 from cli.display.jobs import LIVE_STATES, in_order, job_lines, owner_of, plain_jobs
 from cli.display.text import (
@@ -351,6 +351,8 @@ def explain(job: str = LAST_JOB, json: bool = JSON) -> None:
         console.lines(lines)
     else:
         console.say("no task is waiting")
+    if not ending:
+        console.lines(remark_lines(description))
     if remarks:
         console.lines(remarks)
     if description.state == "running":

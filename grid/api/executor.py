@@ -377,14 +377,18 @@ class Executor(concurrent.futures.Executor):
                 _claimed_limit_numbers.pop(self._limit_number, None)
                 self._limit_number = -1
 
-    def _abort(self, wait: bool = True) -> int:
-        """Shut down, and cancel the running calls too. Return the number of cancelled calls."""
+    def _abort(self, wait: bool = True, error: Exception | None = None) -> int:
+        """Shut down, and end the running calls too. Return the number of ended calls.
+
+        Their futures fail with `error`, or are cancelled if there is none.
+        """
         with self._lock:
             self._closed = True
             futures = list(self._futures.values())
         # Cancel the newest first, so that no call of the backlog takes a freed place.
         # `GridFuture.cancel` also stops a running call, which `LimitedFuture.cancel` refuses.
-        count = sum(map(GridFuture.cancel, reversed(futures)))
+        end = GridFuture.cancel if error is None else partial(GridFuture.fail, error=error)
+        count = sum(map(end, reversed(futures)))
         self.shutdown(wait, cancel_futures=wait)
         return count
 

@@ -74,6 +74,7 @@ _HOMES = {
     "checksums": "grid.api.as_is.inherited",
     "per_machine": "grid.api.as_is.router",
     "say_local": "grid.api.as_is.router",
+    "function_name": "grid.api.session.function_table",
     "calls_wait": "grid.api.pool_hints",
     "MODULES": "grid.api.settings.modules",
     # Warnings and errors use the same words as the rest of the grid, also for the sandbox's limits.
@@ -132,6 +133,7 @@ if TYPE_CHECKING:
     from grid.api.session.current import attached as attached
     from grid.api.session.current import current as current
     from grid.api.session.current import is_embedded as is_embedded
+    from grid.api.session.function_table import function_name as function_name
     from grid.api.session.launch import own_python as own_python
     from grid.api.settings.modules import MODULES as MODULES
     from grid.api.settings.threads import overridden as overridden

@@ -20,6 +20,7 @@ import numbers
 import queue
 import threading
 from collections import deque
+from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
@@ -260,12 +261,12 @@ class _Run:
                 # `share` stores each large value on the grid once, and returns a proxy for it.
                 calls = [tuple(map(self._sharing.share, call)) for call in items]
                 # These attributes are joblib's settings for nested uses of joblib.
-                args = calls, batch._backend, batch._n_jobs
+                args: tuple[Any, ...] = calls, batch._backend, batch._n_jobs
+                function: Callable[..., Any] = joblib_call
                 # Without a number of threads, the call is one that peers of every release can run.
                 if self._thread_count:
-                    future = self._calls.submit(limited_call, int(self._thread_count), *args)
-                else:
-                    future = self._calls.submit(joblib_call, *args)
+                    function, args = limited_call, (int(self._thread_count), *args)
+                future = self._calls.submit(self.named(function, batch), *args)
             # This may be the callback thread, so pass the error to the script through a future.
             except Exception as error:
                 future = Future()
@@ -276,6 +277,10 @@ class _Run:
             future.add_done_callback(
                 lambda done: self._done.put((getattr(done, "settled", -1), id(done), done))
             )
+
+    def named(self, function: Callable[..., Any], batch: Any) -> Callable[..., Any]:
+        """Return what to submit so that `function` runs a batch. Its name becomes the stage's."""
+        return function
 
     def _run_callbacks(self) -> None:
         """Call joblib's callback for each finished batch, until the run is closed."""

@@ -16,8 +16,10 @@ they run in loky's processes on the script's machine. joblib's threading backend
 from __future__ import annotations
 
 import copy
+import functools
+from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, Final
 
 from joblib._parallel_backends import LokyBackend
 from joblib.parallel import BACKENDS
@@ -29,10 +31,28 @@ from grid.api.extension import (
     StaysLocal,
     as_is,
     checksums,
+    function_name,
     per_machine,
     say_local,
 )
 from grid.data.joblib import AHEAD_CALLS, Callback, _Run, _RunOwner
+
+NAMES_MAX: Final = 64
+"""The number of functions whose stages stay open for the calls of further `Parallel`s."""
+
+
+class _NamedRun(_Run):
+    """A run whose stages have the names of the functions that were given to `delayed`."""
+
+    def named(self, function: Callable[..., Any], batch: Any) -> Callable[..., Any]:
+        return _with_name(function, function_name(batch.items[0][0]))
+
+
+@functools.lru_cache(NAMES_MAX)
+def _with_name(function: Callable[..., Any], name: str) -> Callable[..., Any]:
+    named = functools.partial(function)
+    vars(named).update(__qualname__=name)
+    return named
 
 
 class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
@@ -100,7 +120,7 @@ class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
             calls = grid.Executor(
                 None, *self._initializer, options=per_machine(self._calls_per_machine)
             )
-            self._run = _Run(calls, None, self.inner_max_num_threads)
+            self._run = _NamedRun(calls, None, self.inner_max_num_threads)
         self._scan.collect(batch.items)
         # The full check examines the variables that the collected code uses. It is repeated only if
         # this batch reaches code that no earlier one did.

@@ -45,6 +45,17 @@ secret key, so it is never sent as an input.
 """
 RECOVERY_KEY = "gridkey1"
 """The first line of a key file from `grid keys export`. Such a file is never sent as an input."""
+SECRET_PATH = re.compile(
+    r"(^|/)\.(ssh|aws|azure|gnupg|kube|docker|secrets?|config/(gcloud|gh|rclone))(/|\Z)"
+    r"|(^|/)(id_(rsa|dsa|ecdsa|ed25519)(_sk)?"
+    r"|[^/]*\.(key|p12|pfx|jks|keystore|keytab|kdbx|env|tfstate)"
+    r"|(([^/]*[-_.])?(credentials?|secrets?|api[-_]?keys?)|client_secret[^./]*|token|passwords?)"
+    r"(\.(json|ya?ml|toml|ini|cfg|conf|txt|csv|pickle))?|[._]?netrc|kubeconfig|kaggle\.json"
+    r"|\.(env[^/]*|flaskenv|renviron|npmrc|yarnrc[^/]*|pypirc|condarc|pgpass|my\.cnf|s3cfg|boto)"
+    r"|\.[^/]*(passw(or)?d|pass|token|secret|credential|key|auth|history)s?([-_.][^/]*)?)\Z",
+    re.IGNORECASE,
+)
+"""Matches the paths under which keys and credentials are usually stored."""
 ZARR_METADATA = frozenset({".zarray", ".zattrs", ".zgroup", ".zmetadata"})
 """The only dotfiles that are sent without being named. A Zarr store is unreadable without them."""
 MARKER_PREFIX = ".grid-"

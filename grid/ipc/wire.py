@@ -81,6 +81,10 @@ ACTOR_CALLS = -2
 """A pseudo stage number, which stands for all of a process's calls to actors."""
 ACTOR_PREFIX = "actor "
 """The name of a stage whose one task is an actor starts with this."""
+CHECK_STAGE = "(check of libraries)"
+"""The name of a stage in which `--as-is` compares a library's variables with a worker's. It is no
+work of the user's, so descriptions and traces leave it out.
+"""
 ACTOR_FRAME_BYTES = 32 << 10
 ACTOR_ITEM_BYTES = 48
 """A message with calls or answers is sent once it has `ACTOR_FRAME_BYTES`. Each call, answer and
@@ -133,6 +137,8 @@ UNUSED_GPU_FD, RETURNED_GPU_FD = 7, 8
 """These values mark the notices that a task hasn't used its GPU, and that a machine has taken a GPU
 back.
 """
+LOCAL_POOL_FD = 9
+"""With this value, a script tells its leader why a process pool stays local under `--as-is`."""
 MACHINE_NOTICES = FEWER_TASKS_FD, STOPPED_TASKS_FD, WAITING_TASKS_FD, RETURNED_GPU_FD
 """The notices that are shown once for each machine."""
 UNUSED_GPU_KEY = "unused GPU"

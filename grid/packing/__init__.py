@@ -16,6 +16,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `path_literals.py` finds the strings in a module that may be paths.
 - `auto_files.py` turns those strings into the files to send.
 - `whole_project.py` adds the rest of the project for `--as-is`.
+- `dotfiles.py` chooses the project's settings, and `credentials.py` recognises files with secrets.
 - `libraries.py` finds the shared libraries that compiled files need.
 - `inputs.py` finds the files that the user named with `--file`.
 - `databases.py` makes consistent copies of the SQLite databases among a job's files.

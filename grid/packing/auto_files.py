@@ -134,6 +134,8 @@ class FileCollector:
     """Folders that the source names by an absolute path. The script writes to them or checks that
     they exist.
     """
+    explained: set[str] = field(default_factory=set)
+    """The paths of the dotfiles that the line of `--as-is` has named already."""
     hidden: OrderedSet = field(default_factory=dict)
     """Mentioned paths that exist, but that a leading dot keeps from being sent unasked."""
     words: set[str] = field(default_factory=set)

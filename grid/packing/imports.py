@@ -39,7 +39,7 @@ import os
 import re
 import sys
 import tokenize
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -95,6 +95,8 @@ class Imports(ForeignImports):
     """The folders that contain `places`, in the order of the import path."""
     metadata: Texts = field(default_factory=dict)
     """The metadata of the user's own projects, as the text of each file by its relative path."""
+    at_home: Mapping[str, str] = field(default_factory=dict)
+    """With `--as-is`, the package of each top-level module in the user's environment."""
     notes: Notes = field(default_factory=list)
     uses_grid: bool = False
     """True if the script or one of the modules that it imports has an import of `grid`."""

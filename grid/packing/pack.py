@@ -44,6 +44,7 @@ from grid.packing import (
     auto_files,
     cells,
     checks,
+    credentials,
     databases,
     implied,
     imports,
@@ -91,12 +92,10 @@ def pack(
 
     Raises PackError if the script can't be submitted as it is.
     """
-    # 1. Find the imports, the packages, and the paths that the code and its arguments mention. The
-    # values are the fields of `Prepared`, where `script_imports` is `found` and `source_files` is
-    # `code`.
-    text, collector, script_imports, source_files, specs, submission, _, launcher = prepare(
-        Path(script), args, options, staging, recipient, module
-    )
+    # 1. Find the imports, the packages, and the paths that the code and its arguments mention.
+    prepared = prepare(Path(script), args, options, staging, recipient, module)
+    collector, source_files, specs = prepared.collector, prepared.code, prepared.specs
+    submission, launcher = prepared.submission, prepared.launcher
     script_path = collector.script
     notes = submission.notes
     for word in submission.argv:
@@ -115,7 +114,7 @@ def pack(
     input_files = inputs.find(specs, script_path.parent, notes)
     input_sizes = inputs.placed(input_files)
     # Warn if the script seeds a random generator although the job has no `--seed`.
-    if script_header.seeds_generator(text) and "seed" not in submission.options:
+    if script_header.seeds_generator(prepared.text) and "seed" not in submission.options:
         notes.append(script_header.UNSEEDED)
     checks.check_dotenv(collector, submission.env, input_sizes)
 
@@ -145,7 +144,7 @@ def pack(
     notes += sent_line.describe(sent_descriptions, scan, collector, submission)
     # 5. Complete and write the tarball. It gets files that recreate the user's import path. URLs in
     # the script's header are blanked, because all members could read a password in them.
-    job_path.add(tarball_contents, collector, script_imports, staging)
+    job_path.add(tarball_contents, collector, prepared.found, staging)
     tarball_contents.hide_header_urls(script_path, staging)
     script_name = (
         add_launcher(tarball_contents, launcher) if launcher else tarball_contents.name(script_path)
@@ -223,7 +222,7 @@ def prepare(
     )
     # `--as-is` leaves out keys and credentials, even from a folder that the code mentions.
     if "as-is" in options:
-        collector.is_withheld = whole_project.is_secret
+        collector.is_withheld = credentials.is_secret
     script_imports = imports.walk(tree, collector, declared_by(header, options), module)
     source_files = (
         list(script_imports.files) if is_installed else [script_path, *script_imports.files]
@@ -239,9 +238,11 @@ def prepare(
     )
     # We can't see what installed code will import, so it may need any of the user's packages.
     wanted.whole_environment = is_installed and "as-is" in options
+    wanted.code = source_files
     shipment = pack_packages(
         wanted, staging, peers_index=recipient.peers_index, show=recipient.show
     )
+    script_imports.at_home = shipment.at_home
     name = str(merged_options.get("name") or (module or path).name)
     submission = assemble(name, str(script_path), list(args), merged_options, shipment, staging)
     submission.notes += script_imports.notes
@@ -279,10 +280,10 @@ def add_project(
     if "as-is" not in submission.options:
         return {}
     room = tarball.BYTES_MAX - sum(map(os.path.getsize, in_tarball))
-    files, line = whole_project.choose(
+    files, lines = whole_project.choose(
         collector, {*in_tarball, *pack_files}, room, is_dry_run="dry-run" in submission.options
     )
-    submission.notes.append(line)
+    submission.notes += lines
     return files
 
 

@@ -28,7 +28,7 @@ from typing import Final
 
 from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import plural
-from grid.packing import unsent, whole_project
+from grid.packing import credentials, unsent
 from grid.packing.auto_files import FileCollector
 from grid.packing.submission import Submission
 from grid.packing.terms import Notes
@@ -94,7 +94,7 @@ def describe(
     for path, shown_path, rank in _ranked(scan, collector):
         if DOCUMENTATION.search(path) or path.endswith(ignored_suffixes) or path in item_lists:
             continue
-        if is_whole_project and (rank > _Rank.MENTIONED or whole_project.is_secret(path)):
+        if is_whole_project and (rank > _Rank.MENTIONED or credentials.is_secret(path)):
             continue
         # A partly sent folder has no name to show, and what is too large has a note of its own.
         if not (shown_path.endswith("/") or path in scan.oversized or shown_path in scan.oversized):
@@ -130,7 +130,7 @@ def _ranked(scan: unsent.Scan, collector: FileCollector) -> Iterator[tuple[str, 
     # `collector.hidden` has the dotfiles that the code mentions. The bounded scan may not have seen
     # them, so add those that are not sent (`lacks`).
     for path in dict.fromkeys([*scan.missing, *filter(scan.lacks, collector.hidden)]):
-        if TOOL_PATHS.search(path, len(top)):
+        if TOOL_PATHS.search(path, len(top)) or path in collector.explained:
             continue
         name = os.path.basename(path)
         # This is the highest folder above `path` of which nothing is sent, or else `path` itself.
@@ -177,14 +177,14 @@ def _options(ranks: dict[str, _Rank]) -> str:
         if rank in (_Rank.COMPANION, _Rank.OTHER):
             # Every member of the grid could read a private key that is sent, so one is never
             # suggested merely for lying nearby. One path beyond the limit shows if there are more.
-            suggestions = [*islice(filterfalse(whole_project.is_secret, paths), limit + 1)]
-        options += map(_option, suggestions[:limit])
+            suggestions = [*islice(filterfalse(credentials.is_secret, paths), limit + 1)]
+        options += map(file_option, suggestions[:limit])
         if len(suggestions) > limit:
             ending = " and so on"
     return " ".join(options) + ending
 
 
-def _option(path: str) -> str:
+def file_option(path: str) -> str:
     """Return the option for a path, with "?" for each character that would garble the line."""
     name = os.path.relpath(path) + ("/" if os.path.isdir(path) else "")
     return "--file " + shlex.quote("".join(char if char.isprintable() else "?" for char in name))

@@ -26,6 +26,7 @@ from dht.core.callbacks import NamesOf
 from dht.core.identity import PeerId, short_id
 from grid.ipc.answers.jobs import Conflict, Description
 from grid.ipc.phrases import series
+from grid.ipc.wire import CHECK_STAGE
 from grid.peer.archive import folders
 from grid.peer.archive.archive import Archive
 from grid.peer.archive.folders import END, ArchivedJob
@@ -387,7 +388,11 @@ class JobRegistry:
 
     def _failures(self, job: JobId) -> Iterable[TaskFailed]:
         hosted = self._hosted.get(job)
-        return hosted.replica.job_state.failures() if hosted and hosted.replica else ()
+        if hosted is None or hosted.replica is None:
+            return ()
+        state = hosted.replica.job_state
+        checks = {index for index, stage in state.stages.items() if stage.name == CHECK_STAGE}
+        return (each for each in state.failures() if each.stage not in checks)
 
     def counted(self, job: JobId) -> tuple[int, int]:
         """Return a job's numbers of finished tasks and of all tasks, or (0, 0) if unknown."""

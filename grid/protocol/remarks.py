@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dht.core.identity import short_id
-from grid.ipc.answers.jobs import SNAPSHOT_REMARK, Remark
+from grid.ipc.answers.jobs import ONE_MACHINE_REMARK, SNAPSHOT_REMARK, Remark
 from grid.protocol import restarts
 
 _PREFIX: Final = "remark "
@@ -21,6 +21,10 @@ FAILED_ONCE: Final = "failed-once"
 SNAPSHOT: Final = SNAPSHOT_REMARK
 NO_SNAPSHOT: Final = "no-snapshot"
 """These two are no notes. The leader of a resumable job adds one while a program is unfinished."""
+ONE_MACHINE: Final = ONE_MACHINE_REMARK
+"""This is no note either. `grid.scheduler.one_machine` adds it."""
+UNLISTED: Final = SNAPSHOT, ONE_MACHINE
+"""Lists of jobs leave these out, because they need no attention."""
 QUEUED_AGAIN: Final = ". It is queued again"
 """The start of the part of `FAILED_ONCE` that no longer holds once the job has ended."""
 

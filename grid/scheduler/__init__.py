@@ -25,6 +25,7 @@ This package executes tasks through `grid.worker` and writes the job's replicate
 - `local_gpus.py` gives this machine's GPUs to a job that runs without a real grid.
 - `summary.py` and `waiting.py` describe a job for `grid show`, `grid jobs` and `grid explain`.
 - `obstacles.py` says which machines could run the waiting tasks, and who holds them.
+- `one_machine.py` says why a job with `--as-is` has used one machine while others were idle.
 - `tracing.py` records in the job's trace when the script ran alone, and which tasks failed.
 - `tasks/` tracks each task from its creation to its result.
 - `actors/` passes calls to the job's actors, so that each takes effect once.

@@ -135,7 +135,7 @@ async def serve_driver(
                     place.data.discard(message)
                 case wire.Unlink():
                     place.spool.unlink(message.path)
-                case wire.Ready() | wire.Print():
+                case wire.Ready() | wire.Print() if type(message) not in handlers:
                     pass
                 case wire.Stage() if not scheduler.ledger.next_stage:
                     producer.handle(message, data)

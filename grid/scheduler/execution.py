@@ -45,6 +45,7 @@ from grid.scheduler.extension_list import start_extensions
 from grid.scheduler.job_life import JobLife
 from grid.scheduler.local_gpus import offer_local_gpus, withdraw_local_gpus
 from grid.scheduler.lost_blobs import LostBlobs
+from grid.scheduler.one_machine import OneMachine
 from grid.scheduler.option_hints import TaskOptionHints
 from grid.scheduler.output.driver_output import DriverOutput
 from grid.scheduler.output.output_search import warn_of_limits
@@ -233,6 +234,8 @@ class Execution:
             *self.extensions,
             Pauses(run, helpers, place, partial(self._root, place)),
         ]
+        if features.AS_IS in run.spec.needs and run.replica is not None:
+            self.extensions.append(OneMachine(run.spec, helpers, run.replica.job_state.notes))
         place.data.discard_with(partial(self._discard, helpers))
         for extension in self.extensions:
             helpers.add_handlers(extension.messages)
@@ -370,7 +373,7 @@ class Execution:
             return await self._restart_killed_script(how)
         hints.script_exited()
         # An extension can fail a job whose script has succeeded, by returning a reason.
-        objections = [why for extension in self.extensions if (why := extension.conclude())]
+        objections = [why for extension in self.extensions if (why := await extension.conclude())]
         status = driver.status if driver.status is not None else 1
         # A negative status is a signal, which is reported as 128 + its number, as in a shell.
         exit_code = status if status >= 0 else 128 - status

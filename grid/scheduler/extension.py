@@ -97,7 +97,7 @@ class Extension:
         `is_clean` is True if its channel has ended, and False after an error or a cancellation.
         """
 
-    def conclude(self) -> str:
+    async def conclude(self) -> str:
         """Finish after the script's exit. Return why the job fails despite status 0, or ""."""
         return ""
 

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import json
 import zlib
+from collections import Counter
 from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final
@@ -38,10 +39,10 @@ from grid.ipc.answers.jobs import (
     Verification,
 )
 from grid.ipc.answers.values import NAME_CHARS_MAX
-from grid.ipc.wire import CommandCounts
+from grid.ipc.wire import CHECK_STAGE, CommandCounts
 from grid.protocol import answers, codec, features, listing, queueing, remarks
 from grid.protocol.codec import CodecError
-from grid.protocol.job import JobId, JobSpec, Outcome, Step
+from grid.protocol.job import FINISHED, JobId, JobSpec, Outcome, Step
 from grid.scheduler.obstacles import in_words
 from grid.scheduler.tasks.dispatcher import COMMANDS_NOTE, Dispatcher
 
@@ -109,11 +110,12 @@ def describe(
         uncopied_bytes=UNSET if outcome else known.uncopied_bytes or UNSET,
         paused=UNSET if outcome else known.paused,
         left_s=UNSET if outcome else known.left_s,
-        remarks=_remarks(spec, known, has_ended=outcome is not None) or UNSET,
+        remarks=_remarks(spec, known, outcome) or UNSET,
     )
 
 
-def _remarks(spec: JobSpec, known: Description, *, has_ended: bool) -> list[Remark]:
+def _remarks(spec: JobSpec, known: Description, outcome: Outcome | None) -> list[Remark]:
+    has_ended = outcome is not None
     by_code = {each.code: each for each in known.remarks or ()}
     if has_ended and (failure := by_code.get(remarks.FAILED_ONCE)):
         by_code[failure.code] = replace(
@@ -121,6 +123,9 @@ def _remarks(spec: JobSpec, known: Description, *, has_ended: bool) -> list[Rema
         )
     for code in (remarks.SNAPSHOT, remarks.NO_SNAPSHOT) if has_ended else ():
         by_code.pop(code, None)
+    # A job that has failed may not have come as far as its pool.
+    if outcome is not None and outcome.state != FINISHED:
+        by_code.pop(remarks.ONE_MACHINE, None)
     if spec.is_unreserved:
         text = (
             f"the script was started without {in_words(queueing.needs_of(spec))}, because no "
@@ -245,8 +250,13 @@ def logged_progress(job_state: JobState) -> Description:
             failed=len(stage.failures),
         )
         for index, stage in sorted(job_state.stages.items())
+        if stage.name != CHECK_STAGE
     ]
-    peers = {peer.hex(): Tally(done, executed=done) for peer, done in job_state.tallies.items()}
+    tallies = Counter(job_state.tallies)
+    for check in (stage for stage in job_state.stages.values() if stage.name == CHECK_STAGE):
+        for done in map(check.results.read, check.results.between(0, check.declared.count)):
+            tallies[done.peer] -= done.hi - done.lo
+    peers = {peer.hex(): Tally(done, executed=done) for peer, done in tallies.items()}
     counts = None
     with suppress(KeyError, CodecError):
         counts = codec.decode(job_state.notes[COMMANDS_NOTE], CommandCounts)
@@ -271,6 +281,7 @@ def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> Descrip
             failed=stage.failed,
         )
         for stage in reversed(latest)
+        if stage.name != CHECK_STAGE
     ]
     peers = {
         peer.hex(): Tally(tally.done, tally.executed, tally.stolen)
@@ -327,7 +338,7 @@ def summary(shown: Description) -> JobRow:
         arguments=shown.arguments,
         reuses=shown.reuses or UNSET,
         left_s=shown.left_s,
-        remarks=[each.code for each in shown.remarks or () if each.code != remarks.SNAPSHOT]
+        remarks=[each.code for each in shown.remarks or () if each.code not in remarks.UNLISTED]
         or UNSET,
     )
 

@@ -62,6 +62,8 @@ class LeaderTracer(Extension):
 
     def failed(self, peer: bytes, stage: StageState, failure: wire.Failed, again: bool) -> None:
         """Record a task's failure on `peer`. `again` is True if the task will be retried."""
+        if stage.name == wire.CHECK_STAGE:
+            return
         now_us = self.lane.now_us()
         elapsed_us = min(max(0, failure.elapsed_us), now_us)
         state = trace.RETRIED if again else trace.FAILED

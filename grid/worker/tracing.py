@@ -127,6 +127,10 @@ class WorkerTracer:
         self, worker: WorkerHandle, bundle: Bundle, first: int, report: wire.Done | wire.Failed
     ) -> None:
         """Record a report on the tasks [first, bundle.at). `bundle.at` must be advanced first."""
+        name = self._store.stages[bundle.stage].name
+        if name == wire.CHECK_STAGE:
+            self._states[worker].ended.clear()
+            return
         state = self._states[worker]
         lane = self.lane
         now_us = self.lane.now_us()
@@ -140,7 +144,7 @@ class WorkerTracer:
         # The tasks have waited for as long as they were on this machine without running.
         span.wait_us = _clamp(int((time.monotonic() - bundle.arrived_s) * 1e6) - elapsed_us)
         # A span refers to its function by an index into the lane's table of names.
-        span.function = lane.function(self._store.stages[bundle.stage].name)
+        span.function = lane.function(name)
         span.stage = bundle.stage
         span.first = first
         # 2. A task that has raised an exception gets a record of its own.
@@ -215,7 +219,7 @@ class WorkerTracer:
     def running(self, worker: WorkerHandle) -> Task | None:
         """Return the record of the task that a worker is running, if any."""
         bundle = worker.running
-        if bundle is None:
+        if bundle is None or self._store.stages[bundle.stage].name == wire.CHECK_STAGE:
             return None
         index, started_ns = worker.child.progress()
         if not bundle.at <= index < bundle.hi:

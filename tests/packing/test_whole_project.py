@@ -37,7 +37,7 @@ def test_tracked_files_and_unignored_ones_below_the_working_folder_go(desk: Path
     expected = {"../data/a", "kept.log", "inner/b", "new"}
     assert sent(desk, "open('named.log')") == {*expected, "named.log"}
     assert expected < {*members(of_command(read("make"), **{"as-is": True}))}
-    (line,) = packed(desk, "open('../data/a')", as_is=True).notes
+    line, _ = packed(desk, "open('../data/a')", as_is=True).notes
     assert line == "the project is sent (5 files, 21 B), and all members can read its files"
 
 

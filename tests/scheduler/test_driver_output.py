@@ -56,7 +56,7 @@ class Run:
             finally:
                 for end in self.ends.values():
                     os.close(end)
-        self.written.conclude()
+        await self.written.conclude()
 
     async def write(self, fd: int, data: bytes) -> None:
         os.write(self.ends[fd], data)

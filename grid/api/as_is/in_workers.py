@@ -43,12 +43,17 @@ _barrier: Any = None
 """A barrier for two processes, or None if the pool forks (see `generator_states`)."""
 
 
-def postpone(initializer: Function | None, args: Args, barrier: Any) -> None:
+def postpone(
+    initializer: Function | None, args: Args, barrier: Any, at_once: Function | None = None
+) -> None:
     """Stand in for a pool's initializer, and save the real one for the first local call.
 
     If all calls go to the grid, the real one must not run here, because it may have side effects.
+    `at_once` is an initializer that concerns only the pool's own processes.
     """
     global _barrier
+    if at_once is not None:
+        at_once()
     _barrier = barrier
     _postponed_initializer[:] = (
         [] if initializer is None else [functools.partial(initializer, *args)]

@@ -233,6 +233,9 @@ def _variables(definition: Any, loaded: Container[str]) -> Iterator[tuple[str, s
     local_only_names = names & LOCAL_NAMES
     if "globals" in names and is_user_code(module_name):
         local_only_names.add("globals()")
+    # A program may guard anything with tqdm's lock, of which each worker has its own.
+    if "get_lock" in names and is_user_code(module_name):
+        local_only_names.add("a lock (get_lock)")
     if local_only_names:
         raise StaysLocal(f"the function {definition.__name__} uses {min(local_only_names)}")
     # `peek` replaces a `LazyImport` with its target, if that comes from a module in `loaded`.

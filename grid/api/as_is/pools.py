@@ -32,7 +32,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from itertools import islice
-from types import ModuleType, SimpleNamespace
+from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
 from grid.api import as_is, patches
@@ -50,6 +50,7 @@ AHEAD_MAX: Final = 2_000
 """The number of a `Pool`'s unfinished calls at which it stops reading its input."""
 POLL_S: Final = 0.1
 """The interval at which a waiting thread of a `Pool` checks whether the pool was terminated."""
+_BAR_LOCK_NAMES: Final = frozenset({"tqdm", "auto", "set_lock"})
 _SIZE, _ROUTER = "_grid_size", "_grid_router"
 """Our attributes of a pool: the size that the program has given, if any, and the router."""
 
@@ -70,6 +71,10 @@ def patch(module: ModuleType) -> None:
         patches.observe(f"{name}.__init__", before=partial(_note_size, "max_workers"))
         patches.replace(f"{name}.submit", lambda standard: partial(_submit, standard))
         patches.observe(f"{name}.shutdown", after=_shut_down)
+        # Python has these two methods from 3.14 on.
+        for method in ("terminate_workers", "kill_workers"):
+            if hasattr(module.ProcessPoolExecutor, method):
+                patches.observe(f"{name}.{method}", after=_workers_ended)
 
 
 def _note_size(parameter: str, call: patches.Call) -> None:
@@ -85,6 +90,13 @@ def _attach_router(pool: Any, context: Any, processes: int, calls_max: int | Non
     size = getattr(pool, _SIZE, None)
     forks = context.get_start_method() == "fork"
     uses_dill = type(context).__module__.startswith("multiprocess.")
+    initializer, initargs = pool._initializer, tuple(pool._initargs)
+    # The lock of tqdm only keeps local processes' bars from garbling the terminal. Workers don't
+    # share a terminal, so only the pool's own processes get it.
+    set_bar_lock = None
+    if _only_sets_bar_lock(initializer):
+        set_bar_lock = partial(initializer, *initargs)
+        initializer, initargs = None, ()
     try:
         # `size` is what the program asked for, and `processes` is what the pool really has. Without
         # a fork, the router must compare the random generators of two processes. The barrier below
@@ -97,16 +109,30 @@ def _attach_router(pool: Any, context: Any, processes: int, calls_max: int | Non
             raise StaysLocal(f"{type(context).__module__} starts its processes without a fork")
         if forks and _is_redirected(sys.stdout):
             raise StaysLocal("its processes inherit a redirected sys.stdout")
-        router = Router(size, pool._initializer, tuple(pool._initargs), forks, uses_dill)
+        router = Router(size, initializer, initargs, forks, uses_dill)
         barrier = None if forks else context.Barrier(2)
     except Exception as error:
         say_local(error)
         return None
     # The local processes may never get a call, so each delays the user's initializer until it does.
-    pool._initargs = pool._initializer, pool._initargs, barrier
+    pool._initargs = initializer, initargs, barrier, set_bar_lock
     pool._initializer = in_workers.postpone
     setattr(pool, _ROUTER, router)
     return router
+
+
+def _only_sets_bar_lock(initializer: Any) -> bool:
+    """Return True for `tqdm.set_lock`, and for a function that can do nothing but call it."""
+    set_lock = getattr(getattr(sys.modules.get("tqdm.std"), "tqdm", None), "set_lock", None)
+    if set_lock is None:
+        return False
+    while type(initializer) is partial:
+        initializer = initializer.func
+    if type(initializer) is not FunctionType:
+        return getattr(initializer, "__func__", None) is set_lock.__func__
+    # These are all of the function's globals and attributes, as in `tqdm.tqdm.set_lock(lock)`.
+    names = {*initializer.__code__.co_names}
+    return "set_lock" in names and names <= _BAR_LOCK_NAMES and initializer.__closure__ is None
 
 
 def _is_redirected(stream: Any) -> bool:
@@ -258,11 +284,28 @@ def _submit(standard: Function, pool: Any, function: Any, /, *args: Any, **kwarg
 
 
 def _end_if_broken(manager: threading.Thread, pool: Callable[[], Any], router: Router) -> None:
-    """Cancel an executor's calls if the script kills its processes, to end a stuck call."""
+    """End an executor's calls if the script kills its processes, to end a stuck call."""
     # The executor's manager thread ends at shutdown, or when one of the processes dies.
     manager.join()
     if getattr(pool(), "_broken", False):
-        router.terminate()
+        _break(router)
+
+
+def _workers_ended(call: patches.Call) -> None:
+    if call.error is None and (router := getattr(call.args[0], _ROUTER, None)):
+        _break(router)
+
+
+def _break(router: Router) -> None:
+    """End the calls on the grid as those of an executor end when its processes are killed."""
+    from concurrent.futures.process import BrokenProcessPool
+
+    router.terminate(
+        BrokenProcessPool(
+            "A process in the process pool was terminated abruptly while the future was running "
+            "or pending."
+        )
+    )
 
 
 class _ExecutorFuture(GridFuture):

@@ -27,12 +27,14 @@ of its processes gets a call.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import operator
 import sys
 import threading
 from collections.abc import Callable
 from functools import partial
+from types import FunctionType
 from typing import Any, Final
 
 import msgspec
@@ -47,14 +49,16 @@ from grid.api.errors import GridError, tell
 from grid.api.executor import PREPARED_MAX, Executor
 from grid.api.pickling import paths
 from grid.api.pickling.module_origin import is_library_function, is_user_code
-from grid.api.session.function_table import Fixed, StandardPool
+from grid.api.session.current import current
+from grid.api.session.function_table import Fixed, StandardPool, function_name
 from grid.api.settings.process import PROCESS
 from grid.api.stages.futures import OnDone
+from grid.ipc import wire
 
 REASONS_MAX: Final = 10
 """The number of different reasons for local pools that one job prints."""
-_POOL_MODULES: Final = ("multiprocess", "concurrent.", "copyreg", "pathos.")
-"""Prefixes of the pool libraries' module names. Their functions only wrap the user's function."""
+_CHUNK_RUNNERS: Final = "mapstar", "starmapstar"
+"""The functions by which a `Pool` runs a chunk. Their argument is (function, items)."""
 
 AskPool = Callable[[Function, Any], Callable[[], Any]]
 """Starts `function(argument)` in one of a pool's own processes. It returns a function that waits
@@ -73,6 +77,9 @@ def say_local(reason: Exception | str) -> None:
         reason = f"its calls can't be sent ({type(reason).__name__}: {reason})"
     line = str(reason).partition("\n")[0]
     if len(_told) < REASONS_MAX:
+        # The job's summary repeats the reason. A leader of an earlier release ignores this message.
+        with contextlib.suppress(GridError):
+            current().send(wire.Print(-1, -1, wire.LOCAL_POOL_FD), line.encode(errors="replace"))
         _tell_once(
             f"a process pool stays local, on one machine, because {line}. "
             "It works as it would without the grid, so this affects only its speed"
@@ -89,6 +96,32 @@ def per_machine(size: int | None) -> Options:
     """Return the options for a new pool that runs at most `size` calls on each machine."""
     limit = None if size is None else (next(_pool_numbers), int(size))
     return Options(msgspec.structs.replace(DEFAULT._options, per_machine=limit))
+
+
+def _function_of(call: Any) -> Any:
+    """Return the function that the program has given to the pool for this call."""
+    function, args, _ = call
+    if type(function) is FunctionType and function.__name__ in _CHUNK_RUNNERS:
+        return args[0][0]
+    # An executor's `map` binds the function to one that runs a chunk.
+    if type(function) is partial and function_name(function) == "_process_chunk":
+        return function.args[0]
+    return function
+
+
+def _stage_name(function: Any, scan: Scan) -> str:
+    """Return the name of the user's function in a call of `function`, whose code is in `scan`.
+
+    A library often wraps that in an object or a function of its own, as SciPy's optimizers do.
+    """
+    own_names = [
+        function_name(definition)
+        for definition in scan.code.values()
+        if is_user_code(str(definition.__module__))
+        if type(definition) is FunctionType or definition is type(function)
+    ]
+    name = function_name(function)
+    return own_names[0] if own_names and name not in own_names else name
 
 
 class LostStateError(GridError):
@@ -160,6 +193,7 @@ class Router:
             try:
                 scan = Scan()
                 portable_call = call
+                called = _function_of(call)
                 # Pickling can change an object, so a call is pickled once, and those bytes serve
                 # everywhere. That doesn't work for `multiprocess`, which pickles with dill.
                 if self._uses_dill:
@@ -170,7 +204,7 @@ class Router:
                     scan.collect(pickler.code_to_send())
                     # Each worker has the job's folder at another path.
                     portable_call = PickledCall(paths.relocatable(call.data))
-                function = self._wrapper_for(scan, call, ask_pool)
+                function = self._wrapper_for(_stage_name(called, scan), scan, call, ask_pool)
                 # With `may_raise`, a failure to send the call is raised here instead of being set
                 # on its future, so that the call can still run locally.
                 return self.executor._start(function, (portable_call,), {}, on_done, may_raise=True)
@@ -182,10 +216,13 @@ class Router:
                 say_local(error)
         return run_locally(in_workers.run_locally, call)
 
-    def terminate(self) -> None:
-        """Cancel the calls on the grid, and say so, since a local process would leave its files."""
-        # `_abort` returns the number of calls that it has cancelled.
-        if self.executor._abort(wait=False):
+    def terminate(self, error: Exception | None = None) -> None:
+        """End the calls on the grid, and say so, since a local process would leave its files.
+
+        Their futures fail with `error`, or are cancelled if there is none.
+        """
+        # `_abort` returns the number of calls that it has ended.
+        if self.executor._abort(wait=False, error=error):
             _tell_once(
                 "a pool was terminated with unfinished calls. The grid keeps no file that those "
                 "calls have written: if you need such files, wait for the calls or omit --as-is"
@@ -203,7 +240,7 @@ class Router:
         second = ask_pool(in_workers.generator_states, call)
         return dict(first().items() & second().items())
 
-    def _wrapper_for(self, scan: Scan, call: Any, ask_pool: AskPool) -> Fixed:
+    def _wrapper_for(self, name: str, scan: Scan, call: Any, ask_pool: AskPool) -> Fixed:
         """Return the wrapper around `in_workers.run_on_grid` that runs `call` on the grid.
 
         The wrapper is a `Fixed`, which is a `functools.partial` with some attributes for the grid.
@@ -215,13 +252,7 @@ class Router:
         Raises LostStateError if the call reads a variable that only earlier calls on the grid
         assign, since just some of the workers would have that value.
         """
-        # 1. Look for a cached wrapper, under the name of the function that the user passed.
-        candidates = (
-            definition
-            for definition in scan.code.values()
-            if not str(definition.__module__).startswith(_POOL_MODULES)
-        )
-        name = next((definition.__qualname__ for definition in candidates), "pool")
+        # 1. Look for a cached wrapper, under the `name` of the user's function.
         known_code, pool_checksums, wrapper = self._wrappers.get(name, ({}, {}, None))
         if wrapper is not None and scan.code.keys() <= known_code.keys():
             return wrapper
@@ -289,7 +320,12 @@ class Router:
         """Raise StaysLocal unless the workers' library variables match `pool_checksums`."""
         names = sorted(key for key in pool_checksums if not is_user_code(key[0]))
         if any(_worker_checksums.get(key) != pool_checksums[key] for key in names):
-            _worker_checksums.update(submit(inherited.check_library_variables, names).result())
+            check = Fixed(inherited.check_library_variables)
+            vars(check).update(__qualname__=wire.CHECK_STAGE)
+            future = submit(check, names)
+            if error := future.exception():
+                raise StaysLocal(f"a worker of the grid can't load its libraries ({error!r})")
+            _worker_checksums.update(future.result())
         for key in names:
             if _worker_checksums[key] != pool_checksums[key]:
                 raise StaysLocal(f"its calls use {'.'.join(key)}, which differs on other machines")

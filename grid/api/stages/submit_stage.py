@@ -508,6 +508,17 @@ class GridFuture(OrderedFuture):
         self.run_callbacks()
         return True
 
+    def fail(self, error: Exception) -> bool:
+        """End the call with `error`, even if it is running. Return False if it has ended."""
+        outcome = Outcome(error=error)
+        self.settle(outcome)
+        if self.kept is not outcome:
+            return False
+        if self.stage is not None:
+            self.stage.cancel_some([self.index])
+        self.run_callbacks()
+        return True
+
 
 class _Waiters(list[Any]):
     """A future's list of waiters, which makes each waiter block through the session.

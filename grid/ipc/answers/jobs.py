@@ -108,14 +108,16 @@ class EarlierJob(Struct):
 
 SNAPSHOT_REMARK = "snapshot"
 """The code of the only remark that is good news."""
+ONE_MACHINE_REMARK = "one-machine"
+"""The code of the remark that says why a job with `--as-is` has left machines idle."""
 
 
 class Remark(Struct):
     """A fact about how a job has run, which its user should know."""
 
     code: Name
-    """`restarted`, `without-resources`, `without-shared-folders`, `failed-once`, `snapshot` or
-    `no-snapshot`.
+    """`restarted`, `without-resources`, `without-shared-folders`, `failed-once`, `snapshot`,
+    `no-snapshot` or `one-machine`.
     """
     text: str
     """The fact, for people."""

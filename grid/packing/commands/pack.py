@@ -47,6 +47,7 @@ from grid.packing import (
     auto_files,
     borders,
     checks,
+    credentials,
     databases,
     imports,
     inputs,
@@ -54,7 +55,6 @@ from grid.packing import (
     sent_line,
     tarball,
     unsent,
-    whole_project,
 )
 from grid.packing.auto_files import FileCollector
 from grid.packing.commands import placeholders, programs, python_files, shell_lines, shells
@@ -422,7 +422,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     script_imports = imports.Imports()
     if "as-is" in options:
         # Secrets stay here, even if a mentioned folder or pattern includes them.
-        collector.is_withheld = whole_project.is_secret
+        collector.is_withheld = credentials.is_secret
     text = ""
     header = script_header.Header(exists=False)
     if program.is_python:
@@ -447,7 +447,9 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
             "leave out one of the two",
         )
     package_request = Wanted(Path(os.path.relpath(script)), header, options, script_imports)
-    if "as-is" in options and not program.is_python:
+    if program.is_python:
+        package_request.code = [script, *script_imports.files]
+    elif "as-is" in options:
         package_request.whole_environment = True
         # If the user works in no environment, the packages are instead chosen from the imports of
         # the Python scripts that the command names.

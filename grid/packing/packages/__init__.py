@@ -15,6 +15,7 @@ The modules are:
 - `shipment.py` turns that choice into the lock and the wheels.
 - `sources.py` reads the packages of a project.
 - `conda.py` reads conda's environment files, and chooses their packages.
+- `optional.py` adds the plug-ins and optional imports that `sought.py` finds, for `--as-is`.
 - `provided.py` checks that the packages provide the modules that a script imports.
 - `settings.py` collects the settings of uv in a script's header and in its project.
 - `resolver.py` runs uv to choose versions, and caches its answers.

@@ -28,7 +28,8 @@ With `--with numpy`, rule 2 gives it the locked numpy. pandas is still absent, s
 the lock. With `--with pandas`, which depends on numpy, rule 2 is enough.
 
 With `--as-is`, nothing shows what a command or a tool will import. Unless it has `-r`, it gets all
-packages of the environment in which the user works.
+packages of the environment in which the user works. A script gets the plug-ins and optional imports
+that it would find there (`optional.py`), unless a header, a lock or `-r` decides its packages.
 
 A file of `-r` may also be a conda environment file. If its packages include Python, they replace
 the project and the user's environment, and only `--with`, `-r` and the header add to them.
@@ -50,7 +51,7 @@ from typing import TYPE_CHECKING, Final
 from packaging.requirements import Requirement
 
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import series, warning_note
+from grid.ipc.phrases import format_size, series, warning_note
 from grid.ipc.script_header import Header
 from grid.packing import project as projects
 from grid.packing.own_code.import_path import compiles
@@ -76,6 +77,8 @@ if TYPE_CHECKING:
 CONDA_SUFFIXES: Final = ".yml", ".yaml"
 MSGSPEC: Final = "msgspec>=0.21"
 """The only compiled package that peergrid needs in conda's Python."""
+WHOLE_BYTES_WARN: Final = 200 << 20
+"""The user is told how to avoid installing a whole environment of more than this size."""
 
 
 @dataclass
@@ -98,6 +101,8 @@ class Wanted:
     """True for a Python job, whose processes import peergrid. False for a batch job."""
     whole_environment: bool = False
     """True if the job may import any package of the user's environment."""
+    code: Sequence[Path] = ()
+    """The files of the script and of the user's modules."""
 
 
 def declared_by(header: Header, options: JobOptions) -> list[str]:
@@ -119,6 +124,8 @@ class Choice:
     conda: Solved | None = None
     variables: Variables = field(default_factory=dict)
     """The `variables:` of conda's environment files."""
+    at_home: Mapping[str, str] = field(default_factory=dict)
+    """With `--as-is`, the package of each top-level module in the user's environment."""
 
 
 def choose(wanted: Wanted, cache: Path | None = None, show: Show = lambda text: None) -> Choice:
@@ -131,7 +138,7 @@ def choose(wanted: Wanted, cache: Path | None = None, show: Show = lambda text: 
 
 
 class _Chooser:
-    """Makes the choice for one job. `_without_conda` is the main path.
+    """Makes the choice for one job. `_required` is the main path.
 
     Two difficulties cause most of the special cases:
 
@@ -167,6 +174,10 @@ class _Chooser:
         ]
         self._notes: Notes = []
         self._project = projects.find(self._script)
+        self._searched: Installed | None = None
+        """The environment that had the script's imports, once rule 3 or 4 has found them."""
+        self._is_beyond_lock = False
+        """True if those came from elsewhere than a lock, which then decides nothing."""
 
     @property
     def _named(self) -> list[str]:
@@ -253,6 +264,51 @@ class _Chooser:
         return Choice(resolver, packages, notes)
 
     def _without_conda(self) -> Choice:
+        """Return the packages for a Python that doesn't come from conda. Raises PackError."""
+        choice = self._required()
+        if "as-is" not in self._wanted.options or choice.absent:
+            return choice
+        environment = self._searched or next(
+            filter(_is_users_environment, self._environments), None
+        )
+        if environment is None:
+            return choice
+        modules = environment.modules
+        choice.at_home = {module: name for name in sorted(modules) for module in modules[name]}
+        if self._requirement_files or not self._wanted.whole_environment:
+            # The job can do without these packages, so no failure to get them is an error.
+            with contextlib.suppress(PackError):
+                self._add_optional(choice, environment)
+        return choice
+
+    def _add_optional(self, choice: Choice, environment: Installed) -> None:
+        """Add the packages that a job with `--as-is` may look for, or notes about them."""
+        from grid.packing.packages.optional import Additions
+
+        wanted, resolver = self._wanted, self._resolver
+        modules = self._imports.mentioned
+        additions = Additions(environment, resolver, choice.packages, modules, wanted.code)
+        if not additions.wanted:
+            return
+        if wanted.header.exists or self._requirement_files:
+            choice.notes = [*choice.notes, *additions.undeclared_plugins(choice.packages)]
+            return
+        if not choice.packages:
+            resolver.settings = self._settings()
+            self._choose_python(environment)
+        lock = next((each for each in self._project_files(environment, ()) if each.is_lock), None)
+        if lock is None or self._is_beyond_lock:
+            packages, notes = additions.from_environment()
+        else:
+            # Rule 2 may have kept the script from getting all of the lock.
+            names = set().union(*additions.wanted.values())
+            locked = filter(resolver.is_default, lock.read())
+            packages = [each for each in locked if each.name in names]
+            notes = additions.undeclared_plugins(packages)
+        choice.packages = [*choice.packages, *packages]
+        choice.notes = [*self._notes, *notes]
+
+    def _required(self) -> Choice:
         """Apply the numbered rules in the module's docstring. Raises PackError.
 
         The named packages are resolved first. If modules are still absent, the project and the
@@ -517,7 +573,15 @@ class _Chooser:
         self._choose_python(environment)
         names = environment.distributions.keys() - self._names_with_version
         packages = environment.packages(names, resolver, required=False)
-        self._notes.append(f"packages come from the environment {environment.environment.prefix}")
+        note = f"packages come from the environment {environment.environment.prefix}"
+        if (size := environment.size(names)) > WHOLE_BYTES_WARN:
+            largest = sorted(names, key=lambda name: -environment.size([name]))
+            note = (
+                f"each machine installs all {len(names)} packages of "
+                f"{environment.environment.prefix} ({format_size(size)}): {series(largest, 3)}. "
+                "To install fewer, list those that the job needs in a file, and add -r FILE"
+            )
+        self._notes.append(note)
         if lacking := sorted(names - names_in(packages)):
             self._notes.append(
                 warning_note(
@@ -583,6 +647,7 @@ class _Chooser:
             if environment is not None and not source.is_lock:
                 packages = self._as_installed(packages, environment)
             self._notes.append(f"packages come from {os.path.relpath(source.path)}")
+            self._searched, self._is_beyond_lock = environment, not source.is_lock
             if environment is not None and _is_users_environment(environment):
                 self._warn_of_other_versions(packages, environment)
             return packages
@@ -607,6 +672,7 @@ class _Chooser:
         modules = (*self._imports.foreign, *self._imports.mentioned)
         names = environment.needed_by(environment.owners(*modules))
         packages = environment.packages(names - self._names_with_version, self._resolver)
+        self._searched, self._is_beyond_lock = environment, True
         self._notes.append(
             f"packages come from the environment {environment.environment.prefix}"
             + (f", because {failure.message}" if failure else "")

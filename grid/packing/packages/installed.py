@@ -12,6 +12,7 @@ may rely on libraries and programs outside of Python's folders. Such a package m
 from __future__ import annotations
 
 import contextlib
+import csv
 import filecmp
 import json
 import os
@@ -23,6 +24,7 @@ from importlib.metadata import Distribution, distributions
 from pathlib import Path
 from typing import Final
 
+import msgspec
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 
@@ -30,9 +32,9 @@ from grid.ipc.errors import PackError
 from grid.ipc.phrases import series
 from grid.packing.packages import provided, wheels
 from grid.packing.packages.pinned import OWN_NAME, Package, Packages
-from grid.packing.packages.resolver import Request, Resolver, cache_key
+from grid.packing.packages.resolver import Request, Resolver, cache_key, is_fresh
 from grid.packing.project import PythonEnvironment
-from grid.packing.terms import top_level
+from grid.packing.terms import Sizes, TomlTable, top_level
 
 LOOKUPS_MAX: Final = 8
 """The number of packages that are looked up on the index at the same time."""
@@ -52,6 +54,8 @@ class Installed:
 
     def __init__(self, environment: PythonEnvironment) -> None:
         self.environment = environment
+        self._requirements: dict[str, list[Requirement]] = {}
+        """The parsed requirements of the packages that `requirements` was asked about."""
 
     @cached_property
     def distributions(self) -> dict[str, Distribution]:
@@ -71,7 +75,7 @@ class Installed:
 
     def _owners_of(self, module: str) -> set[str]:
         top = top_level(module)
-        providers = {name for name, modules in self._modules.items() if top in modules}
+        providers = {name for name, modules in self.modules.items() if top in modules}
         # Several packages may share a namespace, such as `google`. Prefer those whose RECORD, the
         # list of installed files, has the module's full path.
         path_pattern = re.compile(rf"(?m)^{re.escape(module.replace('.', '/'))}[/.]")
@@ -108,30 +112,55 @@ class Installed:
         The optional dependencies of the named packages count too. pandas, for example, reads
         Parquet files with PyArrow, although neither it nor the script requires PyArrow.
         """
-        # Search breadth first over pairs of (package, extra). The extra "" stands for the
-        # unconditional dependencies. The queue grows while the loop runs.
+        # The extra "" stands for the unconditional dependencies.
         queue = [
             (name, extra)
             for name in names
             for extra in ("", *self.distributions[name].metadata.get_all("Provides-Extra", []))
             if not FOR_DEVELOPERS.match(extra)
         ]
+        return self._closure(queue)
+
+    def required_by(self, name: str) -> set[str]:
+        """Return a package's name with those of the installed packages that it can't do without."""
+        return self._closure([(name, "")])
+
+    def _closure(self, queue: list[tuple[str, str]]) -> set[str]:
+        """Return the names that these pairs of (package, extra) lead to, including their own."""
+        # The search is breadth first, and the queue grows while the loop runs.
         seen = set(queue)
         for name, extra in queue:
+            for requirement in self.requirements(name, extra):
+                new_pairs = {(requirement.name, each) for each in ("", *requirement.extras)} - seen
+                seen |= new_pairs
+                queue += sorted(new_pairs)
+        return {name for name, _ in seen}
+
+    def requirements(self, name: str, extra: str = "") -> list[Requirement]:
+        """Return a package's requirements on installed packages, with normalized names."""
+        if name not in self._requirements:
+            self._requirements[name] = []
             for text in self.distributions[name].requires or ():
                 with contextlib.suppress(InvalidRequirement):
                     requirement = Requirement(text)
-                    dependency = canonicalize_name(requirement.name)
-                    marker_values = {"extra": extra, "python_version": self.environment.version}
-                    if dependency in self.distributions and (
-                        requirement.marker is None or requirement.marker.evaluate(marker_values)
-                    ):
-                        new_pairs = {
-                            (dependency, each) for each in ("", *requirement.extras)
-                        } - seen
-                        seen |= new_pairs
-                        queue += sorted(new_pairs)
-        return {name for name, _ in seen}
+                    requirement.name = canonicalize_name(requirement.name)
+                    self._requirements[name].append(requirement)
+        marker_values = {"extra": extra, "python_version": self.environment.version}
+        return [
+            each
+            for each in self._requirements[name]
+            if each.name in self.distributions
+            and (each.marker is None or each.marker.evaluate(marker_values))
+        ]
+
+    def files(self, name: str) -> Sizes:
+        """Return the sizes of a package's files, by their paths relative to its site folder."""
+        rows = csv.reader((self.distributions[name].read_text("RECORD") or "").splitlines())
+        return {row[0]: int(row[-1]) if row[-1].isdigit() else 0 for row in rows if row}
+
+    def size(self, names: Iterable[str]) -> int:
+        """Return the number of bytes that these packages take."""
+        return sum(sum(self.files(name).values()) for name in names)
 
     def packages(
         self, names: Collection[str], resolver: Resolver, required: bool = True
@@ -141,7 +170,7 @@ class Installed:
         One that is not on the index and can't be sent either raises PackError if the packages are
         `required`, and is left out otherwise.
         """
-        public = self._on_index(names, resolver)
+        public = self.public(names, resolver)
         private_names = sorted({*names} - public.keys())
         unsendable_names = [name for name in private_names if not self._is_from_wheel(name)]
         if unsendable_names and required:
@@ -154,31 +183,48 @@ class Installed:
         ]
 
     def private(self, names: Collection[str], resolver: Resolver) -> Packages:
-        """Return those of the named packages that pip or uv has installed, but not from the index.
+        """Return those named packages that pip or uv has installed, but not from the index."""
+        names = {name for name in names if name in self.distributions and self._is_from_wheel(name)}
+        private_names = names - self.public(names, resolver).keys()
+        return [self._own(name, resolver) for name in sorted(private_names)]
 
-        Comparing a large package takes seconds, so the cache remembers those that are public.
+    def public(self, names: Collection[str], resolver: Resolver) -> dict[str, Package]:
+        """Return those of the named packages that the index has with the same files, by name.
+
+        Comparing a large package takes seconds, so the cache remembers the public ones, until one
+        of their files changes.
         """
-        # An empty file in the cache means that this very installation was found to be public.
-        marker_files = {
-            name: resolver.cache / f"{self._identity(name, resolver)}.txt"
-            for name in names
-            if name in self.distributions and self._is_from_wheel(name)
-        }
-        unchecked_names = [name for name in marker_files if not os.path.exists(marker_files[name])]
-        public = self._on_index(unchecked_names, resolver)
-        with contextlib.suppress(OSError):
-            for name in public:
-                marker_files[name].touch()
-        return [self._own(name, resolver) for name in sorted({*unchecked_names} - public.keys())]
-
-    def _identity(self, name: str, resolver: Resolver) -> str:
-        """Return a hash of a package's installed files and of the settings of the indexes."""
-        record = self.distributions[name].read_text("RECORD")
         # `resolver.settings` has the job's indexes, and `resolver.machine` has this machine's.
-        return cache_key((record, self.environment.prefix, resolver.settings, resolver.machine))
+        inputs = self.environment.prefix, resolver.python, resolver.settings, resolver.machine
+        cache_file = resolver.cache / f"{cache_key(inputs)}.table"
+        # The cache maps a package's name to its stamp and its entry.
+        known: dict[str, tuple[str, TomlTable]] = {}
+        with contextlib.suppress(OSError, msgspec.DecodeError):
+            if is_fresh(cache_file):
+                known = msgspec.msgpack.decode(cache_file.read_bytes())
+        stamps = {name: self._stamp(name) for name in sorted(names)}
+        changed = [name for name in stamps if name not in known or known[name][0] != stamps[name]]
+        found = self._on_index(changed, resolver)
+        public = {name: Package(known[name][1]) for name in stamps if name not in changed}
+        if found:
+            known |= {name: (stamps[name], package.entry) for name, package in found.items()}
+            resolver.remember(msgspec.msgpack.encode(known), cache_file)
+        return public | found
+
+    def _stamp(self, name: str) -> str:
+        """Return a hash that changes whenever one of a package's files does."""
+        distribution = self.distributions[name]
+        site = distribution.locate_file("")
+        facts: list[object] = [distribution.version]
+        for file in self.files(name):
+            if not file.endswith(".pyc"):
+                with contextlib.suppress(OSError):
+                    status = os.stat(f"{site}/{file}")
+                    facts += file, status.st_size, status.st_mtime_ns
+        return cache_key(facts)
 
     def _on_index(self, names: Collection[str], resolver: Resolver) -> dict[str, Package]:
-        """Return those of the named packages that the index has with the same files, by name.
+        """Do the work of `public`, without its cache.
 
         `look_up` asks the index for the installed versions. `matching` then downloads their wheels,
         and keeps those whose files equal the installed ones.
@@ -187,7 +233,7 @@ class Installed:
         for which `look_up` returns [] and `matching` None. The step is then repeated for each
         package by itself.
         """
-        names = [name for name in names if not self._is_direct(name)]
+        names = [name for name in names if not self.is_direct(name)]
 
         def look_up(*batch: str) -> Packages:
             pins = [f"{name}=={self.distributions[name].version}" for name in sorted(batch)]
@@ -231,7 +277,7 @@ class Installed:
         )
 
     @cached_property
-    def _modules(self) -> dict[str, set[str]]:
+    def modules(self) -> dict[str, set[str]]:
         """The top-level modules of each package, by the package's name."""
         return {
             name: {*(distribution.read_text("top_level.txt") or "").split()}
@@ -250,7 +296,7 @@ class Installed:
             map(distribution.read_text, ("WHEEL", "RECORD"))
         )
 
-    def _is_direct(self, name: str) -> bool:
+    def is_direct(self, name: str) -> bool:
         """Return whether a package is known to have come from a path or URL, and not an index."""
         return self._is_from_wheel(name) and bool(
             self.distributions[name].read_text("direct_url.json")

@@ -390,8 +390,8 @@ class Resolver:
             with tempfile.TemporaryDirectory(dir=self.cache) as folder:
                 Path(folder, path.name).write_bytes(choice)
                 Path(folder, path.name).replace(path)
-            # Evict the oldest files. The pattern matches our .toml files, and the .txt files of
-            # `conda.py` and `installed.py`.
+            # Evict the oldest files. The pattern matches our .toml files, and the .txt and .table
+            # files of the modules beside this one.
             files = sorted(self.cache.glob("*.t*"), key=lambda file: file.stat().st_mtime)
             for file in files[:-CACHE_FILES_MAX]:
                 file.unlink(missing_ok=True)

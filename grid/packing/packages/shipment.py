@@ -24,7 +24,7 @@ import hashlib
 import os
 import shutil
 import sysconfig
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -52,7 +52,7 @@ _Wheels: TypeAlias = dict[str, list[Path]]
 
 @dataclass
 class Shipment:
-    """The part of a submission that concerns packages. `Submission` describes the fields."""
+    """The part of a submission that concerns packages. `Submission` and `Choice` describe it."""
 
     python: str
     lock: str | None = None
@@ -60,6 +60,7 @@ class Shipment:
     notes: Notes = field(default_factory=list)
     has_conda: bool = False
     env: Variables = field(default_factory=dict)
+    at_home: Mapping[str, str] = field(default_factory=dict)
 
 
 def pack_packages(
@@ -95,6 +96,7 @@ def ship(choice: Choice, staging: Path, peers_index: PeersIndex = None) -> Shipm
     Raises PackError if a package can't be downloaded or built.
     """
     shipment = _ship_python_packages(choice, staging, peers_index)
+    shipment.at_home = choice.at_home
     if (conda := choice.conda) is not None:
         # One line at the start of the lock describes all conda packages.
         shipment.lock = conda.lock.line + (shipment.lock or "")

@@ -44,6 +44,15 @@ def machine_facts(
         hello = mesh.hello(peer)
         return hello is not None and tenure(hello.info) != Tenure.WORKSTATION
 
+    def idle() -> list[PeerId]:
+        latest = placer.offers.latest
+        return [
+            peer
+            for peer in access.runners(latest, spec)
+            if 0 < latest[peer].slots == latest[peer].free_slots
+            and not neighbours.states.get(peer, WORKING).rests
+        ]
+
     return MachineFacts(
         placer.offers.survey,
         offers,
@@ -54,4 +63,5 @@ def machine_facts(
         lambda peer: peer == me or mesh.supports(peer, features.ORDERLY),
         name_of,
         job,
+        idle,
     )

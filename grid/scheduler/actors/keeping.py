@@ -112,7 +112,7 @@ class ActorKeeping(Extension):
         if self._actors.script_replay is not None:
             await self._actors.script_replay.prepare()
 
-    def conclude(self) -> str:
+    async def conclude(self) -> str:
         # This is an error if a restarted script has ended without repeating its calls, or else "".
         return self._actors.check_script()
 

@@ -191,6 +191,7 @@ class Helpers:
         self._handlers: dict[type, MessageHandler] = {}
         """The handlers of the further messages that the job's extensions declare, by type."""
         self._policy = policy
+        self.facts = policy.machines
         self._data = data
         self._outgoing = outgoing
         self._nursery = nursery

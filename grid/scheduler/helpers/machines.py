@@ -38,3 +38,5 @@ class MachineFacts:
     name_of: NameOf = short_id
     job: bytes = b""
     """The job's id, for messages."""
+    idle: Callable[[], list[PeerId]] = list
+    """Returns those machines in `offers` that work, but have all their slots free."""

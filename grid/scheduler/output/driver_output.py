@@ -239,7 +239,7 @@ class DriverOutput(Extension):
         if not is_clean:
             self._report_difference()
 
-    def conclude(self) -> str:
+    async def conclude(self) -> str:
         """Notify the user of any difference. Output that is shorter than before counts as one.
 
         The result is always "", which means that the difference doesn't fail the job.

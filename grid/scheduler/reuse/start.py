@@ -73,7 +73,7 @@ class Reuse(Extension):
             segment_hints.write(hints, _earlier_cuts(book))
             place.setup = replace(place.setup, replay=hints)
 
-    def conclude(self) -> str:
+    async def conclude(self) -> str:
         """Tell the user how many results were reused."""
         # A resumed program has said what it continues from, and has no result to reuse.
         commands = self.scheduler.commands

@@ -507,7 +507,7 @@ class Dispatcher:
         """
         stage = self.ledger.stage(index)
         newly_settled = self.ledger.complete(index, function, lo, hi)
-        tally = self.tallies[peer]
+        tally = self.tallies[peer] if stage.name != wire.CHECK_STAGE else PeerTally()
         tally.executed += hi - lo
         if (speculator := self.hooks.speculator) is not None:
             speculator.finished(peer, index, hi - lo, elapsed_us)
@@ -546,7 +546,8 @@ class Dispatcher:
         if isinstance(body, FileSlice):
             body.file.owners += len(newly_settled) - 1
         for part_lo, part_hi in newly_settled:
-            self.tallies[PeerId(peer)].done += part_hi - part_lo
+            if stage.name != wire.CHECK_STAGE:
+                self.tallies[PeerId(peer)].done += part_hi - part_lo
             stage.recorded += part_hi - part_lo
             self._owners[stage.index].settle(
                 stage, part_lo, part_hi, Item(body, skip + part_lo - lo)

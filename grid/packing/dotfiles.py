@@ -1,0 +1,88 @@
+"""Decides which of a project's dotfiles a job with `--as-is` gets, and names the others.
+
+Many tools read their settings from a dotfile, and silently use their defaults without it. Dotfiles
+are also where people keep passwords, and all members of the grid can read what is sent. Each
+dotfile is therefore in one of four groups:
+
+- It is *sent* if Git tracks it, it is among the well-known `SETTINGS`, it has no Git filter, and
+  nothing shows that it holds a credential. A filter is how git-crypt and its like encrypt a file in
+  the repository while it is readable in the working folder.
+- It is *withheld* if it may hold secrets. The user is told, but not encouraged to send it. That
+  includes a file that Git ignores, unless it is well known, since secrets are kept out of Git so.
+- It is passed over in silence if it is among the `UNREAD`.
+- Any other is *suggested*, with the `--file` option that sends it.
+"""
+
+from __future__ import annotations
+
+import enum
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from grid.ipc.phrases import first_few
+from grid.packing.credentials import is_secret
+from grid.packing.sent_line import file_option
+
+SETTINGS: Final = re.compile(
+    r"\.(editorconfig|gitignore|ignore|project-root|coveragerc|flake8|pycodestyle|pep8|pylintrc"
+    r"|isort\.cfg|ruff\.toml|mypy\.ini|pytest\.(ini|toml)|style\.yapf|yapfignore|bandit"
+    r"|pydocstyle(rc)?(\.ini)?|codespellrc|mdformat\.toml|sqlfluff(ignore)?|yamllint(\.ya?ml)?"
+    r"|clang-(format|tidy))"
+)
+"""Matches the names of the well-known files of settings, none of which is meant for secrets."""
+UNREAD: Final = re.compile(
+    r"(^|/)\.(git(hub|lab[^/]*|attributes|modules|keep|-blame[^/]*)?|hg[^/]*|svn|jj|mailmap|keep"
+    r"|idea|vscode|devcontainer|DS_Store|_[^/]*|[^/]*\.sw[op]|nfs\w+|ipynb_checkpoints|grid-[^/]*"
+    r"|circleci|travis\.yml|readthedocs\.ya?ml|pre-commit-[^/]*|codecov\.ya?ml|dockerignore"
+    r"|python-version|venv|[nt]ox|[^/]*cache|coverage(\.[^/]*)?|hypothesis|snakemake)(/|\Z)"
+)
+"""Matches the paths that belong to version control, editors, CI services, environments and caches.
+A job's program doesn't read those.
+"""
+NAMES_MAX: Final = 8
+"""The line names this many files of each group."""
+
+
+class InGit(enum.Enum):
+    """The ways in which Git treats a file. Outside a repository, all files are untracked."""
+
+    TRACKED = enum.auto()
+    UNTRACKED = enum.auto()
+    IGNORED = enum.auto()
+    FILTERED = enum.auto()
+
+
+def choose(dotfiles: Mapping[Path, InGit], room: int) -> tuple[list[str], str]:
+    """Return the dotfiles to send within `room` bytes, and a line for the user, which may be ""."""
+    sent: list[str] = []
+    suggested: list[str] = []
+    withheld: list[str] = []
+    # Files near the project's root come first, because they apply to most of it.
+    for path in sorted(dotfiles, key=lambda path: (len(path.parts), path)):
+        in_git = dotfiles[path]
+        is_well_known = bool(SETTINGS.fullmatch(path.name))
+        is_hidden_from_git = in_git is InGit.IGNORED and not is_well_known
+        size = path.stat().st_size
+        if in_git is InGit.FILTERED or is_hidden_from_git or is_secret(str(path)):
+            withheld.append(str(path))
+        elif in_git is InGit.TRACKED and is_well_known and not path.is_symlink() and size <= room:
+            sent.append(str(path))
+            room -= size
+        else:
+            suggested.append(str(path))
+    parts = []
+    if sent:
+        parts.append(f"settings sent with the job: {_names(sent)}")
+    if withheld:
+        parts.append(f"not sent, as they may hold secrets: {_names(withheld)}")
+    if suggested:
+        options = first_few([*map(file_option, suggested)], NAMES_MAX).replace(", --", " --")
+        parts.append(f"other dotfiles are not sent. If the job reads any, add {options}")
+    return sent, "; ".join(parts)
+
+
+def _names(paths: list[str]) -> str:
+    return first_few([*map(os.path.relpath, paths)], NAMES_MAX)

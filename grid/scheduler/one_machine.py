@@ -1,0 +1,119 @@
+"""Says why a job with `--as-is` has used one machine while others were idle.
+
+The user of `--as-is` has not written the program for the grid, and can't tell from its code whether
+it will spread. The leader knows the three usual reasons:
+
+- The script has made no call, so it has no pool of a kind that the grid can divert.
+- A pool has stayed local, of which the script has told the leader.
+- There were tasks, but the other machines couldn't run them, or weren't ready in time.
+
+The reason becomes a remark in the job's description, which its summary and `grid explain` show.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dht.core.identity import PeerId
+from grid.ipc import wire
+from grid.ipc.answers.jobs import Description, Remark
+from grid.ipc.phrases import series
+from grid.protocol import features, limits, remarks
+from grid.scheduler.extension import Extension
+from grid.scheduler.obstacles import NAMED_MAX
+
+if TYPE_CHECKING:
+    from grid.protocol.job import JobSpec
+    from grid.scheduler.helpers.helpers import Helpers
+
+SURVEY_INTERVAL_S: Final = 60.0
+"""The interval at which the other machines are asked whether they are idle."""
+LOCAL_POOL_NOTE: Final = "local pool"
+"""The key under which the job's log keeps the reason, since a script may outlive its leader."""
+
+
+class OneMachine(Extension):
+    """Watches which machines stay idle during one job. `notes` are those of the job's log."""
+
+    def __init__(self, spec: JobSpec, helpers: Helpers, notes: Mapping[str, bytes]) -> None:
+        self._runs_commands = features.COMMANDS in spec.needs
+        self._helpers = helpers
+        self._scheduler = helpers.scheduler
+        self._why_local = notes.get(LOCAL_POOL_NOTE, b"")
+        self._idle: list[PeerId] = []
+        """The machines that were idle at the latest survey that found any."""
+        self._surveyed = trio.Event()
+        self.tasks = (self._watch,)
+        self.requests = {wire.Print: self._note_local_pool}
+
+    async def _watch(self) -> None:
+        facts = self._helpers.facts
+        while len(self._used()) < 2:
+            await facts.survey()
+            self._idle = [peer for peer in facts.idle() if peer != self._scheduler.me] or self._idle
+            self._surveyed.set()
+            await trio.sleep(SURVEY_INTERVAL_S)
+        self._surveyed.set()
+
+    async def _note_local_pool(self, post: object, message: wire.Print, body: bytes) -> None:
+        if message.fd == wire.LOCAL_POOL_FD and not self._why_local:
+            self._why_local = bytes(body[: limits.TEXT_MAX])
+            self._scheduler.recorder.note(LOCAL_POOL_NOTE, self._why_local)
+
+    async def conclude(self) -> str:
+        # A brief job may end before the other machines have answered.
+        if len(self._used()) < 2:
+            await self._surveyed.wait()
+        return ""
+
+    def describe(self, known: Description) -> None:
+        used = self._used()
+        idle = [peer for peer in self._idle if peer not in used]
+        if len(used) > 1 or not idle:
+            return
+        reasons = []
+        if self._why_local:
+            why = self._why_local.decode(errors="replace")
+            reasons.append(f"a process pool stayed local, because {why}")
+        if tasks := sum(stage.total for stage in known.stages):
+            reasons.append(self._why_no_help(tasks, idle))
+        elif not reasons:
+            reasons.append(
+                "no pool was found. --as-is spreads multiprocessing.Pool, ProcessPoolExecutor and "
+                "joblib, but not threads, nor processes that a program manages itself"
+            )
+        were = "was" if len(idle) == 1 else "were"
+        text = f"the job has used one machine while {self._names(idle)} {were} idle: "
+        remark = Remark(remarks.ONE_MACHINE, text + "; ".join(reasons))
+        known.remarks = [*(known.remarks or ()), remark]
+
+    def _used(self) -> set[PeerId]:
+        """Return the machines that have finished tasks of the job, or are running some."""
+        scheduler, helpers = self._scheduler, self._helpers
+        used = {peer for peer, tally in scheduler.tallies.items() if tally.done}
+        for peer in filter(scheduler.claims.total, scheduler.claims.holders()):
+            # A machine is granted tasks before it has found out whether it can run the job.
+            if helpers.is_set_up(peer) and peer not in helpers.installing:
+                used.add(peer)
+        if scheduler.runner.assigned_tasks:
+            used.add(scheduler.me)
+        return used
+
+    def _why_no_help(self, tasks: int, idle: list[PeerId]) -> str:
+        helpers = self._helpers
+        if self._runs_commands and tasks == 1:
+            return "no pool was found, because --as-is doesn't look for pools inside a command"
+        if unable := [peer for peer in idle if peer in helpers.reasons]:
+            return f"{self._names(unable[:1])} can't run it: {helpers.reasons[unable[0]]}"
+        if installing := [peer for peer in idle if peer in helpers.installing]:
+            return (
+                "the others weren't ready yet, because its packages were still being installed on "
+                f"{self._names(installing)}"
+            )
+        return "its tasks were too few, or ended before the others were ready"
+
+    def _names(self, peers: list[PeerId]) -> str:
+        return series(sorted(map(self._helpers.facts.name_of, peers)), NAMED_MAX)

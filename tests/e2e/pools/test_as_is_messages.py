@@ -1,0 +1,180 @@
+"""With `--as-is`, a job's messages speak of the user's work, and say why machines stayed idle."""
+
+import json
+import re
+import sys
+
+import pytest
+
+from tests.e2e.gates import GATE, Gate
+from tests.packing.projects import environment
+from tests.packing.test_pack import write
+from tests.program import until
+
+pytestmark = pytest.mark.slow
+
+PLACE = """
+import multiprocessing as mp, tqdm
+from concurrent.futures import ProcessPoolExecutor
+from tqdm.contrib.concurrent import process_map
+def place(_):
+    return "grid" if mp.process._parent_process is None else "local"
+def guarded(n):
+    with tqdm.tqdm.get_lock():
+        return place(n)
+def share(lock):
+    tqdm.tqdm.set_lock(lock)
+def keep(lock):
+    global kept
+    kept = lock
+    tqdm.tqdm.set_lock(lock)
+if __name__ == "__main__":
+    print(*process_map(place, [1], max_workers=2), *process_map(guarded, [1], max_workers=2))
+    for method in "fork", "spawn":
+        context = mp.get_context(method)
+        for initializer in tqdm.tqdm.set_lock, share, keep:
+            with context.Pool(2, initializer, (context.RLock(),)) as pool:
+                print(*pool.map(place, [1]))
+"""
+
+
+def test_only_the_lock_of_a_progress_bar_lets_a_pool_use_the_grid(three):
+    done = three[0].job(PLACE, "--as-is")
+    assert done.out == "grid local\n" + "grid\ngrid\nlocal\n" * 2, done.err
+
+
+NAMES = """
+import functools, math, multiprocessing as mp, sys
+from concurrent.futures import ProcessPoolExecutor
+from joblib import Parallel, delayed
+sys.path.append("site-packages")
+import library
+def plain(n): return n + library.LIMIT
+def starred(a, b): return a
+def wrapped(n): return n
+def chunked(n): return n
+def batched(n): return n
+class Callable:
+    def __call__(self, n): return n
+if __name__ == "__main__":
+    with mp.get_context("fork").Pool(2) as pool:
+        pool.map(plain, [1])
+        pool.starmap(functools.partial(starred, 1), [(1,)])
+        pool.map(library.Wrapper(wrapped), [1])
+        pool.apply(math.factorial, (3,))
+        pool.map(Callable(), [1])
+    with ProcessPoolExecutor(2) as pool:
+        list(pool.map(chunked, [1]))
+    Parallel(2)([delayed(batched)(1)])
+"""
+LIBRARY = """
+LIMIT = 5
+class Wrapper:
+    def __init__(self, function): self.function = function
+    def __call__(self, n): return self.function(n)
+"""
+
+
+def with_library(peer, script, library):
+    (peer.folder / "site-packages").mkdir(exist_ok=True)
+    peer.script(library, "site-packages/library.py")
+    return peer.job(script, "--as-is", "--file", "site-packages/library.py")
+
+
+def test_only_the_users_functions_are_listed_and_counted(three):
+    done = with_library(three[0], NAMES, LIBRARY)
+    assert re.search(r": 7 tasks on \d machines?$", done.err), done.err
+    shown = json.loads(three[0]("show", "last", "--json").out)
+    names = ["plain", "starred", "wrapped", "factorial", "Callable", "chunked", "batched"]
+    assert [stage["name"] for stage in shown["stages"]] == names
+    assert sum(tally["done"] for tally in shown["peers"].values()) == 7
+
+
+@pytest.mark.parametrize("failure", ["raise OSError('no licence')", "os._exit(3)"])
+def test_failed_check_of_a_library_is_no_failure_of_the_job(three, failure):
+    script = NAMES[: NAMES.index("        pool.starmap")]
+    library = f"import os, sys\nif not hasattr(sys, 'is_script'): {failure}\nLIMIT = 5"
+    done = with_library(three[0], "import sys; sys.is_script = True" + script, library)
+    assert done.status == 0, done.err
+    assert "stays local" in done.err
+    assert "failed" not in done.err
+    assert "check" not in three[0]("tasks", "last").out
+
+
+@pytest.mark.parametrize(
+    ("script", "reason"),
+    [
+        ("print(1)", "no pool was found"),
+        ("mp.Pool(2, maxtasksperchild=1).map(abs, [1])", "a process pool stayed local, because it"),
+        ("mp.Pool(2).apply(abs, [1])", "ready"),
+    ],
+    ids=["none", "local", "brief"],
+)
+def test_job_on_one_machine_says_why(three, script, reason):
+    done = three[0].job(
+        f"import multiprocessing as mp\nif __name__ == '__main__': {script}", "--as-is"
+    )
+    for text in done.err, three[0]("explain", "last").out:
+        assert re.search(f"has used one machine while .* idle: .*{reason}", text), text
+
+
+def test_running_job_says_why_and_a_failed_or_ordinary_one_does_not(three, tmp_path):
+    peer, gate = three[0], Gate(tmp_path / "gate")
+    job = peer.detached(GATE + "gate(); raise SystemExit(3)", "--as-is", *gate.options)
+    until(lambda: "no pool was found" in peer("explain", job).out, "the reason")
+    gate.open()
+    assert "one machine" not in peer("wait", job).err
+    assert "one machine" not in peer.job("print(1)").err
+
+
+def test_machine_without_company_says_nothing(one):
+    assert "one machine" not in one.job("print(1)", "--as-is").err
+
+
+LOOKS = """# /// script
+# ///
+import importlib.metadata, importlib.util, multiprocessing
+def look(name):
+    return importlib.util.find_spec(name)
+if __name__ == "__main__":
+    print(look("first"), look("nowhere"), multiprocessing.Pool(2).map(look, ["second"] * 2))
+    try:
+        importlib.metadata.version("Lab_Third")
+    except ImportError:
+        print("missing")
+"""
+
+
+def test_job_that_looks_for_a_package_of_the_user_is_told(one, tmp_path):
+    site = environment(tmp_path / "env")
+    for module in ("first", "second", "third", "fourth"):
+        info = f"lab_{module}-1.dist-info"
+        write(site, f"{info}/METADATA", f"Name: lab-{module}\nVersion: 1\n")
+        write(site, f"{info}/RECORD", f"{module}.py,,\n")
+    done = one("submit", "--as-is", one.script(LOOKS), VIRTUAL_ENV=str(tmp_path / "env"))
+    assert done.out == "None None [None, None]\nmissing\n", done.err
+    told = re.findall(r"looked for the package (\S+),", done.err)
+    assert told == ["lab-first", "lab-second", "lab-third"]
+
+
+STUCK = """
+import sys, time
+from concurrent.futures import ProcessPoolExecutor
+if __name__ == "__main__":
+    with ProcessPoolExecutor(2) as pool:
+        pool.submit(abs, 0).result()
+        stuck = pool.submit(time.sleep, 1e6)
+        {}
+        print(type(stuck.exception()).__name__)
+"""
+
+
+@pytest.mark.parametrize(
+    "ending",
+    ["pool.terminate_workers()", "pool.kill_workers()", "[*pool._processes.values()][0].kill()"],
+)
+def test_ending_the_workers_of_an_executor_ends_its_calls(one, ending):
+    if "_workers" in ending and sys.version_info < (3, 14):
+        pytest.skip("executors have this method from Python 3.14 on")
+    done = one.job(STUCK.format(ending), "--as-is")
+    assert (done.status, done.out) == (0, "BrokenProcessPool\n"), done.err
