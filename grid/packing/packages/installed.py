@@ -56,6 +56,7 @@ class Installed:
         self.environment = environment
         self._requirements: dict[str, list[Requirement]] = {}
         """The parsed requirements of the packages that `requirements` was asked about."""
+        self._files: dict[str, Sizes] = {}
 
     @cached_property
     def distributions(self) -> dict[str, Distribution]:
@@ -155,8 +156,11 @@ class Installed:
 
     def files(self, name: str) -> Sizes:
         """Return the sizes of a package's files, by their paths relative to its site folder."""
-        rows = csv.reader((self.distributions[name].read_text("RECORD") or "").splitlines())
-        return {row[0]: int(row[-1]) if row[-1].isdigit() else 0 for row in rows if row}
+        if name not in self._files:
+            rows = csv.reader((self.distributions[name].read_text("RECORD") or "").splitlines())
+            sizes = {row[0]: int(row[-1]) if row[-1].isdigit() else 0 for row in rows if row}
+            self._files[name] = sizes
+        return self._files[name]
 
     def size(self, names: Iterable[str]) -> int:
         """Return the number of bytes that these packages take."""

@@ -1,8 +1,10 @@
 """Gives a job with `--as-is` the plug-ins and optional imports that it would find at home.
 
 `choose.py` has chosen the packages that the job requires. This module adds those of the user's
-environment that the job may look for (see `sought.py`), each with its own dependencies. The user
-has not asked for them, so they must never do harm:
+environment that the job may look for (see `sought.py`), each with its own dependencies. Following
+every optional import of every addition would reach nearly all of a scientific environment, so the
+search goes less deep the less sure it is that a package is used. The user has not asked for the
+additions, so they must never do harm:
 
 - Only packages of the public index are added. A private one would be readable by all members.
 - A package that can't be had, or that conflicts with the required ones, is left out and named.
@@ -13,6 +15,7 @@ has not asked for them, so they must never do harm:
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Collection, Sequence
 from pathlib import Path
@@ -48,38 +51,46 @@ class Additions:
         self._environment = environment
         self._resolver = resolver
         self._required = required
-        self._plugins: set[str] = set()
-        self._too_large: list[str] = []
+        sought = Sought(environment, resolver)
+        self._too_large: set[str] = set()
         self.wanted: dict[str, set[str]] = {}
         """Maps each package to add to its name and those of the dependencies that it adds."""
-        sought = Sought(environment, resolver)
         present = names_in(required) & environment.distributions.keys()
         # A project that the user has installed from its folder is sent as source code.
         own_modules = {Path(part).stem for path in code for part in path.parts}
-        passed_over = present | {
+        self._passed_over = present | {
             name
             for name, provided in environment.modules.items()
             if provided & own_modules and environment.is_direct(name)
         }
-        named_by_user = environment.owners(*modules) | sought.by_code(code)
-        candidates = {*named_by_user}
-        unread = present
-        # Each round adds what the last round's packages may look for.
-        while unread or candidates:
-            for name in unread:
-                self._plugins |= sought.plugins(name)
-                candidates |= sought.optional_imports(name)
-            unread = set()
-            for name in sorted((candidates | self._plugins) - passed_over - self.wanted.keys()):
-                added = environment.required_by(name) - passed_over
-                is_surely_used = name in self._plugins or name in environment.owners(*modules)
-                if is_surely_used or environment.size(added) <= LARGE_BYTES:
-                    self.wanted[name] = added
-                    unread |= added
-                elif name not in self._too_large:
-                    self._too_large.append(name)
-            candidates = set()
+        # 1. The program uses what it imports, the plug-ins of that, and the dependencies of both.
+        used: set[str] = set()
+        self._plugins: set[str] = set()
+        names = environment.owners(*modules)
+        while names := names - used:
+            self._add(names, math.inf)
+            new_names = set().union(*map(environment.required_by, names)) - used
+            used |= new_names
+            names = set().union(*map(sought.plugins, new_names))
+            self._plugins |= names
+        # 2. It may use what those import anywhere, and what its own code has in quotes.
+        names = sought.by_code(code).union(*map(sought.optional_imports, used))
+        # 3. Those in turn must at least be imported as they are at home.
+        while added := self._add(names, LARGE_BYTES):
+            names = set().union(*map(sought.tried_at_import, added))
         sought.save()
+
+    def _add(self, names: set[str], bytes_max: float) -> set[str]:
+        """Want the new ones among these packages, and return them with their dependencies."""
+        all_added: set[str] = set()
+        for name in sorted(names - self._passed_over - self.wanted.keys()):
+            added = self._environment.required_by(name) - self._passed_over
+            if self._environment.size(added) > bytes_max:
+                self._too_large.add(name)
+            else:
+                self.wanted[name] = added
+                all_added |= added
+        return all_added
 
     def from_environment(self) -> tuple[Packages, Notes]:
         """Return the packages to add at their installed versions, and notes about the others."""

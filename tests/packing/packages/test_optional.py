@@ -31,7 +31,7 @@ def plugin(folder, name, group, **more):
 def site(desk, monkeypatch):
     folder = desk.public.folder
     wheel(folder, "host", HOST, files={"host/tests/test_a.py": "import unrelated"})
-    wheel(folder, "tried", "def rare():\n    from deeper import a")
+    wheel(folder, "tried", "try:\n    from deeper import a\nfinally:\n    import unrelated")
     for name in ("deeper", "named", "host_extras", "unrelated", "pytest"):
         wheel(folder, name)
     plugin(folder, "by_group", "lab.formats", requires=("acme>=2",))
@@ -50,8 +50,8 @@ def test_script_gets_what_its_libraries_may_look_for(desk, site):
 
 def test_script_gets_what_it_may_look_for_itself(desk, site):
     assert desk.packages("import os", **AS_IS) == {}
-    text = "try: import tried\nexcept ImportError: pass\n__import__('unrelated')"
-    assert desk.packages(text, **AS_IS).keys() == {"tried", "deeper", "unrelated"}
+    text = "try: import named\nexcept ImportError: pass\nBACKEND = 'tried.fast'"
+    assert desk.packages(text, **AS_IS).keys() == {"named", "tried", "deeper"}
 
 
 def test_requirements_file_of_the_project_gets_additions_that_fit(desk, site):
