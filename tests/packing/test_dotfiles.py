@@ -71,4 +71,4 @@ def test_filtered_and_ignored_ones_may_hold_secrets(desk):
 def test_one_that_the_user_sends_or_the_script_mentions_is_named_at_most_once(desk):
     track(desk, ".padrc")
     assert line(desk, "open('.padrc')").count(".padrc") == 1
-    assert len(packed(desk, "", as_is=True, files=[".padrc"]).notes) == 1
+    assert "--file" not in " ".join(packed(desk, "", as_is=True, files=[".padrc"]).notes)
