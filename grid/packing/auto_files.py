@@ -136,6 +136,8 @@ class FileCollector:
     """
     explained: set[str] = field(default_factory=set)
     """The paths of the dotfiles that the line of `--as-is` has named already."""
+    suggested: list[str] = field(default_factory=list)
+    """Those of them that are not sent, but that the line suggests sending."""
     hidden: OrderedSet = field(default_factory=dict)
     """Mentioned paths that exist, but that a leading dot keeps from being sent unasked."""
     words: set[str] = field(default_factory=set)

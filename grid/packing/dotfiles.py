@@ -10,7 +10,8 @@ dotfile is therefore in one of four groups:
 - It is *withheld* if it may hold secrets. The user is told, but not encouraged to send it. That
   includes a file that Git ignores, unless it is well known, since secrets are kept out of Git so.
 - It is passed over in silence if it is among the `UNREAD`.
-- Any other is *suggested*, with the `--file` option that sends it.
+- Any other is *suggested*, with the `--file` option that sends it. The job gets its name, and
+  warns if the program looks for it.
 """
 
 from __future__ import annotations
@@ -26,13 +27,18 @@ from grid.ipc.phrases import first_few
 from grid.packing.credentials import is_secret
 from grid.packing.sent_line import file_option
 
-SETTINGS: Final = re.compile(
-    r"\.(editorconfig|gitignore|ignore|project-root|coveragerc|flake8|pycodestyle|pep8|pylintrc"
-    r"|isort\.cfg|ruff\.toml|mypy\.ini|pytest\.(ini|toml)|style\.yapf|yapfignore|bandit"
-    r"|pydocstyle(rc)?(\.ini)?|codespellrc|mdformat\.toml|sqlfluff(ignore)?|yamllint(\.ya?ml)?"
-    r"|clang-(format|tidy))"
+TOOLS: Final = (
+    *("bandit", "clang-format", "clang-tidy", "codespell", "coverage", "djlint", "djlint_rules"),
+    *("editorconfig", "fixit", "flake8", "git", "importlinter", "isort", "mdformat", "mypy"),
+    *("pep8", "project-root", "prospector", "pycodestyle", "pydocstyle", "pylint", "pymarkdown"),
+    *("pytest", "rstcheck", "ruff", "sqlfluff", "style.yapf", "yamllint", "yapf"),
 )
-"""Matches the names of the well-known files of settings, none of which is meant for secrets."""
+SETTINGS: Final = re.compile(
+    rf"\.({'|'.join(map(re.escape, TOOLS))})(rc|ignore)?(\.(cfg|ini|json|toml|ya?ml))?"
+)
+"""Matches the names of the well-known files of settings, such as .flake8, .pylintrc and
+.isort.cfg. None of them is meant for secrets.
+"""
 UNREAD: Final = re.compile(
     r"(^|/)\.(git(hub|lab[^/]*|attributes|modules|keep|-blame[^/]*)?|hg[^/]*|svn|jj|mailmap|keep"
     r"|idea|vscode|devcontainer|DS_Store|_[^/]*|[^/]*\.sw[op]|nfs\w+|ipynb_checkpoints|grid-[^/]*"
@@ -55,8 +61,8 @@ class InGit(enum.Enum):
     FILTERED = enum.auto()
 
 
-def choose(dotfiles: Mapping[Path, InGit], room: int) -> tuple[list[str], str]:
-    """Return the dotfiles to send within `room` bytes, and a line for the user, which may be ""."""
+def choose(dotfiles: Mapping[Path, InGit], room: int) -> tuple[list[str], list[str], str]:
+    """Return the dotfiles to send within `room` bytes, the suggested ones, and a line or ""."""
     sent: list[str] = []
     suggested: list[str] = []
     withheld: list[str] = []
@@ -81,7 +87,7 @@ def choose(dotfiles: Mapping[Path, InGit], room: int) -> tuple[list[str], str]:
     if suggested:
         options = first_few([*map(file_option, suggested)], NAMES_MAX).replace(", --", " --")
         parts.append(f"other dotfiles are not sent. If the job reads any, add {options}")
-    return sent, "; ".join(parts)
+    return sent, suggested, "; ".join(parts)
 
 
 def _names(paths: list[str]) -> str:

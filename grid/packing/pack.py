@@ -139,6 +139,7 @@ def pack(
         collector.bases,
         [*pack_files, *database_copies.superseded],
         oversized=oversized,
+        dotfiles=collector.suggested,
     )
     submission.unsent = scan.write(staging)
     notes += sent_line.describe(sent_descriptions, scan, collector, submission)

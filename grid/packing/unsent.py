@@ -7,8 +7,9 @@ names, against which it checks its failed lookups (see `grid.api.folders.unsent_
 
 The list covers all that lies below the *base folders*: the working folder, the script's, and those
 of the user's other code. It also covers the entries of any other folder that the job has, except
-for the tarball's root. It never has names that begin with a dot, virtual environments, peers' data
-folders (homes), or the logs and folders that earlier jobs have left.
+for the tarball's root. It has no names that begin with a dot, except for those that `--as-is`
+suggests sending (see `dotfiles.py`). Nor does it have virtual environments, peers' data folders
+(homes), or the logs and folders that earlier jobs have left.
 
 The list is JSON. Its paths are relative to the tarball's root, and have three forms:
 
@@ -25,7 +26,7 @@ forms cause at most a warning, and earlier releases ignore them. That prefix mar
 
 - a partly listed folder that the job has, where most missing names exist on no machine;
 - what is too large to send, since the user has been warned and the script may do without it;
-- what lies outside the base folders.
+- what lies outside the base folders, and dotfiles.
 """
 
 from __future__ import annotations
@@ -93,13 +94,14 @@ class Scan:
         folders: Iterable[str] = (),
         oversized: Collection[str] = (),
         logs: str = "",
+        dotfiles: Iterable[str] = (),
     ) -> None:
         """Scan the folders, beginning with those in which a job most likely looks.
 
         `snapshot` describes the tarball, and `bases` are the base folders. `files` and `folders`
         are those that the job gets outside the tarball. `oversized` are the files and folders that
         are too large to send. The regular expression `logs` matches the job's own logs, which are
-        ignored.
+        ignored. `dotfiles` are the only hidden paths to list.
         """
         self.sent = {*map(str, snapshot.files), *files}
         self.missing: list[str] = []
@@ -107,7 +109,7 @@ class Scan:
         folder which may hold more.
         """
         self._snapshot = snapshot
-        self._listed: list[tuple[str, str, str]] = []
+        self._listed: list[tuple[str, str, str]] = [("./", path, "") for path in dotfiles]
         """The list so far, as (prefix "" or "./", absolute path, suffix "" or "/")."""
         self._empty_folders: list[str] = []
         """The absent folders with nothing to list. `write` adds them to the tarball."""

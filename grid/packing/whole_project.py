@@ -61,7 +61,7 @@ def choose(
     # Settings come first, because a tool that lacks them gives another result without an error.
     found = project.dotfiles(sent)
     collector.explained.update(map(str, found))
-    settings, dotfiles_line = dotfiles.choose(found, room)
+    settings, collector.suggested, dotfiles_line = dotfiles.choose(found, room)
     chosen = tarball.sizes_of(settings)
     room -= sum(chosen.values())
     excess = []

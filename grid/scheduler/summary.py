@@ -58,6 +58,8 @@ OUTCOME_BYTES_MAX: Final = 4 << 20
 """The size limit of an encoded outcome, which consists mostly of the list of the job's output
 files. A larger outcome could not be passed to a command.
 """
+EARLY_END_S: Final = 5.0
+"""A job that fails within this time is not told why it has used one machine."""
 STAGES_TOLD_MAX: Final = 200
 """The maximum number of stages in one progress report to a command. A script that calls `map` in a
 loop has many more.
@@ -123,8 +125,9 @@ def _remarks(spec: JobSpec, known: Description, outcome: Outcome | None) -> list
         )
     for code in (remarks.SNAPSHOT, remarks.NO_SNAPSHOT) if has_ended else ():
         by_code.pop(code, None)
-    # A job that has failed may not have come as far as its pool.
-    if outcome is not None and outcome.state != FINISHED:
+    # A job that has failed at once may not have come as far as its pool.
+    is_early_end = outcome is not None and outcome.ended_s - spec.created_s < EARLY_END_S
+    if outcome is not None and outcome.state != FINISHED and is_early_end and not known.stages:
         by_code.pop(remarks.ONE_MACHINE, None)
     if spec.is_unreserved:
         text = (

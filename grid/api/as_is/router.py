@@ -30,6 +30,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import operator
+import re
 import sys
 import threading
 from collections.abc import Callable
@@ -59,6 +60,7 @@ REASONS_MAX: Final = 10
 """The number of different reasons for local pools that one job prints."""
 _CHUNK_RUNNERS: Final = "mapstar", "starmapstar"
 """The functions by which a `Pool` runs a chunk. Their argument is (function, items)."""
+_WRAPPER_NAME: Final = re.compile(r"^_|<lambda>")
 
 AskPool = Callable[[Function, Any], Callable[[], Any]]
 """Starts `function(argument)` in one of a pool's own processes. It returns a function that waits
@@ -114,14 +116,18 @@ def _stage_name(function: Any, scan: Scan) -> str:
 
     A library often wraps that in an object or a function of its own, as SciPy's optimizers do.
     """
-    own_names = [
-        function_name(definition)
+    name = function_name(function)
+    definitions = [
+        definition
         for definition in scan.code.values()
-        if is_user_code(str(definition.__module__))
         if type(definition) is FunctionType or definition is type(function)
     ]
-    name = function_name(function)
-    return own_names[0] if own_names and name not in own_names else name
+    names = [function_name(each) for each in definitions if is_user_code(str(each.__module__))]
+    # Without a function of the user's, a library's public function is better than its wrapper.
+    if not names and _WRAPPER_NAME.search(name):
+        names = [*itertools.filterfalse(_WRAPPER_NAME.search, map(function_name, definitions))]
+        names = [each for each in names if each not in _CHUNK_RUNNERS]
+    return names[0] if names and name not in names else name
 
 
 class LostStateError(GridError):

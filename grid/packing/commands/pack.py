@@ -267,7 +267,12 @@ def _write_tarball(
     # The job carries the names of the files that stay here, so that it can tell when it misses one.
     # A Slurm script's logs are not reported as missing.
     scan = unsent.Scan(
-        snapshot, [collector.cwd], outside_tarball, folders=own_folders, logs=command.logs
+        snapshot,
+        [collector.cwd],
+        outside_tarball,
+        folders=own_folders,
+        dotfiles=collector.suggested,
+        logs=command.logs,
     )
     submission.unsent = scan.write(staging)
     item_source_files = {os.path.abspath(source.file) for source, _ in command.sources}

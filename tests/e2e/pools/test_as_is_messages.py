@@ -118,12 +118,12 @@ def test_job_on_one_machine_says_why(three, script, reason):
         assert re.search(f"has used one machine while .* idle: .*{reason}", text), text
 
 
-def test_running_job_says_why_and_a_failed_or_ordinary_one_does_not(three, tmp_path):
+def test_running_job_says_why_and_an_ordinary_one_does_not(three, tmp_path):
     peer, gate = three[0], Gate(tmp_path / "gate")
-    job = peer.detached(GATE + "gate(); raise SystemExit(3)", "--as-is", *gate.options)
+    job = peer.detached(GATE + "gate()", "--as-is", *gate.options)
     until(lambda: "no pool was found" in peer("explain", job).out, "the reason")
     gate.open()
-    assert "one machine" not in peer("wait", job).err
+    assert "one machine" in peer("wait", job).err
     assert "one machine" not in peer.job("print(1)").err
 
 
@@ -178,3 +178,13 @@ def test_ending_the_workers_of_an_executor_ends_its_calls(one, ending):
         pytest.skip("executors have this method from Python 3.14 on")
     done = one.job(STUCK.format(ending), "--as-is")
     assert (done.status, done.out) == (0, "BrokenProcessPool\n"), done.err
+
+
+def test_job_that_looks_for_an_unsent_dotfile_is_told(one):
+    one.script("6", ".padrc")
+    one.script("PASSWORD=1", ".env.local")
+    library = "import os\nprint([os.path.isfile(name) for name in ('.padrc', '.env.local')])"
+    script = "import sys; sys.path.append('site-packages'); import library"
+    done = with_library(one, script, library)
+    assert done.out == "[False, False]\n", done.err
+    assert re.findall(r"the job looked for (\S+),", done.err) == [".padrc"]
