@@ -32,6 +32,8 @@ TOOLS: Final = (
     *("editorconfig", "fixit", "flake8", "git", "importlinter", "isort", "mdformat", "mypy"),
     *("pep8", "project-root", "prospector", "pycodestyle", "pydocstyle", "pylint", "pymarkdown"),
     *("pytest", "rstcheck", "ruff", "sqlfluff", "style.yapf", "yamllint", "yapf"),
+    # These are empty files that mark a folder.
+    *("here", "nojekyll", "nomedia"),
 )
 SETTINGS: Final = re.compile(
     rf"\.({'|'.join(map(re.escape, TOOLS))})(rc|ignore)?(\.(cfg|ini|json|toml|ya?ml))?"
