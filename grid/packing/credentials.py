@@ -34,8 +34,11 @@ SEARCHED_BYTES: Final = 16 << 10
 INDEX_BYTES_MAX: Final = 32 << 20
 """This much of a file in `INDEX_SETTINGS` is searched. A lock file has URLs throughout."""
 SECRET_SETTING: Final = re.compile(
-    rb"(?i)(passw(or)?d|passphrase|secret|token|credentials?|auth|(api|access|private)[-_]?key)"
-    rb"(?:[-_](?:key|id))?[\"']?[ \t]*(=|:|<-)[ \t]*[^\s,;]|://[^\s/:@]*:(?!\$)[^\s/@]+@"
+    rb"(?im)(passw(or)?d|passphrase|(?<![a-z])(pass|pwd?)|secret|token|credentials?|auth"
+    rb"|(api|access|private)[-_]?key)(?:[-_](?:key|id))?[\"'\]]*[ \t]*(=|:|<-)[ \t]*[^\s,;]"
+    rb"|://[^\s/:@]*:(?!\$)[^\s/@]+@"
+    # These are the formats of .netrc and .pgpass.
+    rb"|\b(login|user)\s+\S+\s+password\s|^[^\s:]+:(\d+|\*)(:[^\s:]+){3}$"
 )
 """Matches a setting such as `db_password = x`, and a URL of any kind with a password. Only dotfiles
 are searched for it, because it would match much ordinary code.

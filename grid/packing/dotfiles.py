@@ -88,7 +88,7 @@ def choose(dotfiles: Mapping[Path, InGit], room: int) -> tuple[list[str], list[s
         parts.append(f"not sent, as they may hold secrets: {_names(withheld)}")
     if suggested:
         options = first_few([*map(file_option, suggested)], NAMES_MAX).replace(", --", " --")
-        parts.append(f"other dotfiles are not sent. If the job reads any, add {options}")
+        parts.append(f"other dotfiles are not sent. If all members may read them, add {options}")
     return sent, suggested, "; ".join(parts)
 
 

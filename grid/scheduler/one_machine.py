@@ -40,6 +40,7 @@ class OneMachine(Extension):
 
     def __init__(self, spec: JobSpec, helpers: Helpers, notes: Mapping[str, bytes]) -> None:
         self._runs_commands = features.COMMANDS in spec.needs
+        self._is_resumable = features.RESUMABLE in spec.needs
         self._helpers = helpers
         self._scheduler = helpers.scheduler
         self._why_local = notes.get(LOCAL_POOL_NOTE, b"")
@@ -83,7 +84,7 @@ class OneMachine(Extension):
         elif not reasons:
             reasons.append(
                 "no pool was found. --as-is spreads multiprocessing.Pool, ProcessPoolExecutor and "
-                "joblib, but not threads, nor processes that a program manages itself"
+                "joblib in the script's own process, but not threads or other processes"
             )
         were = "was" if len(idle) == 1 else "were"
         text = f"the job has used one machine while {self._names(idle)} {were} idle: "
@@ -104,6 +105,8 @@ class OneMachine(Extension):
 
     def _why_no_help(self, tasks: int, idle: list[PeerId]) -> str:
         helpers = self._helpers
+        if self._is_resumable and tasks == 1:
+            return "no pool was found, because --resumable keeps a program's pools on its machine"
         if self._runs_commands and tasks == 1:
             return "no pool was found, because --as-is doesn't look for pools inside a command"
         if unable := [peer for peer in idle if peer in helpers.reasons]:
@@ -113,7 +116,9 @@ class OneMachine(Extension):
                 "the others weren't ready yet, because its packages were still being installed on "
                 f"{self._names(installing)}"
             )
-        return "its tasks were too few, or ended before the others were ready"
+        if tasks <= self._scheduler.runner.slots.total:
+            return "its tasks were so few that the first machine had a slot for each"
+        return "its tasks came too few at a time, or ended before the others were ready"
 
     def _names(self, peers: list[PeerId]) -> str:
         return series(sorted(map(self._helpers.facts.name_of, peers)), NAMED_MAX)

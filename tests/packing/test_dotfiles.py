@@ -30,7 +30,7 @@ def test_unknown_untracked_and_linked_ones_are_suggested(desk):
     assert sent(desk) == {"data"}
     names = ".flake8", ".isort.cfg", ".padrc", ".pylintrc", ".config/tool.toml"
     options = " ".join(f"--file {name}" for name in names)
-    assert line(desk) == f"other dotfiles are not sent. If the job reads any, add {options}"
+    assert line(desk) == f"other dotfiles are not sent. If all members may read them, add {options}"
 
 
 def test_outside_a_repository_all_are_only_suggested(desk):
@@ -48,6 +48,10 @@ def test_outside_a_repository_all_are_only_suggested(desk):
         (".flake8", "# https://ada:hunter2@example.org"),
         (".coveragerc", "x = ghp_" + "a" * 36),
         (".labrc", "url: postgresql://ada:hunter2@db/lab"),
+        (".isort.cfg", "db_pass = hunter2"),
+        (".pylintrc", 'init-hook=os.environ["DB_PASSWORD"]="hunter2"'),
+        (".labrc", "machine db.invalid login ada password hunter2"),
+        (".labrc", "db.invalid:5432:lab:ada:hunter2"),
         (".labrc", '{"apiKey": "1234"}'),
     ],
 )

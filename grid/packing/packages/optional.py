@@ -74,6 +74,7 @@ class Additions:
             names = set().union(*map(sought.plugins, new_names))
             self._plugins |= names
         # 2. It may use what those import anywhere, and what its own code has in quotes.
+        self._plugins |= sought.plugins_of_code(code)
         names = sought.by_code(code).union(*map(sought.optional_imports, used))
         # 3. Those in turn must at least be imported as they are at home.
         while added := self._add(names, LARGE_BYTES):
@@ -102,9 +103,9 @@ class Additions:
         kept = self.wanted.keys() - {*unavailable, *conflicting}
         names = set().union(*(self.wanted[name] for name in kept))
         notes = [
-            *_left_out(unavailable, "not on the public index as installed"),
-            *_left_out(conflicting, "in conflict with the project's versions"),
-            *_left_out([name for name in self._too_large if name not in names], "very large"),
+            *_left_out(unavailable, "the public index has no equal wheels"),
+            *_left_out(conflicting, "of a conflict with the project's versions"),
+            *_left_out([name for name in self._too_large if name not in names], "of their size"),
         ]
         return [_only_where_built(public[name]) for name in sorted(names)], notes
 
@@ -114,7 +115,7 @@ class Additions:
         A search for plug-ins names none, so the job itself can't tell that it misses one.
         """
         names = (self._plugins & self.wanted.keys()) - names_in(packages)
-        return _left_out(names, "not among the declared packages")
+        return _left_out(names, "they are not among the declared packages")
 
     def _conflict(self, names: Collection[str]) -> bool:
         """Return True if one of these packages rules out the version of a required package."""
@@ -132,8 +133,8 @@ def _left_out(names: Collection[str], reason: str) -> Notes:
     if not names:
         return []
     return [
-        f"left out of the job's packages, being {reason}: {series(sorted(names), NAMES_MAX)}. "
-        "If the job needs one, add it with --with"
+        f"packages left out, because {reason}: {series(sorted(names), NAMES_MAX)}. "
+        f"If the job needs one, add it, as with --with {min(names)}"
     ]
 
 

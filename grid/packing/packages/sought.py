@@ -90,6 +90,10 @@ class Sought:
         tables = self._by_module, self._by_group, self._by_program
         return set().union(*(_look_up(table, quoted) for table in tables))
 
+    def plugins_of_code(self, files: Iterable[Path]) -> set[str]:
+        """Return the packages whose groups of entry points the user's files have in quotes."""
+        return _look_up(self._by_group, _names_in(files).quoted)
+
     def optional_imports(self, name: str) -> set[str]:
         """Return the packages that a package imports anywhere."""
         return _look_up(self._by_module, self._names_of(name).imported) - DEVELOPER_TOOLS

@@ -58,7 +58,7 @@ def test_requirements_file_of_the_project_gets_additions_that_fit(desk, site):
     desk.write("requirements.txt", "host\nacme==1.0")
     found = desk.packages("import host", **AS_IS)
     assert (found.keys(), found["acme"]) == (FOUND - {"by_group"}, "public 1.0")
-    assert "in conflict with the project's versions: by-group." in " ".join(told(desk.last))
+    assert "conflict with the project's versions: by-group." in " ".join(told(desk.last))
 
 
 @pytest.mark.parametrize("way", ["header", "lock", "-r"])
@@ -88,13 +88,13 @@ def test_package_that_differs_from_the_index_is_named_and_never_sent(desk, site)
         (site / name).write_text("edited")
     assert desk.packages("import host", **AS_IS).keys() == FOUND - {"deeper", "acme", "by_group"}
     assert desk.travelling == []
-    assert "public index as installed: by-group and deeper." in " ".join(told(desk.last))
+    assert "no equal wheels: by-group and deeper." in " ".join(told(desk.last))
 
 
 def test_very_large_optional_import_is_named_but_a_plugin_goes(desk, site, monkeypatch):
     monkeypatch.setattr(optional, "LARGE_BYTES", -1)
     assert desk.packages("import host", **AS_IS).keys() == FOUND - {"tried", "deeper", "named"}
-    assert "being very large: named and tried." in " ".join(told(desk.last))
+    assert "their size: named and tried." in " ".join(told(desk.last))
 
 
 def test_compiled_package_is_limited_to_the_platforms_of_its_wheels():
