@@ -106,7 +106,7 @@ def test_failed_check_of_a_library_is_no_failure_of_the_job(three, failure):
     [
         ("print(1)", "no pool was found"),
         ("mp.Pool(2, maxtasksperchild=1).map(abs, [1])", "a process pool stayed local, because it"),
-        ("mp.Pool(2).apply(abs, [1])", "ready"),
+        ("mp.Pool(2).apply(abs, [1])", "so few"),
     ],
     ids=["none", "local", "brief"],
 )
