@@ -25,6 +25,7 @@ COMMANDS = {
     "--engines grid pool loky ray dask --rounds 1",
     "counts": "benchmarks counts",
     "start": "benchmarks start",
+    "ordinary": "benchmarks ordinary",
     "top-keys": "benchmarks top-keys",
     "open-page": "benchmarks open-page --rounds 1",
     "sql": "benchmarks data memory",

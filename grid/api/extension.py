@@ -74,6 +74,8 @@ _HOMES = {
     "checksums": "grid.api.as_is.inherited",
     "per_machine": "grid.api.as_is.router",
     "say_local": "grid.api.as_is.router",
+    "say_short": "grid.api.as_is.router",
+    "pace_of": "grid.api.as_is.short_calls",
     "function_name": "grid.api.session.function_table",
     "calls_wait": "grid.api.pool_hints",
     "MODULES": "grid.api.settings.modules",
@@ -110,6 +112,8 @@ if TYPE_CHECKING:
     from grid.api.as_is.inherited import checksums as checksums
     from grid.api.as_is.router import per_machine as per_machine
     from grid.api.as_is.router import say_local as say_local
+    from grid.api.as_is.router import say_short as say_short
+    from grid.api.as_is.short_calls import pace_of as pace_of
     from grid.api.calls import tagged as tagged
     from grid.api.checkpoints import Loop as Loop
     from grid.api.errors import tell as tell

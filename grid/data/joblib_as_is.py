@@ -32,8 +32,10 @@ from grid.api.extension import (
     as_is,
     checksums,
     function_name,
+    pace_of,
     per_machine,
     say_local,
+    say_short,
 )
 from grid.data.joblib import AHEAD_CALLS, Callback, _Run, _RunOwner
 
@@ -129,6 +131,10 @@ class AsIsBackend(_RunOwner, LokyBackend):  # type: ignore[misc]
             self._scan.collect_call(batch.items)
             # Only the side effect matters: this raises if the code depends on what can't be sent.
             checksums(self._scan.code.values())
+        name = function_name(batch.items[0][0])
+        pace = pace_of(name)
+        if pace.note_sent(self._calls_per_machine or 1):
+            say_short(name, pace, are_kept=False)
         self._run.add(batch, callback)
 
     def abort_everything(self, ensure_ready: bool = True) -> None:

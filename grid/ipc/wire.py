@@ -381,6 +381,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """
     is_resumable: bool = False
     """True if the job's commands continue from their files (see `grid.api.commands.resumable`)."""
+    counts_work: bool = False
+    """True if the peer answers `CountWork`, and the job may run short calls outside of tasks."""
 
 
 class Function(ToChild, tag=2, frozen=True):
@@ -396,6 +398,13 @@ class Forget(ToChild, tag=16, frozen=True):
     """Notifies a worker that no further `Run` will use the function numbered `fn`."""
 
     fn: int
+
+
+class ImportEarly(ToChild, tag=21, frozen=True):
+    """Orders a new worker to import the script's packages (see `child/early_imports.py`)."""
+
+    threads: int
+    """The number of threads that numerical libraries may start, as in `Run`."""
 
 
 class DumpStack(ToChild, tag=19, frozen=True):
@@ -917,6 +926,15 @@ class Files(FromChild, tag=60, frozen=True):
 
 class CountSlots(FromChild, tag=39, frozen=True):
     """Asks how many tasks the reachable peers can run at once. `Reply.text` is that number."""
+
+    id: int
+
+
+class CountWork(FromChild, tag=71, frozen=True):
+    """Asks how many tasks have run under this leader, and for how many microseconds in all.
+
+    `Reply.text` has the two numbers, with a space between them.
+    """
 
     id: int
 

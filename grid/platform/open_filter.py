@@ -134,7 +134,7 @@ def _may_work() -> bool:
 
 
 @functools.cache
-def _libc_addresses() -> range:
+def libc_addresses() -> range:
     """Return the addresses of the C library's code, in the fork server and in all its forks.
 
     A program that one of them executes loads the library at another, random address.
@@ -352,8 +352,8 @@ def _rule(call: Call, is_wide: bool) -> _Program:
     # so pause only those of other programs, whose calls come from outside our C library's
     # addresses. BPF compares 32 bits at a time. If the library crosses a multiple of 4 GiB, more
     # calls are paused.
-    high, start = divmod(_libc_addresses().start, _WORD)
-    end = min(start + len(_libc_addresses()), _WORD - 1)
+    high, start = divmod(libc_addresses().start, _WORD)
+    end = min(start + len(libc_addresses()), _WORD - 1)
     # Allow the call if the address's upper half is `high`, and `start` <= its lower half < `end`.
     rule = [(_LOAD, 0, 0, _ADDRESS_AT + 4), (_EQUAL, 0, 4, high), (_LOAD, 0, 0, _ADDRESS_AT)]
     return [*rule, (_AT_LEAST, 0, 2, start), (_AT_LEAST, 1, 0, end), _ALLOW, _NOTIFY]

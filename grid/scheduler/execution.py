@@ -26,6 +26,8 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc import wire
+from grid.platform import capacity
 from grid.protocol import features, queueing
 from grid.protocol.errors import PeerError
 from grid.protocol.job import (
@@ -60,7 +62,7 @@ from grid.storage import payload as payloads
 from grid.storage.stored_blobs import Task
 from grid.worker.tenancy import Tenancy
 from grid.worker.workspace import Caller, Services, Workspace
-from grid.worker.workspace_builder import open_workspace
+from grid.worker.workspace_builder import has_plain_tasks, open_workspace
 
 if TYPE_CHECKING:
     from grid.protocol.messages import Inherited
@@ -395,8 +397,14 @@ class Execution:
         # Cores that are reserved for this job count as free.
         free_slots = slots.free + slots.reservations.held_by(self._run.job).cpus
         # Start up to two workers now, so that they are ready for the script's first call.
-        for _ in range(min(2, free_slots) - len(place.runner.workers)):
-            place.runner.start_worker()
+        count = min(2, free_slots)
+        # An import beside the script's own saves time only if it has a core to itself.
+        spare_cores = capacity.cpus() - 1
+        imports_early = has_plain_tasks(self._run.spec) and spare_cores > 0
+        for _ in range(
+            (min(count, spare_cores) if imports_early else count) - len(place.runner.workers)
+        ):
+            place.runner.start_worker(wire.ImportEarly(slots.threads) if imports_early else None)
         if scheduler.replayer is not None:
             await scheduler.replayer.prepare(place.setup.replay)
         for extension in self.extensions:

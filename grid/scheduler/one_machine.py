@@ -75,20 +75,19 @@ class OneMachine(Extension):
         idle = [peer for peer in self._idle if peer not in used]
         if len(used) > 1 or not idle:
             return
-        reasons = []
         if self._why_local:
             why = self._why_local.decode(errors="replace")
-            reasons.append(f"a process pool stayed local, because {why}")
-        if tasks := sum(stage.total for stage in known.stages):
-            reasons.append(self._why_no_help(tasks, idle))
-        elif not reasons:
-            reasons.append(
+            reason = f"a process pool stayed local, because {why}"
+        elif tasks := sum(stage.total for stage in known.stages):
+            reason = self._why_no_help(tasks, idle)
+        else:
+            reason = (
                 "no pool was found. --as-is spreads multiprocessing.Pool, ProcessPoolExecutor and "
                 "joblib in the script's own process, but not threads or other processes"
             )
         were = "was" if len(idle) == 1 else "were"
         text = f"the job has used one machine while {self._names(idle)} {were} idle: "
-        remark = Remark(remarks.ONE_MACHINE, text + "; ".join(reasons))
+        remark = Remark(remarks.ONE_MACHINE, text + reason)
         known.remarks = [*(known.remarks or ()), remark]
 
     def _used(self) -> set[PeerId]:

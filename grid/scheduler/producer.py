@@ -173,6 +173,11 @@ class Producer(StageOwner):
                 if total and (left_s := self._scheduler.left_s(state.index, total)):
                     text += f" {left_s:.0f}"
                 self._post(wire.Reply(request_id, text=text), b"")
+            case wire.CountWork(request_id):
+                executed = sum(tally.executed for tally in self._scheduler.tallies.values())
+                self._post(
+                    wire.Reply(request_id, text=f"{executed} {self._scheduler.busy_us}"), b""
+                )
             # A job that runs a batch of shell commands reports their total and their failures.
             case wire.CommandCounts() if not self._nested:
                 self._scheduler.count_commands(message)

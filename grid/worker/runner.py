@@ -657,7 +657,7 @@ class TaskRunner:
             return 0
         self._last_bundle += 1
         bundle = Bundle(self._last_bundle, work.stage, work.lo, work.hi, work.lo, segment.arrived_s)
-        if work.hi - work.lo > 1:
+        if work.hi - work.lo > 1 or self.runs_commands:
             bundle.expected_s = work.size * (held_stage.pace.per_task_s or 0.0)
         if held_stage.options.task_timeout_s:
             self.slots.timed.set()  # This starts the calls of `check_timeouts`.
@@ -735,9 +735,9 @@ class TaskRunner:
         order = wire.Stop(keeps_output, stopping.grace_s(self.slots))
         stopping.stop(worker, order, stopping.limit_s(order, self.is_resumable), self._nursery)
 
-    def start_worker(self) -> None:
+    def start_worker(self, order: wire.ImportEarly | None = None) -> None:
         """Start a worker without GPUs in the background, before any task needs it."""
-        self.supervisor.start_worker()
+        self.supervisor.start_worker(order=order)
 
     def rerun(self, work: TaskRange, worker: WorkerHandle | None) -> None:
         """Give a task to the fresh worker that was started to run it again.

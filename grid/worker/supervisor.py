@@ -141,10 +141,16 @@ class WorkerSupervisor:
 
     # ---- starting workers ----
 
-    def start_worker(self, kind: WorkerKind = PLAIN, rerun: TaskRange | None = None) -> bool:
+    def start_worker(
+        self,
+        kind: WorkerKind = PLAIN,
+        rerun: TaskRange | None = None,
+        order: wire.ImportEarly | None = None,
+    ) -> bool:
         """Start a worker in the background. If `rerun` is given, the worker runs that task first.
 
-        Return False if the worker can't start until other workers have given up their GPUs.
+        An `order` becomes its first message. Return False if the worker can't start until other
+        workers have given up their GPUs.
         """
         lease = None
         if kind.gpus:
@@ -154,7 +160,7 @@ class WorkerSupervisor:
                 return False
             self.leases.append(lease)
         self.starting[kind] += 1
-        self._nursery.start_soon(self._run_worker, kind, lease, rerun)
+        self._nursery.start_soon(self._run_worker, kind, lease, rerun, order)
         return True
 
     def _rerun_in_fresh_worker(self, worker: WorkerHandle, bundle: Bundle, index: int) -> None:
@@ -176,7 +182,11 @@ class WorkerSupervisor:
             self._runner.rerun(work, worker)
 
     async def _run_worker(
-        self, kind: WorkerKind, lease: Lease | None, rerun: TaskRange | None
+        self,
+        kind: WorkerKind,
+        lease: Lease | None,
+        rerun: TaskRange | None,
+        order: wire.ImportEarly | None,
     ) -> None:
         """Start a worker and serve it until it exits. Give up after too many failed starts."""
         child: Child | None = None
@@ -199,6 +209,8 @@ class WorkerSupervisor:
             worker = WorkerHandle(child, next(self.tokens), kind, lease)
             worker.offered = offered
             worker.sees_gpus = kind.has_gpu_access or not self._runner.separates_gpu_tasks
+            if order is not None:
+                worker.post(order)
             await self._serve_worker(worker, rerun)
         # If this method is cancelled instead, the process may still be running. The lease then
         # stays until the job's workspace has ended all of its processes.

@@ -371,6 +371,7 @@ class _Builder:
             stdin_path=spec.stdin_path,
             foreign_ports=ports_of_other_programs,
             is_resumable=features.RESUMABLE in spec.needs,
+            counts_work=has_plain_tasks(spec),
         )
 
     def _copy_bytes(self) -> int:
@@ -494,6 +495,15 @@ class _Builder:
         slots.fill()
 
 
+def has_plain_tasks(spec: JobSpec) -> bool:
+    """Return True for a script with `--as-is` whose options ask nothing special of its tasks."""
+    options = spec.options
+    has_needs = spec.gpus or options.tags or options.memory_bytes or options.cpus > 1
+    is_checked = options.verify or options.task_timeout_s or options.retries
+    is_as_is = features.AS_IS in spec.needs and kind_of(spec) is JobKind.SCRIPT
+    return is_as_is and not has_needs and not is_checked
+
+
 def _check_accepted(spec: JobSpec, services: Services, caller: Caller | None) -> None:
     """Raise RefusedError if this peer refuses the job, or can't load its compiled code."""
     # A `grid.connect` caller runs its script itself, so a peer without slots runs none of its code.
@@ -592,25 +602,15 @@ async def _prepare_environment(
 ) -> Environment:
     """Return the job's Python environment, installing its packages first if necessary."""
     from grid.worker.processes import environment
-    from grid.worker.processes.installer import Installer
     from grid.worker.processes.members import OWN_PACKAGE
-    from grid.worker.processes.wheels import Wheel
 
     if spec.lock is None and spec.python == environment.python_minor():
         return environment.Environment.bare()
-    lock = (await data.read(spec.lock)).decode() if spec.lock is not None else ""
-    may_build = services.allows_network or services.trusts(spec)
     fallback_peers = services.members(data.job, spec)
-    installer = Installer(services.sandbox, services.limits, may_build, fallback_peers)
-    wheels = [
-        Wheel(each.name, partial(data.copy, each.blob), each.blob.id.hex()) for each in spec.wheels
-    ]
     services.installing[data.job] = spec.name
     data.lane.begin(trace.INSTALL)
     try:
-        job_env = await environment.ensure(
-            lock, spec.python, services.environments, services.nursery, installer, wheels
-        )
+        job_env = await install_packages(spec, services, data)
         # The job's processes need one compiled package for the grid's own code, `OWN_PACKAGE`
         # (msgspec). Another Python than the peer's needs its own copy. For conda's Python, which
         # must not run outside the sandbox, the lock (the list of package versions) includes it.
@@ -628,6 +628,24 @@ async def _prepare_environment(
     finally:
         data.lane.end(trace.INSTALL)
         services.installing.pop(data.job, None)
+
+
+async def install_packages(spec: JobSpec, services: Services, data: JobData) -> Environment:
+    """Return the cached environment with the job's packages, and build it if there is none."""
+    from grid.worker.processes import environment
+    from grid.worker.processes.installer import Installer
+    from grid.worker.processes.wheels import Wheel
+
+    lock = (await data.read(spec.lock)).decode() if spec.lock is not None else ""
+    may_build = services.allows_network or services.trusts(spec)
+    fallback_peers = services.members(data.job, spec)
+    installer = Installer(services.sandbox, services.limits, may_build, fallback_peers)
+    wheels = [
+        Wheel(each.name, partial(data.copy, each.blob), each.blob.id.hex()) for each in spec.wheels
+    ]
+    return await environment.ensure(
+        lock, spec.python, services.environments, services.nursery, installer, wheels
+    )
 
 
 def _input_path(code: Path, script_folder: str, name: str) -> Path | None:

@@ -8,6 +8,7 @@ after all, and they have the very state that they would have had without the gri
 - `router.py` decides where each call of a pool runs. Start there.
 - `inherited.py` finds the state that a call takes from its process.
 - `pickled_call.py` pickles a call as the standard pool does.
+- `short_calls.py` keeps calls that are too short for the grid in the pool's own processes.
 - `in_workers.py` has the functions that run in the grid's workers and in the pool's processes.
 - `pools.py` connects the router to `multiprocessing`, `multiprocess` and `concurrent.futures`.
 

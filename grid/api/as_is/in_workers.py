@@ -21,10 +21,13 @@ import importlib
 import pickle
 import sys
 from concurrent.futures import BrokenExecutor
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from grid.api.as_is import inherited
 from grid.api.call_types import Args, Function, Kwargs
+
+if TYPE_CHECKING:
+    from grid.api.as_is.short_calls import LocalLane
 
 POOLS_MAX: Final = 64
 """The number of pools for which a worker keeps the states of the random generators."""
@@ -41,20 +44,25 @@ _postponed_initializer: list[functools.partial[Any]] = []
 """The user's initializer with its arguments. The list is empty if there is none, or it has run."""
 _barrier: Any = None
 """A barrier for two processes, or None if the pool forks (see `generator_states`)."""
+_lane: LocalLane
 
 
 def postpone(
-    initializer: Function | None, args: Args, barrier: Any, at_once: Function | None = None
+    initializer: Function | None,
+    args: Args,
+    barrier: Any,
+    at_once: Function | None,
+    lane: LocalLane,
 ) -> None:
     """Stand in for a pool's initializer, and save the real one for the first local call.
 
     If all calls go to the grid, the real one must not run here, because it may have side effects.
     `at_once` is an initializer that concerns only the pool's own processes.
     """
-    global _barrier
+    global _barrier, _lane
     if at_once is not None:
         at_once()
-    _barrier = barrier
+    _barrier, _lane = barrier, lane
     _postponed_initializer[:] = (
         [] if initializer is None else [functools.partial(initializer, *args)]
     )
@@ -67,6 +75,11 @@ def run_locally(call: tuple[Any, Args, Kwargs]) -> Any:
         _postponed_initializer.clear()
     function, args, kwargs = call
     return function(*args, **kwargs)
+
+
+def run_short(call: tuple[Any, Args, Kwargs]) -> Any:
+    """Make a call that is too short for the grid in one of the pool's processes."""
+    return _lane.run(call)
 
 
 def describe(loaded: set[str], call: Any) -> inherited.Checksums:

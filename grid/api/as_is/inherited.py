@@ -141,6 +141,16 @@ class Scan:
         return reducers.reduce_compiled(part) or NotImplemented
 
 
+class _LibraryScan(Scan):
+    """Hashes a library's own variable, which each process has made for itself."""
+
+    def reduce(self, part: Any) -> Any:
+        # SciPy's distributions refer to NumPy's global generator, whose state `run_on_grid` sets.
+        if part is getattr(sys.modules.get("numpy.random.mtrand"), "_rand", self):
+            return list, ()
+        return super().reduce(part)
+
+
 def _is_shared_array(part: Any) -> bool:
     """Return True for a tensor or an array whose changes other processes may see."""
     # This method identifies PyTorch's tensors, which know whether they are shared.
@@ -207,7 +217,7 @@ def _library_checksum(value: Any) -> bytes:
     if is_empty or hasattr(value, "__name__"):
         return b""
     try:
-        return Scan().checksum(sorted(map(repr, value)) if type(value) is set else value)
+        return _LibraryScan().checksum(sorted(map(repr, value)) if type(value) is set else value)
     except StaysLocal:
         raise
     # A value that can't be pickled, such as a thread's lock, is compared by its type alone.

@@ -38,7 +38,8 @@ from typing import Any, Final
 from grid.api import as_is, patches
 from grid.api.as_is import in_workers
 from grid.api.as_is.inherited import StaysLocal
-from grid.api.as_is.router import LostStateError, Router, say_local
+from grid.api.as_is.router import Router, say_local
+from grid.api.as_is.short_calls import LocalLane
 from grid.api.call_types import Function
 from grid.api.errors import WorkerDied
 from grid.api.executor import Executor
@@ -109,13 +110,14 @@ def _attach_router(pool: Any, context: Any, processes: int, calls_max: int | Non
             raise StaysLocal(f"{type(context).__module__} starts its processes without a fork")
         if forks and _is_redirected(sys.stdout):
             raise StaysLocal("its processes inherit a redirected sys.stdout")
-        router = Router(size, initializer, initargs, forks, uses_dill)
+        lane = LocalLane(context, processes)
+        router = Router(size, initializer, initargs, forks, uses_dill, lane)
         barrier = None if forks else context.Barrier(2)
     except Exception as error:
         say_local(error)
         return None
     # The local processes may never get a call, so each delays the user's initializer until it does.
-    pool._initargs = initializer, initargs, barrier, set_bar_lock
+    pool._initargs = initializer, initargs, barrier, set_bar_lock, lane
     pool._initializer = in_workers.postpone
     setattr(pool, _ROUTER, router)
     return router
@@ -208,17 +210,17 @@ class _Sender:
         if call[0] is self._module._helper_reraises_exception:
             self._put_locally(task)
             return
-        if not self._router.is_local:
-            self._wait(partial(self._send_permits.acquire, timeout=POLL_S))
+        self._wait(partial(self._send_permits.acquire, timeout=POLL_S))
         run_locally = partial(self._start_locally, job, index)
+        future = None
         try:
-            self._router.submit(
+            future = self._router.submit(
                 call, run_locally, self._ask_pool, partial(self._deliver, job, index)
             )
-        # The router has refused the call, so `_deliver` won't return the permit.
-        except LostStateError:
-            self._send_permits.release()
-            raise
+        finally:
+            # The call is local or was refused, so `_deliver` won't return the permit.
+            if future is None:
+                self._send_permits.release()
 
     def _start_locally(self, job: int, index: int, function: Function, argument: Any) -> None:
         self._put_locally((job, index, function, (argument,), {}))

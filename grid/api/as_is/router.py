@@ -22,7 +22,8 @@ code would find the same variables there. To find that out:
 
 The decision is made before a call runs. After the first call that can't run on the grid, all of the
 pool's further calls stay local too. That is correct at any time, since a pool never promises which
-of its processes gets a call.
+of its processes gets a call. For the same reason, short calls may stay local for a while (see
+`short_calls.py`).
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ from grid.api.analysis.uses import uses_of
 from grid.api.as_is import in_workers, inherited
 from grid.api.as_is.inherited import Checksums, Scan, StaysLocal
 from grid.api.as_is.pickled_call import CallPickler, PickledCall
+from grid.api.as_is.short_calls import SLOW_START, LocalLane, Pace, pace_of
 from grid.api.call_types import Args, Function
 from grid.api.calls import DEFAULT, Options, submit
 from grid.api.errors import GridError, tell
@@ -69,6 +71,7 @@ for the result, so `ask_pool(f, x)()` is a blocking call.
 
 _pool_numbers = itertools.count()
 _told: set[str] = set()
+_has_told_of_short_calls = False
 _worker_checksums: Checksums = {}
 """The checksums of libraries' variables, as a worker of the grid has last reported them."""
 
@@ -79,13 +82,31 @@ def say_local(reason: Exception | str) -> None:
         reason = f"its calls can't be sent ({type(reason).__name__}: {reason})"
     line = str(reason).partition("\n")[0]
     if len(_told) < REASONS_MAX:
-        # The job's summary repeats the reason. A leader of an earlier release ignores this message.
-        with contextlib.suppress(GridError):
-            current().send(wire.Print(-1, -1, wire.LOCAL_POOL_FD), line.encode(errors="replace"))
+        _report_local(line)
         _tell_once(
             f"a process pool stays local, on one machine, because {line}. "
             "It works as it would without the grid, so this affects only its speed"
         )
+
+
+def say_short(name: str, pace: Pace, *, are_kept: bool) -> None:
+    """Tell the user, once in a job, that a function's calls are too short for the grid."""
+    global _has_told_of_short_calls
+    if _has_told_of_short_calls:
+        return
+    _has_told_of_short_calls = True
+    fact = f"the calls of {name} take {pace.mean_s * 1e3:.1f} ms, too little to gain from the grid"
+    if are_kept:
+        _report_local(fact)
+        tell(f"{fact}. They run in the pool's own processes for as long as they stay short")
+    else:
+        tell(f"{fact}. Give each call more work, or omit --as-is")
+
+
+def _report_local(reason: str) -> None:
+    """Let the job's summary repeat a reason. A leader of an earlier release ignores this."""
+    with contextlib.suppress(GridError):
+        current().send(wire.Print(-1, -1, wire.LOCAL_POOL_FD), reason.encode(errors="replace"))
 
 
 def _tell_once(line: str) -> None:
@@ -144,6 +165,7 @@ class Router:
         initargs: Args,
         forks: bool,
         uses_dill: bool,
+        lane: LocalLane,
     ) -> None:
         """`size` limits the calls that run at once on each machine, unless it is None.
 
@@ -156,6 +178,7 @@ class Router:
         """The functions and classes in the initializer and its arguments."""
         # This is called only to raise early if the initializer's variables can't be sent.
         inherited.checksums(self._initial_code)
+        self._has_initializer = initializer is not None
         # Without a fork, the pool pickles an initializer such as `random.seed` together with its
         # generator, so it seeds only a copy. It must have no effect on the grid either.
         if not forks and is_library_function(initializer):
@@ -165,6 +188,7 @@ class Router:
         """True once a call could not go to the grid. All later calls then stay local."""
         self._pool_number = next(_pool_numbers)
         self._forks = forks
+        self._lane = lane
         settings = PROCESS.capture()
         self._settings = {} if settings is None else {PROCESS.name: settings}
         """The process-wide settings, such as environment variables, when the pool was made."""
@@ -196,10 +220,13 @@ class Router:
         with self._lock:
             if self.is_local:
                 return run_locally(in_workers.run_locally, call)
+            called = _function_of(call)
+            pace = pace_of(function_name(called))
+            if pace.is_short and self._may_keep_short_calls and self._lane.admit():
+                return run_locally(in_workers.run_short, call)
             try:
                 scan = Scan()
                 portable_call = call
-                called = _function_of(call)
                 # Pickling can change an object, so a call is pickled once, and those bytes serve
                 # everywhere. That doesn't work for `multiprocess`, which pickles with dill.
                 if self._uses_dill:
@@ -210,17 +237,31 @@ class Router:
                     scan.collect(pickler.code_to_send())
                     # Each worker has the job's folder at another path.
                     portable_call = PickledCall(paths.relocatable(call.data))
-                function = self._wrapper_for(_stage_name(called, scan), scan, call, ask_pool)
+                name = _stage_name(called, scan)
+                function = self._wrapper_for(name, scan, call, ask_pool)
+                if pace.note_sent(self._lane.processes):
+                    say_short(name, pace, are_kept=self._may_keep_short_calls)
                 # With `may_raise`, a failure to send the call is raised here instead of being set
                 # on its future, so that the call can still run locally.
-                return self.executor._start(function, (portable_call,), {}, on_done, may_raise=True)
+                future = self.executor._start(
+                    function, (portable_call,), {}, on_done, may_raise=True
+                )
             except (LostStateError, InterruptedError):
                 raise
             # If the call is at fault, the pool itself will report that in its usual way.
             except Exception as error:
                 self.is_local = True
                 say_local(error)
+            else:
+                if self._may_keep_short_calls:
+                    SLOW_START.wait_for(future)
+                return future
         return run_locally(in_workers.run_locally, call)
+
+    @property
+    def _may_keep_short_calls(self) -> bool:
+        """False if calls would change the pool's processes, which later calls are compared with."""
+        return not (self._has_initializer or self._assigned_on_grid)
 
     def terminate(self, error: Exception | None = None) -> None:
         """End the calls on the grid, and say so, since a local process would leave its files.

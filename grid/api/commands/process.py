@@ -41,8 +41,10 @@ LIVE_AFTER_S: Final = 0.5
 """A command that has run for this long sends live copies of its output. The output of a shorter one
 arrives soon enough with its result.
 """
-LOOK_S: Final = 0.1
-"""The interval at which a silent command is checked for its end and its time limit."""
+LOOK_S: Final = 0.25
+"""The interval at which a silent command is checked for its time limit and for an order to stop.
+Its end is noticed at once, unless it has left a process that holds its streams.
+"""
 LINGER_S: Final = 2.0
 """The time that other processes get to close the streams after the command has exited. For example,
 the `tee` in `exec > >(tee log)` ends slightly later than its script.

@@ -74,7 +74,7 @@ HELD_MAX: Final = 1000
 """The maximum number of paths that one task can hold. The kernel keeps locks in a list, so locking
 becomes slow when there are many.
 """
-_CACHES: Final = (
+CACHES: Final = (
     r"\.cache|\.git|__pycache__|site-packages|conda-meta|pyvenv\.cfg"
     r"|(hsperfdata|torchinductor)_.*|(ompi|pmix)\..*"
     r"|(scikit_learn|nltk|nilearn|mne|seaborn|gensim)[-_]data"
@@ -194,7 +194,7 @@ class Private:
         never named (see `claim`).
         """
         name = os.path.basename(path)
-        if path in self.sandbox.mounted or re.fullmatch(_CACHES, name):
+        if path in self.sandbox.mounted or re.fullmatch(CACHES, name):
             return False
         return not name.startswith(".") or not os.path.isdir(path) or exists(self._marker(name))
 

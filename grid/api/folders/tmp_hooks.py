@@ -31,6 +31,8 @@ from grid.api.folders.observer import Action, Event
 from grid.api.patches import exists
 from grid.ipc import wire
 
+_PATH_IN_WORD = re.compile(r"(?:[\w-]+=)?((?:~|\$HOME)?/[\w.][^*?[{$:\n]*)")
+
 
 def guard(setup: wire.Setup) -> None:
     """Subscribe to the events of this process."""
@@ -108,7 +110,7 @@ def _path(word: str) -> str:
     """Return the absolute path in a command's word, up to the first wildcard, or "" if none."""
     # The path may follow an option's name, and may start in the home: "--out=/tmp/a*.csv" gives
     # "/tmp/a", and "$HOME/x" is expanded.
-    match = re.match(r"(?:[\w-]+=)?((?:~|\$HOME)?/[\w.][^*?[{$:\n]*)", word)
+    match = _PATH_IN_WORD.match(word)
     return os.path.normpath(os.path.expanduser(match[1].replace("$HOME", "~"))) if match else ""
 
 

@@ -110,7 +110,8 @@ def missing(imported: ImportSites, names: Collection[str]) -> ImportSites:
 
     `imported` maps the dotted names of modules to the "file:line" of an import.
     """
-    provided = {top_level(name) for name in imported if candidates(name) & {*names}}
+    # `candidates` reads the metadata of all installed packages, which is needless without names.
+    provided = {top_level(name) for name in imported if names and candidates(name) & {*names}}
     return {name: where for name, where in imported.items() if top_level(name) not in provided}
 
 
@@ -119,7 +120,7 @@ def has_unexplained(imported: Iterable[str], declared: Collection[str]) -> bool:
 
     Such a package may provide a missing module under a name that we don't know.
     """
-    return not {*declared} <= set().union(*map(candidates, imported))
+    return bool(declared) and not {*declared} <= set().union(*map(candidates, imported))
 
 
 def modules_in(folder: Path) -> set[str]:

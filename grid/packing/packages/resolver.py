@@ -48,7 +48,7 @@ from grid.packing.packages.pinned import OWN_NAME, Package, Packages
 from grid.packing.packages.settings import Settings
 from grid.packing.project import PYPROJECT
 from grid.packing.terms import Show, Variables
-from grid.worker.processes import indexes
+from grid.worker.processes import indexes, uv_command
 from grid.worker.processes.indexes import PYPI, Indexes, without_credentials
 
 RESOLVE_S_MAX: Final = 300.0
@@ -234,12 +234,9 @@ class Resolver:
     @cached_property
     def _uv(self) -> tuple[str, dict[str, str]]:
         """The path of uv, and its environment variables."""
-        # The import is here because it loads trio, which jobs without packages needn't wait for.
-        from grid.worker.processes import tools
-
         try:
-            return tools.uv_program(), tools.uv_variables()
-        except tools.EnvironmentFailed:
+            return uv_command.uv_program(), uv_command.uv_variables()
+        except uv_command.EnvironmentFailed:
             raise PackError(
                 "uv is not installed, and the script needs packages", "pip install uv"
             ) from None

@@ -75,7 +75,9 @@ class Sought:
                     self._by_group[entry_point.group].add(name)
                     self._by_host[re.split(r"[._-]", entry_point.group)[0]].add(name)
         versions = sorted(each.pin for each in environment.versions())
-        self._cache_file = resolver.cache / f"{cache_key((versions, [*self._by_module]))}.table"
+        self._cache_file = (
+            resolver.cache / f"{cache_key((versions, sorted(self._by_module)))}.table"
+        )
         self._names: dict[str, _Names] = {}
         """The names in each package's source, as far as they concern this environment."""
         with contextlib.suppress(OSError, msgspec.DecodeError):

@@ -265,6 +265,8 @@ class Dispatcher:
         self.reruns = Reruns(self)
         self.granted = Granted(job, me, next_stage)
         self.tallies = defaultdict(PeerTally, {me: PeerTally()})
+        self.busy_us = 0
+        """The time for which the tasks that the tallies count as `executed` have run."""
         self.argument_bytes = 0
         """The size of the segments with unsettled tasks, whether in memory or on disk."""
         self.progress = trio.lowlevel.ParkingLot()
@@ -509,6 +511,7 @@ class Dispatcher:
         newly_settled = self.ledger.complete(index, function, lo, hi)
         tally = self.tallies[peer] if stage.name != wire.CHECK_STAGE else PeerTally()
         tally.executed += hi - lo
+        self.busy_us += elapsed_us
         if (speculator := self.hooks.speculator) is not None:
             speculator.finished(peer, index, hi - lo, elapsed_us)
         if not newly_settled:

@@ -11,6 +11,7 @@ Starting a process:
 - `fork_server.py` forks and kills processes, following the messages in `orders.py`.
 - `start.py` sets up each new process, which then runs `driver.py` or `worker.py`.
 - `import_path.py` puts the folders of the user's own code on `sys.path`.
+- `early_imports.py` imports the script's packages in a worker that has no task yet.
 - `missing_packages.py` warns if a job with `--as-is` looks for a package that only the user has.
 - `in_place.py` keeps a shared folder's files up to date for a job with `--in-place`.
 - `notebook.py` runs a notebook in the driver. Only such a job imports it, and has its packages.

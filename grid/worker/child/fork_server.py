@@ -29,6 +29,7 @@ import gc
 import importlib
 import math
 import os
+import re
 import resource
 import select
 import signal
@@ -45,8 +46,16 @@ from grid.platform.open_monitor import OpenMonitor
 from grid.worker.child import orders as control
 from grid.worker.child import stacks
 
-API_MODULES = ("calls", "context", "errors", "files", "refs")
-"""The modules of `grid.api` that scripts and tasks are likely to import."""
+API_MODULES = (
+    "calls",
+    "context",
+    "errors",
+    "files",
+    "refs",
+    "commands.task",
+    "folders.sandbox_hooks",
+)
+"""The modules of `grid.api` that scripts, tasks and commands are likely to import."""
 EXPIRY_LOOK_MS = 100
 """The interval at which the deadline of an `Expire` order is checked. One long timeout would not
 do, because it doesn't count the time during which the machine is suspended.
@@ -54,9 +63,11 @@ do, because it doesn't count the time during which the machine is suspended.
 
 
 def preload() -> None:
-    """Import the modules that children need, so that all forks share them."""
+    """Import the modules that children need and fill their caches, so that all forks share them."""
     import cloudpickle
 
+    from grid.api.folders import private
+    from grid.api.settings import locales
     from grid.worker.child import worker as child  # noqa: F401
 
     # This round trip triggers the imports that cloudpickle makes on first use.
@@ -64,6 +75,11 @@ def preload() -> None:
     for name in API_MODULES:
         with contextlib.suppress(ModuleNotFoundError):
             importlib.import_module(f"grid.api.{name}")
+    # Each child would spend a quarter of its start on compiling these patterns and on this search.
+    re.compile(private.CACHES)
+    re.compile(locales.VARIABLES)
+    processes.umask()
+    open_filter.libc_addresses()
 
 
 def serve(control_fd: int) -> Callable[[], int]:

@@ -27,7 +27,7 @@ from grid.platform import files, nfs
 NOTICES: Final = (
     *(wire.Ready, wire.Print, wire.Slow, wire.Waiting, wire.Consumed, wire.Returned, wire.Unmapped),
     *(wire.Function, wire.Forget, wire.DumpStack, wire.LimitMemory, wire.Reply, wire.Throttle),
-    *(wire.Revoke, wire.Released, wire.Printed),
+    *(wire.Revoke, wire.Released, wire.Printed, wire.ImportEarly, wire.CountWork),
 )
 """The frequent messages, in either direction, that carry neither a call nor a result."""
 SEGMENTS_MAX: Final = 1024

@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import repeat
 from operator import is_
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
 from grid.api import refs
@@ -39,6 +39,9 @@ from grid.api.settings.script_aliases import ALIASES
 from grid.api.settings.watched_values import Target, label_of
 from grid.ipc import file_use, wire
 from grid.worker.child import kept_caches
+
+if TYPE_CHECKING:
+    from grid.worker.child.early_imports import EarlyImports
 
 SEGMENTS_KEPT: Final = 2
 """The number of partly used segments to cache. The next bundle often needs the remaining arguments
@@ -99,6 +102,8 @@ class Loader:
         """True if this process has forked during the bundle. The forked child may still have the
         bundle's shared memory mapped.
         """
+        self.early_imports: EarlyImports | None = None
+        """The imports that this worker has made ahead, until its first function has been loaded."""
         self._functions: dict[int, LoadedFunction] = {}
         self._mains: WeakValueDictionary[Any, main_module.TaskMain] = WeakValueDictionary()
         """The `__main__` of each pool with an initializer."""
@@ -140,6 +145,9 @@ class Loader:
         pickled_states, pickled = unwrap(function_table.fetched(data))
         states = load_states(pickled_states)
         self._check_pool(states)
+        if self.early_imports is not None and self.early_imports.is_spoiled(states):
+            raise OutdatedWorkerError
+        self.early_imports = None
         # All functions of a pool with an initializer share one `__main__`, so that they see the
         # globals that the initializer has set. `script` is the state with the script's definitions.
         if (initializer_pool := states.get(initializers.POOL)) and (

@@ -26,13 +26,14 @@ remove. A fork therefore writes straight to descriptors 1 and 2, as any other su
 
 from __future__ import annotations
 
+import contextlib
 import io
 import os
 import subprocess  # noqa: F401 - the module must be imported before it is patched
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from grid.api import patches
@@ -130,6 +131,17 @@ class Prints:
         """Record that a task has closed one of the streams, so that `install` replaces them."""
         self._out = None
         self._on_close()
+
+    @contextlib.contextmanager
+    def discarded(self) -> Iterator[None]:
+        """Drop what is written to the two streams during a block, when no task is running."""
+        send, self._send = self._send, lambda *_: None
+        try:
+            yield
+        finally:
+            self.take()
+            self.flush()
+            self._send = send
 
     def _stream(self, fd: int) -> io.TextIOWrapper:
         encoding = os.environ.get("PYTHONIOENCODING", "").partition(":")[0] or "utf-8"

@@ -50,10 +50,10 @@ from grid.api.session import current, initializers, interruptions, refusals, tas
 from grid.api.session.seeds import stage_seed, task_seed
 from grid.api.session.session import Session
 from grid.api.session.setups import SETUPS
-from grid.api.settings import process, warning_hooks
+from grid.api.settings import process, threads, warning_hooks
 from grid.ipc import wire
 from grid.ipc.channel import Channel, ChannelClosed
-from grid.worker.child import tidy
+from grid.worker.child import import_path, tidy
 from grid.worker.child.argument_text import ArgumentText
 from grid.worker.child.checkpoints import WorkerAttempt
 from grid.worker.child.loading import LoadedFunction, Loader, OutdatedWorkerError
@@ -182,6 +182,18 @@ class TaskLoop:
         # `defer` holds it back until the next message.
         channel = self.session.channel
         (channel.defer if message.has_ended else channel.send)(message)
+
+    def import_early(self, order: wire.ImportEarly) -> None:
+        """Import the packages with which the script begins, unless it runs with `-m`."""
+        from grid.worker.child.early_imports import EarlyImports
+
+        if import_path.module:
+            return
+        threads.limit(order.threads)
+        # The script runs the same code, so the user sees its text once.
+        with self._seeder.loading(), self.prints.discarded():
+            self.loader.early_imports = EarlyImports(self.session.setup.script)
+        process.PROCESS.adopt()
 
     def claim(self, bundle: int) -> bool:
         """Show the peer that a bundle begins here. Return False if it has been recalled.

@@ -46,6 +46,8 @@ NESTED_TICK_S: Final = 0.02
 must give up its core, because the subtasks may need that core in order to run. The shorter interval
 lets the clock thread notice the wait, and free the core, sooner.
 """
+NO_BUNDLE: Final = -1
+"""Queuing this number only wakes the main thread."""
 IDLE_S: Final = 1.0
 """The interval at which an idle worker checks whether the peer is still connected."""
 
@@ -86,6 +88,7 @@ class Worker:
         """The number of the bundle that is running."""
         self._expected_s = 0.0
         """The time that the running bundle should take, according to the peer."""
+        self._early_order: wire.ImportEarly | None = None
         self._tasks = TaskLoop(channel, setup, progress, self._handle_message)
         self._session = self._tasks.session
 
@@ -108,6 +111,9 @@ class Worker:
                 reading.pump(_never, 0.0)
             if not reading.pump(order.qsize) and self._session.error is not None:
                 raise ChannelClosed(str(self._session.error))
+            if self._early_order is not None:
+                self._tasks.import_early(self._early_order)
+                self._early_order = None
             # This waits only if a task has started a reader thread, which then queues the bundles.
             try:
                 number = order.get(timeout=IDLE_S)
@@ -154,6 +160,9 @@ class Worker:
             self._session.stop_order = message
             if self._session.exits_at_stop:
                 os._exit(0)
+        elif kind is wire.ImportEarly:
+            self._early_order = message
+            self._order.put(NO_BUNDLE)
         elif kind is wire.Forget:
             self._tasks.loader.forget(message.fn)
 

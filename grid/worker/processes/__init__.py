@@ -10,7 +10,8 @@ which runs the script. The code inside them is in `grid.worker.child`. Start rea
   `stacks.py` reads where its threads are.
 - `sandbox_spec.py` describes one job's sandbox, and `watch.py` enforces its resource limits.
 - `environment.py` builds and caches Python environments. `installer.py` installs untrusted packages
-  into them. Both modules run uv, the package manager, through `tools.py`.
+  into them. Both modules run uv, the package manager, through `tools.py` and
+  `uv_command.py`.
 - `wheels.py` decides which packages come from wheels that travel with the job, and `indexes.py`
   finds this machine's package indexes. `uv_settings.py` selects the settings that apply to uv.
 - `shared_files.py` keeps one copy of each file that several environments have in common.

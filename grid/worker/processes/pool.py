@@ -347,6 +347,8 @@ class JobProcesses:
         """The job's normal fork server (key False), and its GPU server (key True) if it has one."""
         self._server_lock = trio.Lock()
         self._forks = trio.CapacityLimiter(FORKS_MAX)
+        self._worker_starts = trio.CapacityLimiter(capacity.cpus())
+        """If more workers than cores started at once, all would be ready only with the last."""
         self._closing = trio.Event()
         self._closed = trio.Event()
         self._nursery: trio.Nursery | None = None
@@ -447,7 +449,10 @@ class JobProcesses:
         job, it selects the GPU sandbox, which starts with its first worker. If `devices` are given,
         the worker's tasks see only those GPUs.
         """
-        return await self._start("worker", self._setup, {}, self._memory_bytes_max, gpu, devices)
+        async with self._worker_starts:
+            return await self._start(
+                "worker", self._setup, {}, self._memory_bytes_max, gpu, devices
+            )
 
     async def start_driver(
         self,

@@ -23,7 +23,7 @@ from grid.worker.processes.environment import Environment
 from grid.worker.processes.fork_server import ForkServer, WorkerStartError
 from grid.worker.processes.sandbox_spec import SandboxSpec
 
-PAUSE_S: Final = 2.0, 10.0
+PAUSE_S: Final = 5.0, 15.0
 """The range of the random delay between the start of a job and the start of a new spare.
 
 A spare's imports take 0.1 s of processor time, and the job's first workers need the processor more
@@ -58,6 +58,8 @@ class Spares:
 
         The server may still be starting, or may have died.
         """
+        # A peer without slots keeps none, until it turns out that it runs its user's scripts.
+        self._is_wanted = True
         self.job_ended = trio.Event()
         self._asked.set()
         return self._servers.pop(sandbox_spec, None)

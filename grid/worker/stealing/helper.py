@@ -77,6 +77,7 @@ from grid.worker.stealing.loopback import Loopback
 from grid.worker.stealing.steal_policy import Ask, StealPolicy
 from grid.worker.stealing.workspaces import GRANT_AGE_S_MAX, LEADERLESS_S, Term, Workspaces, request
 from grid.worker.workspace import Services
+from grid.worker.workspace_builder import has_plain_tasks
 
 if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
@@ -211,6 +212,8 @@ class Helper:
             if slots.total and (folder := entry.spec.in_place):
                 marker = Marker(job, folder, self._services.shares)
                 self._nursery.start_soon(self._look_for_folder, job, entry, marker)
+            if entry.spec.lock and has_plain_tasks(entry.spec) and slots.open_to(bid.party):
+                self._nursery.start_soon(self._workspaces.install_early, job, entry)
         self._wake.unpark_all()
 
     async def _look_for_folder(self, job: JobId, entry: Entry, marker: Marker) -> None:

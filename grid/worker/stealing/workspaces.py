@@ -12,6 +12,8 @@ lives in these nested calls:
 
 - A workspace is opened when the job's first grant arrives. It stays open until the job ends, or
   until no leader has been heard from for `JOB_FORGET_S`. It survives a change of leader.
+- The packages of a job with `--as-is` are installed as soon as it starts. Its first pool often
+  comes late, and may end before an installation that began only then.
 - A job may be unable to run here, for example because its packages can't be installed. The cause
   may be temporary, so the job is retried with exponential backoff. Each leader receives the reason
   once for each attempt.
@@ -60,7 +62,7 @@ from grid.worker.stealing.loopback import Loopback
 from grid.worker.stealing.remote_scheduler import RemoteScheduler
 from grid.worker.tenancy import Tenancy
 from grid.worker.workspace import Services, Workspace
-from grid.worker.workspace_builder import open_workspace
+from grid.worker.workspace_builder import install_packages, open_workspace
 
 if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
@@ -179,6 +181,26 @@ class Workspaces:
             serve = partial(self._serve, job, helped)
             self.nursery.start_soon(self._help, job, entry, helped, serve)
         return helped
+
+    async def install_early(self, job: JobId, entry: Entry) -> None:
+        """Put a job's packages into the cache, before this peer has any of its tasks."""
+        services = self.services
+
+        async def holders(blob: bytes) -> list[PeerId]:
+            peers = dict.fromkeys([entry.leader, *entry.holders[: limits.HOLDERS_MAX]])
+            return [peer for peer in peers if peer != services.me]
+
+        data = JobData(job, services.store, services.fetcher, holders, services.count_slots)
+        # Blobs are released by their owner's name, and the job's workspace may open meanwhile.
+        data.owner = f"install:{job.hex()}"
+        try:
+            require_room(services.store)
+            await install_packages(entry.spec, services, data)
+        # The job's workspace tries again if there are tasks, and then reports its error.
+        except Exception as error:
+            log.debug("job %s: its packages can't be installed early: %s", short_id(job), error)
+        finally:
+            data.close()
 
     def retire(self, job: JobId) -> None:
         """Let the job's workspace finish the tasks that its workers have, and take no others."""
