@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from benchmarks import ordinary
 from benchmarks.limits import main as limits
 from benchmarks.many_slots.program import main as many_slots
 from benchmarks.rivals.program import main as rivals
@@ -96,3 +97,19 @@ def test_many_slots(capsys: pytest.CaptureFixture[str]) -> None:
     rows = [line.split() for line in capsys.readouterr().out.splitlines()[1:]]
     assert [row[0] for row in rows] == ["sleep", "commands", "raise"]
     assert all(0 < float(row[2].rstrip("%")) <= 100 for row in rows[:2])
+
+
+@pytest.mark.full
+def test_ordinary_program(monkeypatch, capsys) -> None:
+    program = "import multiprocessing, iniconfig\nif __name__ == '__main__': print(multiprocessing.Pool(2).map(abs, [-1]))"
+    monkeypatch.setattr(ordinary, "PROGRAMS", {"tiny": program})
+    ordinary.main(["--rounds", "1"])
+    row = dict(
+        zip(
+            ordinary.COLUMNS,
+            map(float, capsys.readouterr().out.splitlines()[-1].split()[1:]),
+            strict=True,
+        )
+    )
+    # Each figure is rounded to a hundredth.
+    assert sum(row[phase] for phase in ordinary.PHASES) == pytest.approx(row["grid"], abs=0.04)

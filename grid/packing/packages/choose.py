@@ -617,7 +617,7 @@ class _Chooser:
         """
         environment = self._environment_with(absent)
         self._choose_python(environment)
-        candidate_names = set().union(*map(provided.candidates, absent))
+        candidate_names = set().union(*map(provided.candidates, absent if self._project else ()))
         failure: PackError | None = None
         # The names select the project's extras and groups that list them. They are passed only if
         # no environment has the modules, since one that does shows what the user has chosen.

@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
 from importlib.metadata import Distribution, distributions
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from packaging.requirements import InvalidRequirement, Requirement
@@ -49,6 +49,23 @@ WRITTEN_BY_INSTALLERS: Final = re.compile(
 )
 
 
+class _Cached(Distribution):
+    """A package whose metadata is parsed once. The standard class parses it at every access."""
+
+    def __init__(self, standard: Distribution) -> None:
+        self._standard = standard
+
+    def read_text(self, filename: str) -> str | None:
+        return self._standard.read_text(filename)
+
+    def locate_file(self, path: str | os.PathLike[str]) -> Any:
+        return self._standard.locate_file(path)
+
+    @cached_property
+    def metadata(self) -> Any:
+        return self._standard.metadata
+
+
 class Installed:
     """The packages in one environment."""
 
@@ -62,7 +79,7 @@ class Installed:
     def distributions(self) -> dict[str, Distribution]:
         """The environment's packages by their normalized names."""
         by_name: dict[str, Distribution] = {}
-        for distribution in distributions(path=list(self.environment.sites)):
+        for distribution in map(_Cached, distributions(path=list(self.environment.sites))):
             by_name.setdefault(canonicalize_name(distribution.metadata["Name"] or ""), distribution)
         return {
             name: distribution

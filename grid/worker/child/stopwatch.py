@@ -53,7 +53,7 @@ is `SLOW_NS` for tasks with a time limit, since those don't run again after they
 """
 SAVED_NS_MAX: Final = 20 * ANNOUNCE_NS
 """Unused intervals add up to at most this time, so all tasks of a small map are announced."""
-CPU_READ_NS: Final = 4_000_000
+CPU_READ_NS: Final = 10_000_000
 """The shortest interval between readings of the CPU time, which take two system calls. A group that
 starts in between assumes that the worker has been computing since the last reading.
 """

@@ -188,3 +188,12 @@ def test_job_that_looks_for_an_unsent_dotfile_is_told(one):
     done = with_library(one, script, library)
     assert done.out == "[False, False]\n", done.err
     assert re.findall(r"the job looked for (\S+),", done.err) == [".padrc"]
+
+
+def test_library_that_refers_to_numpys_generator_uses_the_grid(one):
+    library = "import numpy\nLIMIT = [numpy.random.mtrand._rand]"
+    script = NAMES[: NAMES.index("        pool.starmap")].replace(
+        "n + library.LIMIT", "len(library.LIMIT)"
+    )
+    done = with_library(one, script, library)
+    assert ": 1 task on 1 machine" in done.err, done.err

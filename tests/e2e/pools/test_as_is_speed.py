@@ -1,0 +1,121 @@
+"""With `--as-is`, short calls stay in their pool, and other work begins before it is needed."""
+
+import pytest
+
+from grid.platform import capacity
+from tests.e2e.gates import GATE, Gate
+from tests.program import until
+
+pytestmark = pytest.mark.slow
+
+SHORT = """
+import multiprocessing as mp, os, signal, sys, time
+from concurrent.futures import ProcessPoolExecutor
+def place(seconds):
+    time.sleep(seconds)
+    return "grid" if mp.process._parent_process is None else "local"
+def square(n):
+    return n * n
+def count_run(path):
+    with open(path, "a") as file:
+        file.write("ran\\n")
+    return place(0)
+def until_local(pool):
+    while "local" not in pool.map(place, [0] * 4):
+        pass
+"""
+POOLS = {
+    "fork": "mp.get_context('fork').Pool(2)",
+    "spawn": "mp.get_context('spawn').Pool(2)",
+    "executor": "ProcessPoolExecutor(2)",
+}
+
+
+@pytest.mark.parametrize("pool", POOLS)
+def test_short_calls_stay_local_and_long_ones_return_to_the_grid(three, pool):
+    main = f"""
+if __name__ == "__main__":
+    with {POOLS[pool]} as pool:
+        for _ in range(2):
+            until_local(pool)
+            print([*pool.map(place, [0.2] * 12)].count("local") <= 3)
+        print(all([*pool.map(square, range(n))] == [*map(square, range(n))] for n in range(99)))
+"""
+    done = three[0].job(SHORT + main, "--as-is")
+    assert done.out == "True\n" * 3, done.err
+    assert done.err.count("grid: the calls of place take") == 1, done.err
+    assert "grid: the calls of square" not in done.err
+
+
+def test_restarted_script_reuses_the_long_calls_that_followed_short_ones(three, tmp_path):
+    main = """
+if __name__ == "__main__":
+    folder = os.path.dirname(os.environ["GATE"])
+    with mp.Pool(2) as pool:
+        until_local(pool)
+        print(*pool.map(count_run, [f"{folder}/runs{n}" for n in range(3)]))
+        print(sum(sum(pool.map(square, range(4))) for _ in range(100)))
+    if not os.path.exists(f"{folder}/killed"):
+        open(f"{folder}/killed", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+    done = three[0].job(SHORT + main, "--as-is", *Gate(tmp_path / "gate").options)
+    assert (done.status, done.out) == (0, "grid grid grid\n1400\n"), done.err
+    assert [path.read_text() for path in tmp_path.glob("runs*")] == ["ran\n"] * 3
+
+
+@pytest.mark.parametrize(
+    ("pool", "options"),
+    [("mp.Pool(2, int)", ()), ("mp.Pool(2)", ("--retries", "1"))],
+    ids=["initializer", "retries"],
+)
+def test_short_calls_that_need_the_grid_stay_there(one, pool, options):
+    main = f"""
+if __name__ == "__main__":
+    with {pool} as pool:
+        print(*{{each for _ in range(100) for each in pool.map(place, [0] * 4)}})
+"""
+    done = one.job(SHORT + main, "--as-is", *options)
+    assert done.out == "grid\n", done.err
+
+
+EARLY = """
+{before}
+import colorsys, this
+{after}
+import multiprocessing, sys
+def has_module():
+    return "colorsys" in sys.modules
+if __name__ == "__main__":
+    print(multiprocessing.Pool(2).apply(has_module))
+"""
+
+
+@pytest.mark.skipif(capacity.cpus() < 2, reason="an early import needs a core of its own")
+@pytest.mark.parametrize(
+    ("before", "after", "is_early"),
+    [
+        ('"""A docstring."""', "", True),
+        ("import os", "os.environ['MODE'] = 'fast'", False),
+        ("import os", "os.umask(0o77)", False),
+        ("", "open('settings', 'w').close()", False),
+        ("setting = 1", "", False),
+        ("import own", "", False),
+    ],
+)
+def test_worker_imports_early_only_if_tasks_cannot_tell(one, before, after, is_early):
+    one.script("", "own.py")
+    done = one.job(EARLY.format(before=before, after=after), "--as-is")
+    assert done.out.endswith(f"\n{is_early}\n"), done.err
+    assert (done.out + done.err).count("The Zen of Python") == 1
+
+
+def test_idle_machines_install_before_the_first_call(three, tmp_path):
+    gate = Gate(tmp_path / "gate")
+    options = "--as-is", "--with", "iniconfig==2.0.0", *gate.options
+    # With --detach, another machine would be asked to prepare for a takeover.
+    job = three[0].begin("submit", *options, three[0].script(GATE + "gate()"))
+    pattern = "envs/*/lib/*/site-packages/iniconfig-2.0.0.dist-info"
+    until(lambda: all(any(peer.home.glob(pattern)) for peer in three), "the installations")
+    gate.open()
+    assert job.finish().status == 0
