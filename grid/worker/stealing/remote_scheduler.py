@@ -96,7 +96,7 @@ if TYPE_CHECKING:
 RESENT_MAX: Final = 4
 """The most batches of results that are resent at once to a silent leader, oldest first."""
 COLLECTING_SHARE: Final = 0.25
-QUEUED_S_MAX: Final = 2.0
+QUEUED_S_MAX: Final = 3.0
 """After sending a batch of results, a helper pauses so that the next batch is larger.
 
 The pause is `COLLECTING_SHARE` of the time that its queued tasks will take, which counts as at most
