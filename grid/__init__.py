@@ -175,6 +175,8 @@ def _imported(module: Any) -> None:
     as_is: Any = sys.modules.get("grid.api.as_is")
     if module.__name__ in getattr(as_is, "MODULES", ()):
         as_is.adapt(module, _install_joblib_as_is)
+    elif getattr(as_is, "script_pid", 0):
+        as_is.note_import(module.__name__)
 
 
 def _install_joblib_as_is() -> None:

@@ -18,22 +18,44 @@ function that installs it.
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import os
 from collections.abc import Callable
 from types import ModuleType
 
 from grid.api import pool_hints
+from grid.api.pickling.module_origin import is_own_module
 
 MODULES = ("multiprocessing.pool", "multiprocess.pool", "concurrent.futures.process", "joblib")
 """The modules that have pools."""
 script_pid = 0
 """The id of the script's process if the job has `--as-is`. The driver sets it."""
+_settings_at_import: dict[str, str] = {}
+"""The result of `settings` when each of the user's modules was imported."""
 
 
 def is_active() -> bool:
     """Return True in the script's own process of a job with `--as-is`."""
     return os.getpid() == script_pid
+
+
+def settings() -> str:
+    """Return the working folder and the environment variables, in a form that can be compared."""
+    return repr((os.getcwd(), sorted(os.environ.items())))
+
+
+def note_import(name: str) -> None:
+    """Take note of a module that the script has just imported."""
+    if is_own_module(name):
+        # The working folder may have been removed.
+        with contextlib.suppress(OSError):
+            _settings_at_import[name] = settings()
+
+
+def has_other_settings(module: str) -> bool:
+    """Return True for a module of the user's that was imported under other `settings`."""
+    return module in _settings_at_import and _settings_at_import[module] != settings()
 
 
 def adapt(module: ModuleType, install_joblib_backend: Callable[[], None]) -> None:

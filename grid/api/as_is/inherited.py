@@ -26,7 +26,6 @@ import functools
 import hashlib
 import importlib
 import io
-import os
 import sys
 import types
 from collections.abc import Callable, Container, Iterable, Iterator
@@ -35,6 +34,7 @@ from typing import Any, Final, TypeAlias
 
 import cloudpickle
 
+from grid.api import as_is
 from grid.api.analysis.hidden_state import _writes_through
 from grid.api.cache_names import is_cache_name
 from grid.api.errors import type_name, warn
@@ -174,9 +174,8 @@ def checksums(code: Iterable[Any], loaded: Container[str] = sys.modules) -> Chec
 
     Raises StaysLocal, and whatever pickling one of the user's variables raises.
     """
-    settings = os.getcwd(), sorted(os.environ.items())
     # The settings pose as a variable of the script. Its name is shown to the user if they differ.
-    by_variable = {("__main__", "os.environ or the working folder"): repr(settings).encode()}
+    by_variable = {("__main__", "os.environ or the working folder"): as_is.settings().encode()}
     queue = list(code)
     queued_ids = set(map(id, queue))
     for definition in queue:

@@ -41,6 +41,7 @@ from typing import Any, Final
 
 import msgspec
 
+from grid.api import as_is
 from grid.api.analysis.uses import uses_of
 from grid.api.as_is import in_workers, inherited
 from grid.api.as_is.inherited import Checksums, Scan, StaysLocal
@@ -365,14 +366,19 @@ class Router:
     @staticmethod
     def _check_libraries(pool_checksums: Checksums) -> None:
         """Raise StaysLocal unless the workers' library variables match `pool_checksums`."""
-        names = sorted(key for key in pool_checksums if not is_user_code(key[0]))
-        if any(_worker_checksums.get(key) != pool_checksums[key] for key in names):
+        expected = {key: each for key, each in pool_checksums.items() if not is_user_code(key[0])}
+        # A worker imports the user's modules under the script's present settings. A module that the
+        # script has imported under other ones may get other values there, so it is compared too.
+        own_names = [key for key in pool_checksums if as_is.has_other_settings(key[0])]
+        expected |= inherited.check_library_variables(own_names)
+        names = sorted(expected)
+        if any(_worker_checksums.get(key) != expected[key] for key in names):
             check = Fixed(inherited.check_library_variables)
             vars(check).update(__qualname__=wire.CHECK_STAGE)
             future = submit(check, names)
             if error := future.exception():
-                raise StaysLocal(f"a worker of the grid can't load its libraries ({error!r})")
+                raise StaysLocal(f"a worker of the grid can't import its modules ({error!r})")
             _worker_checksums.update(future.result())
         for key in names:
-            if _worker_checksums[key] != pool_checksums[key]:
+            if _worker_checksums[key] != expected[key]:
                 raise StaysLocal(f"its calls use {'.'.join(key)}, which differs on other machines")

@@ -119,3 +119,30 @@ def test_idle_machines_install_before_the_first_call(three, tmp_path):
     until(lambda: all(any(peer.home.glob(pattern)) for peer in three), "the installations")
     gate.open()
     assert job.finish().status == 0
+
+
+LATE_CHANGE = """
+import multiprocessing, os
+import late
+def read():
+    return late.VALUE, "grid" if multiprocessing.process._parent_process is None else "local"
+os.environ["MODE"] = "late"
+os.makedirs("out", exist_ok=True)
+os.chdir("out")
+print(*multiprocessing.get_context("fork").Pool(2).apply(read))
+"""
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        ("os.environ.get('MODE', 'early')", "early local"),
+        ("os.path.basename(os.getcwd()) == 'out'", "False local"),
+        ("bool(open('late.py').read())", "True local"),
+        ("[5]", "[5] grid"),
+    ],
+)
+def test_module_keeps_the_values_of_its_import_under_earlier_settings(one, value, expected):
+    one.script(f"import os\nVALUE = {value}", "late.py")
+    done = one.job(LATE_CHANGE, "--as-is")
+    assert (done.status, done.out) == (0, expected + "\n"), done.err
