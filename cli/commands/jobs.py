@@ -11,9 +11,9 @@ from contextlib import suppress
 
 from msgspec import UNSET
 
-from cli.commands.results import ending_lines, remark_lines, time_taken
+from cli.commands.results import ending_lines, remark_lines
 from cli.display.console import console, is_terminal, size, stdout_width
-from cli.display.jobs import LIVE_STATES, in_order, job_lines, owner_of, plain_jobs
+from cli.display.jobs import LIVE_STATES, in_order, job_lines, owner_of, plain_jobs, time_running
 from cli.display.text import (
     Lines,
     Row,
@@ -43,7 +43,14 @@ from cli.options import (
 )
 from cli.parameters import Repeated, argument, option
 from cli.records import Findings, JobList, JobState, NotableTasks, OfJob, UnreadableItem
-from grid.ipc.answers.jobs import Cancelled, Description, Explanation, Started
+from grid.ipc.answers.jobs import (
+    Cancelled,
+    Description,
+    Explanation,
+    Started,
+    time_queued,
+    time_taken,
+)
 from grid.ipc.control_client import Client, ControlError, plain, typed
 from grid.ipc.phrases import format_size
 
@@ -157,7 +164,9 @@ def _properties(job: Description) -> Lines:
         "paused": job.paused or "",
         "exit": "" if job.exit_code is None else str(job.exit_code),
         "submitted": format_age(job.submitted_s),
-        "took": time_taken(job),
+        "queued for": time_queued(job),
+        "running for" if job.state in LIVE_STATES else "took": time_running(job),
+        "ended after": "" if job.started_s else time_taken(job),
         "error": job.error,
         "runs on": _machines(job),
         "copies on": _replica_names(job),

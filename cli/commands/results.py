@@ -38,9 +38,9 @@ from cli.records import LogPiece, NamedFile, OfJob, Output
 from cli.submitting import in_place_hint
 from grid.ipc import patterns
 from grid.ipc.answers.following import Ending, Logs, Piece, Result
-from grid.ipc.answers.jobs import SNAPSHOT_REMARK, Description
+from grid.ipc.answers.jobs import SNAPSHOT_REMARK, Description, time_taken
 from grid.ipc.control_client import Client, ConnectionLost, ControlError, Stream, typed
-from grid.ipc.phrases import format_duration, plural
+from grid.ipc.phrases import plural
 from grid.peer.home import Home, parse_duration
 from grid.platform import nfs
 
@@ -421,11 +421,6 @@ def end_line(name: str, outcome: Ending, description: Description) -> Line:
         work_summary += f"; {checks_of(description)}"
     duration = f" in {elapsed}" if elapsed else ""
     return [(f"{name} finished", "green"), (duration + work_summary, "")]
-
-
-def time_taken(job: Description) -> str:
-    """Format the time from a job's submission to its end, or return "" if it is not known."""
-    return format_duration(job.ended_s - job.submitted_s) if job.ended_s and job.submitted_s else ""
 
 
 def remark_lines(job: Description) -> Lines:

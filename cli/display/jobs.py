@@ -32,7 +32,7 @@ from cli.display.text import (
     table_of,
     without,
 )
-from grid.ipc.answers.jobs import Description, JobRow
+from grid.ipc.answers.jobs import Description, JobRow, running_s
 from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.usage import OwnerUsage
 from grid.ipc.phrases import bar, format_duration, plural
@@ -136,6 +136,7 @@ def job_lines(
         # Ids take the place of the bars if nothing else tells the jobs apart. The bars' column
         # has the title "".
         hidden_columns.add("" if ids or len(labels) < len(shown_jobs) else "id")
+    has_times = width >= WIDE and any(job.started_s for job in shown_jobs)
     rows = []
     for job in shown_jobs:
         id_ = short(job.id)
@@ -147,7 +148,12 @@ def job_lines(
         name_or_id = (
             id_ if name_or_id == "last" or name_or_id.startswith("-") else shlex.quote(name_or_id)
         )
-        rows.append(without(job_cells(job, name_or_id, width), hidden_columns))
+        cells = without(job_cells(job, name_or_id, width), hidden_columns)
+        if has_times:
+            # The last column is the one that shrinks to fit the screen.
+            last = cells.pop("where")
+            cells |= {"time": time_running(job), "where": last}
+        rows.append(cells)
     lines = table_of(rows, width)
     if len(shown_jobs) < known:
         lines.append(
@@ -179,6 +185,12 @@ def job_cells(job: JobRow, name_or_id: str, width: int) -> Cells:
         "by": fit(owner_of(job), width // 8),
         "where": where(job, name_or_id),
     }
+
+
+def time_running(job: Description | JobRow) -> str:
+    """Format the time for which a job has run, without its time in the queue, or return ""."""
+    ran_s = running_s(job, time.time())
+    return "" if ran_s is None else format_duration(ran_s)
 
 
 def job_label(job: JobRow) -> str:

@@ -12,6 +12,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from dht.core.identity import PeerId
@@ -194,6 +195,7 @@ class HostedJob:
             description.replicas = [peer.hex() for peer in dormant.members]
         description.phase = self.life.phase.value
         description.remarks = remarks.of(self.notes)
+        description.started_s = queueing.started_s(self.notes) or UNSET
         description.waits_for = [dependency.label for dependency in self.pending_dependencies()]
         if (final_description := self.shown) is not None:
             description = replace(

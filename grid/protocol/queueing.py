@@ -31,6 +31,8 @@ INSISTED_NOTE: Final = "insisted"
 """The key of the note which says that `grid start` has taken the job out of the queue."""
 RETURNED_NOTE: Final = "returned"
 """The key of the note which says that the job has failed once for lack of a shared folder."""
+STARTED_NOTE: Final = "started"
+"""The key of the note that holds the Unix time at which the job first left the queue to run."""
 EVENTS: Final = {
     Phase.QUEUED: Event.NO_ROOM,
     Phase.AWAITING_MACHINE: Event.NO_MACHINE_FITS,
@@ -60,12 +62,26 @@ class QueueNote(codec.Struct, frozen=True):
         return self.counted_s + max(0.0, now_s - self.since_s)
 
 
+class StartedNote(codec.Struct, frozen=True):
+    """The value of `STARTED_NOTE`."""
+
+    started_s: codec.Time
+
+
 def read_note(notes: Notes) -> QueueNote:
     """Return the queue's note among those of a log. It has no phase if there is none."""
     try:
         return codec.decode(notes[NOTE], QueueNote)
     except (KeyError, codec.CodecError):
         return QueueNote()
+
+
+def started_s(notes: Notes) -> float | None:
+    """Return the time in `STARTED_NOTE`, or None if a log has no such note."""
+    try:
+        return codec.decode(notes[STARTED_NOTE], StartedNote).started_s
+    except (KeyError, codec.CodecError):
+        return None
 
 
 def queues(spec: JobSpec) -> bool:

@@ -42,7 +42,7 @@ from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.wire import CHECK_STAGE, CommandCounts
 from grid.protocol import answers, codec, features, listing, queueing, remarks
 from grid.protocol.codec import CodecError
-from grid.protocol.job import FINISHED, JobId, JobSpec, Outcome, Step
+from grid.protocol.job import FINISHED, JobId, JobKind, JobSpec, Outcome, Step, kind_of
 from grid.scheduler.obstacles import in_words
 from grid.scheduler.tasks.dispatcher import COMMANDS_NOTE, Dispatcher
 
@@ -97,6 +97,8 @@ def describe(
         exit_code=outcome.exit_code if outcome else None,
         error=outcome.error if outcome else "",
         submitted_s=spec.created_s,
+        # A job of `grid.connect()` has no log to record its start, and never queues.
+        started_s=spec.created_s if kind_of(spec) is JobKind.SESSION else known.started_s,
         ended_s=outcome.ended_s if outcome else None,
         files=listing.count(outcome.files) if outcome else 0,
         verify=replace(known.verify or Verification(), mode=mode) if mode else UNSET,
@@ -126,7 +128,8 @@ def _remarks(spec: JobSpec, known: Description, outcome: Outcome | None) -> list
     for code in (remarks.SNAPSHOT, remarks.NO_SNAPSHOT) if has_ended else ():
         by_code.pop(code, None)
     # A job that has failed at once may not have come as far as its pool.
-    is_early_end = outcome is not None and outcome.ended_s - spec.created_s < EARLY_END_S
+    started_s = known.started_s or spec.created_s
+    is_early_end = outcome is not None and outcome.ended_s - started_s < EARLY_END_S
     if outcome is not None and outcome.state != FINISHED and is_early_end and not known.stages:
         by_code.pop(remarks.ONE_MACHINE, None)
     if spec.is_unreserved:
@@ -324,6 +327,7 @@ def summary(shown: Description) -> JobRow:
         leader=shown.leader,
         epoch=shown.epoch,
         submitted_s=shown.submitted_s,
+        started_s=shown.started_s,
         ended_s=shown.ended_s,
         files=shown.files,
         replicas=len(shown.replicas),

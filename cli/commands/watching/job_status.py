@@ -19,7 +19,7 @@ from cli.display.jobs import LIVE_STATES
 from cli.display.overview import upgrade_line
 from cli.display.text import Line, Lines, format_age, listed, one_line, short, unfolded, wrap_line
 from cli.records import NotableTasks, Notified, OfJob, TaskRun
-from grid.ipc.answers.jobs import Description, Explanation
+from grid.ipc.answers.jobs import Description, Explanation, time_queued
 from grid.ipc.control_client import Client, typed
 from grid.ipc.phrases import format_duration, plural
 from grid.peer import notification
@@ -96,9 +96,12 @@ def _table_rows(notable: NotableTasks) -> tuple[list[TaskRun], list[TaskRun]]:
 
 def _live_lines(job: Description, explanation: Explanation) -> Iterator[Line]:
     """Yield the progress of a job that has not ended, and the reasons why its tasks wait."""
+    since = f"started {format_age(job.started_s)}" if job.started_s else ""
+    if queued := time_queued(job):
+        since += f" after {queued} in the queue"
     yield [
         (f"{job.name} ({short(job.id)}) is {job.state}", "cyan"),
-        (f", submitted {format_age(job.submitted_s)}", ""),
+        (f", {since}" if since else f", submitted {format_age(job.submitted_s)}", ""),
         (f": {job.progress}" if job.progress else "", ""),
         (f", {format_duration(round(job.left_s))} left" if job.left_s else "", ""),
     ]

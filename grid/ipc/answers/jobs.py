@@ -9,7 +9,10 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from grid.ipc.answers.machines import Update
 from grid.ipc.answers.values import Count, Hash, Hex, Later, Name, Named, Time, Unprinted
-from grid.ipc.phrases import plural
+from grid.ipc.phrases import format_duration, plural
+
+QUEUED_S_MIN = 3.0
+"""A shorter time before a job's start is not shown, because every submission takes a moment."""
 
 
 class Stage(Struct, kw_only=True):
@@ -223,6 +226,8 @@ class Description(Struct):
     """The estimated time until its tasks have ended, once that can be told."""
     remarks: list[Remark] | UnsetType = UNSET
     """Notable facts about how the job has run, such as its restarts."""
+    started_s: Time | UnsetType = UNSET
+    """The time at which the job first left the queue, if it has started and that is known."""
 
     @property
     def progress(self) -> str:
@@ -311,6 +316,35 @@ class JobRow(Struct, kw_only=True):
     """The estimated time until its tasks have ended, once that can be told."""
     remarks: list[Name] | UnsetType = UNSET
     """The codes of the job's `remarks`, as in `grid show`."""
+    started_s: Time | UnsetType = UNSET
+    """The time at which the job first left the queue, if it has started and that is known."""
+
+
+def running_s(job: Description | JobRow, now_s: float) -> float | None:
+    """Return the time from a job's start to its end or to `now_s`, or None if that is unknown."""
+    until_s = now_s if job.state in ("pending", "running") else job.ended_s
+    # The two times may come from the clocks of different machines.
+    return max(until_s - job.started_s, 0.0) if job.started_s and until_s else None
+
+
+def time_queued(job: Description | JobRow) -> str:
+    """Format the time from a job's submission to its start, or return "" if short or unknown."""
+    queued_s = job.started_s - job.submitted_s if job.started_s else 0.0
+    return format_duration(queued_s) if queued_s >= QUEUED_S_MIN else ""
+
+
+def time_taken(job: Description | JobRow) -> str:
+    """Format an ended job's running time, as in "4.0s (plus 2m 31s in the queue)", or return "".
+
+    If the job has never started, or an earlier release has started it, this is the time from its
+    submission to its end.
+    """
+    if not (job.ended_s and job.submitted_s):
+        return ""
+    if (ran_s := running_s(job, job.ended_s)) is None:
+        return format_duration(job.ended_s - job.submitted_s)
+    queued = time_queued(job)
+    return format_duration(ran_s) + (f" (plus {queued} in the queue)" if queued else "")
 
 
 class JobBatch(Struct):

@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from grid.ipc.answers.following import Ending, Problem, status_of_outcome
-from grid.ipc.answers.jobs import Description
+from grid.ipc.answers.jobs import Description, time_taken
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import format_duration
 from grid.peer.archive.archive import REMOVED
@@ -175,8 +175,8 @@ def summary_of(name: str, ending: Ending, shown: Description) -> str:
     verbs = {"finished": "finished", "cancelled": "was cancelled", "unknown": "is gone"}
     verb = verbs.get(ending.state, f"failed with exit status {status_of_outcome(ending)}")
     text = f"{name} {verb}"
-    if shown.ended_s:
-        text += f" after {format_duration(shown.ended_s - shown.submitted_s)}"
+    if elapsed := time_taken(shown):
+        text += f" after {elapsed}"
     if details := ending.error.message if ending.error else shown.progress:
         text += f": {details}"
     # The error's message may come from another machine.

@@ -16,11 +16,12 @@ from __future__ import annotations
 import errno
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
+from msgspec import UNSET
 
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Description, Reason
@@ -33,7 +34,7 @@ from grid.peer.takeover.minority_failures import MinorityFailures
 from grid.peer.takeover.readiness import REASON_CHARS_MAX, Readiness
 from grid.peer.takeover.successors import Candidates
 from grid.protocol import codec, queueing
-from grid.protocol.errors import PeerError, cause_of
+from grid.protocol.errors import NotLeadingError, PeerError, cause_of
 from grid.protocol.job import (
     CANCELLED,
     FAILED,
@@ -111,6 +112,8 @@ class ReplicatedRun(JobRun):
         self._failed = FailedAttempts()
         self._was_running = life.state == RUNNING
         """True if an earlier leader had announced the job as running."""
+        self._started_s: float | None = None
+        """The time that this run has written to `queueing.STARTED_NOTE`, perhaps uncommitted."""
         self._attempts: Attempts | None = None
         self._has_timer = False
         self._awaits_folder = False
@@ -230,6 +233,7 @@ class ReplicatedRun(JobRun):
     async def _attempt(self) -> Outcome | None:
         """Run the job and return its outcome, or return None if this machine failed to run it."""
         was_startable = self._is_startable()
+        admitted_s = time.time()
         try:
             await self._await_folder()
             surviving_script = partial(self._kept.adopt, self.job)
@@ -237,6 +241,7 @@ class ReplicatedRun(JobRun):
                 try:
                     place = await tenancy.opened()
                     await self._prepare_log()
+                    self._note_start(admitted_s)
                     self._connect(place, self._exceeded, self._replicas_have)
                     async with self._keeping_files(place):
                         await self._await_earlier_work(place)
@@ -275,6 +280,18 @@ class ReplicatedRun(JobRun):
             events.append(Noted(kept_scripts.NOTE, codec.encode(term)))
         if events:
             await self.log.commit(events)
+
+    def _note_start(self, admitted_s: float) -> None:
+        """Record when the job has left the queue, unless it has run before.
+
+        If a leader of an earlier release has started the job, that time stays unknown.
+        """
+        is_noted = self._started_s or queueing.started_s(self.replica.job_state.notes)
+        if not (is_noted or self._was_running):
+            self._started_s = admitted_s
+            note = codec.encode(queueing.StartedNote(admitted_s))
+            with suppress(NotLeadingError):
+                self.replica.propose([Noted(queueing.STARTED_NOTE, note)], patient=True)
 
     def _replicas_have(self, feature: str) -> bool:
         """Return True if every connected replica supports this feature of the protocol."""
@@ -494,6 +511,8 @@ class ReplicatedRun(JobRun):
     def describe(self, stages_max: int | None = None) -> Description:
         """Return the job's description. While no script runs, its progress is read from its log."""
         description = super().describe(stages_max)
+        noted_s = queueing.started_s(self.replica.job_state.notes)
+        description.started_s = noted_s or self._started_s or UNSET
         if self.awaits_machine or self.scheduler is None:
             logged = logged_progress(self.replica.job_state)
             description.stages, description.peers = logged.stages, logged.peers
