@@ -4,12 +4,14 @@ A job has only the files that were sent with it. Suppose that the user has `resu
 send it, and the job appends a row to that name. The job's file then holds only the new row, and
 downloading it over the user's file would destroy all earlier rows.
 
-In three cases, one version is therefore put *aside*, into the folder `grid-JOBID` in the download's
+In four cases, one version is therefore put *aside*, into the folder `grid-JOBID` in the download's
 destination:
 
 - The job appended to a file that was not sent (`APPENDED_UNSEEN`). The job's version goes aside.
 - The job created a file with a call that would have kept existing content, as sqlite3 does, or in
   an unknown way (`MAYBE_UNSEEN`). The user's version goes aside, into the subfolder `previous`.
+- The user's version has changed since the job was submitted, by an edit or by the download of
+  another job. It goes into `previous` too.
 - The job wrote a project file such as `pyproject.toml`, which would choose the packages of the next
   submission (see `cli.project_files`). The job's version goes aside.
 
@@ -29,11 +31,12 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Final
 
-from cli.destination import Destination, has_content, is_as_old, names_inside, written_whole
+from cli.destination import Destination, has_content, is_as_old, written_whole
 from cli.display.console import console
 from cli.display.text import clean, listed
 from cli.staging import is_ours
 from grid.ipc.answers.following import File
+from grid.ipc.sweeps import names_inside
 from grid.packing import databases
 from grid.protocol.job import APPENDED_UNSEEN, MAYBE_UNSEEN
 
@@ -51,6 +54,33 @@ def unseen_flag(file: File) -> int:
     if stat.S_ISDIR(mode) or stat.S_ISLNK(mode):
         return 0
     return mode & APPENDED_UNSEEN or mode & MAYBE_UNSEEN
+
+
+def is_at_risk(path: str, file: File, submitted_s: float) -> bool:
+    """Return True if `path` may hold data that the job has not seen, and `file` would replace."""
+    if flag := unseen_flag(file):
+        return flag == MAYBE_UNSEEN
+    # A folder replaces nothing, and no data is lost if one link replaces another.
+    mode = file.mode or 0
+    if stat.S_ISDIR(mode) or (stat.S_ISLNK(mode) and os.path.islink(path)):
+        return False
+    return _has_changed(path, submitted_s)
+
+
+def _has_changed(path: str, since_s: float) -> bool:
+    """Return True if a file exists, and has changed since this Unix time.
+
+    The inode's change time tells that. The modification time doesn't, because a download sets it to
+    what it was in its job, which may be before the submission of a later job.
+    """
+    try:
+        # A SQLite database changes only its write-ahead log at first.
+        log = f"{path}-wal"
+        return os.lstat(path).st_ctime > since_s or (
+            _has_data(log) and os.stat(log).st_ctime > since_s
+        )
+    except (OSError, ValueError):
+        return False
 
 
 class Aside:
@@ -102,11 +132,13 @@ class Aside:
         )
         return refused
 
-    def keep_previous(self, files: _Files) -> None:
+    def keep_previous(self, files: _Files, submitted_s: float) -> None:
         """Save the user's versions that `files` are about to replace, and warn about them.
 
         They stay in their places too, so an interrupted download leaves no file missing.
         """
+        # This comes first, because saving a file counts as a change of it.
+        changed_paths = {path for path in files if _has_changed(path, submitted_s)}
         identical_paths = {path for path, file in files.items() if self._is_same(file, path)}
         # A SQLite database's latest rows may be only in its write-ahead log, the "-wal" file.
         differing = [
@@ -127,11 +159,19 @@ class Aside:
         folder = self._folder({name: partial(_are_equal, path) for name, path in sources.items()})
         for name, path in sources.items():
             _save(path, os.path.join(folder, name))
-        console.warn(
-            f"the job's output replaces {listed(self._shown(files_to_save))}, which you did not "
-            f"send. What you had is kept in {clean(os.path.join(folder, PREVIOUS))}. "
-            f"If the job should build on it, add {_options(files_to_save.values())}"
-        )
+        kept = f"What you had is kept in {clean(os.path.join(folder, PREVIOUS))}"
+        unsent = {path: file for path, file in files_to_save.items() if path not in changed_paths}
+        if unsent:
+            console.warn(
+                f"the job's output replaces {listed(self._shown(unsent))}, which you did not "
+                f"send. {kept}. If the job should build on it, add {_options(unsent.values())}"
+            )
+        if changed := [path for path in files_to_save if path in changed_paths]:
+            console.warn(
+                f"the job's output replaces {listed(self._shown(changed))}, which had changed here "
+                f"since the job was submitted. {kept}. To keep the files of several jobs apart, "
+                "download each into a folder of its own"
+            )
 
     def _write(self, files: _Files) -> tuple[str, list[str]]:
         """Write the job's `files` aside. Return the folder, and the names that were refused."""

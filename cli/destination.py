@@ -91,25 +91,6 @@ def is_as_old(status: os.stat_result, time_ns: int) -> bool:
     return not time_ns or abs(status.st_mtime_ns - time_ns) < step_ns
 
 
-def names_inside(given: list[str], prefix: str = "") -> list[str]:
-    """Return names that don't lead out of a folder.
-
-    Leading `../` components and `prefix`, such as "output/", are removed, unless two names would
-    become the same.
-    """
-    names = given
-    while any(name.startswith("../") for name in names):
-        names = [name.removeprefix("../") for name in names]
-    shorter = [name.removeprefix(prefix) for name in names]
-    if len(set(shorter)) == len(names):
-        names = shorter
-    # If two names differ only in their leading "../", removing it would make them collide. Each
-    # "../" is then replaced by "up/" instead.
-    if len(set(names)) < len(names):
-        names = [name.replace("../", "up/") for name in given]
-    return names
-
-
 @contextlib.contextmanager
 def written_whole(path: str | Path) -> Iterator[BinaryIO]:
     """Yield a file that replaces `path` if the block succeeds. Raises OSError.

@@ -20,6 +20,8 @@ but only after all other files have been written.
 - An *unseen* file is one that the user has, but that the job wrote without having been sent it. For
   example, the job appended to `results.csv`, so its version lacks the user's rows. Both versions
   are kept, one of them aside.
+- A *changed* file is one whose place holds a version from after the job's submission, such as the
+  download of another job. That version is kept aside, and the job's takes its place.
 - A *startup* file, such as `.bashrc`, would be run by other programs. It is not written, unless the
   download creates a new folder.
 - A file is *refused* if it would leave the permitted folder, its *bounds* (see `cli.destination`).
@@ -32,6 +34,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import os
 import posixpath
 import stat
@@ -44,7 +47,7 @@ from typing import Any
 from blake3 import blake3
 from msgspec.structs import replace
 
-from cli.aside import Aside, unseen_flag
+from cli.aside import Aside, is_at_risk
 from cli.dead_paths import DeadPaths
 from cli.destination import (
     Bounds,
@@ -53,7 +56,6 @@ from cli.destination import (
     home_folder,
     is_as_old,
     lies_within,
-    names_inside,
 )
 from cli.display.console import console
 from cli.display.text import clean, files_line, listed
@@ -63,11 +65,12 @@ from cli.local_names import LocalNames
 from cli.project_files import ProjectFiles
 from cli.staging import Staging
 from grid.ipc.answers.following import File
+from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, ControlError
 from grid.ipc.patterns import unfinished_folder
 from grid.ipc.phrases import bar, plural
+from grid.ipc.sweeps import names_inside
 from grid.protocol import limits, listing
-from grid.protocol.job import MAYBE_UNSEEN
 
 OUTPUT_PREFIX = "output/"
 PACK_BYTES_MAX = 16 << 20
@@ -143,13 +146,27 @@ def damaged(why: object) -> Failure:
     )
 
 
+def submission_time(client: Client, job: str) -> float:
+    """Return a job's `submitted_s`. If that is unknown, return 0, so that no file is lost."""
+    with contextlib.suppress(ControlError):
+        return client.ask(Description, "show", job=job).submitted_s
+    return 0.0
+
+
 def fetch_in_place(
-    client: Client, job: str, entries: Sequence[File], script: Path, arguments: Sequence[str]
+    client: Client,
+    job: str,
+    entries: Sequence[File],
+    script: Path,
+    arguments: Sequence[str],
+    *,
+    submitted_s: float = math.inf,
 ) -> None:
     """Download each file to where `script` would have written it if it had run here.
 
     `entries` is the list of files in the peer's reply to `result`, and `arguments` are the script's
-    arguments. Raises Failure if a file is refused or can't be written.
+    arguments. `submitted_s` is as for `fetch`. Raises Failure if a file is refused or can't be
+    written.
     """
     working_folder = os.getcwd()
     script_folder = str(script.resolve().parent)
@@ -191,7 +208,8 @@ def fetch_in_place(
         return ancestor
 
     files = FileList(client, job, entries)
-    _fetch(client, job, files, files.names, working_folder, bounds, [working_folder, script_folder])
+    project_folders = [working_folder, script_folder]
+    _fetch(client, job, files, files.names, working_folder, bounds, project_folders, submitted_s)
 
 
 def fetch(
@@ -202,19 +220,30 @@ def fetch(
     prefix: str = "",
     script: Path | None = None,
     is_early: bool = False,
+    *,
+    submitted_s: float = math.inf,
 ) -> None:
     """Download all files into the folder `into`. Raises Failure if one can't be written.
 
     Leading `../` components and `prefix` are removed from the names, unless removing them would
     give two files the same name. `script` is the job's script, if its path here is known.
-    `is_early` is true if the job is still running.
+    `is_early` is true if the job is still running. A file that has changed here since the Unix time
+    `submitted_s` is saved before it is replaced.
     """
     files = FileList(client, job, entries)
     folder = os.path.abspath(into)
     names = names_inside(files.names, prefix)
     project_folders = [os.curdir, *([str(script.resolve().parent)] if script else [])]
     _fetch(
-        client, job, files, names, folder, lambda name: folder, project_folders, is_early=is_early
+        client,
+        job,
+        files,
+        names,
+        folder,
+        lambda name: folder,
+        project_folders,
+        submitted_s,
+        is_early,
     )
 
 
@@ -226,6 +255,7 @@ def _fetch(
     into: str,
     bounds: Bounds,
     project_folders: Sequence[str],
+    submitted_s: float,
     is_early: bool = False,
 ) -> None:
     """Download `files` under `names`, which are relative to the folder `into`.
@@ -246,7 +276,7 @@ def _fetch(
     download = _Download(client, job, staging, early_files, local_names)
     try:
         names = local_names.choose(names)
-        download.run(files, names, into, bounds, project_folders)
+        download.run(files, names, into, bounds, project_folders, submitted_s)
     except KeyboardInterrupt:
         message, hint = "the download was interrupted", f"to continue it: {staging.resume}"
         raise Failure("interrupted", message, hint, status=DETACHED) from None
@@ -348,6 +378,7 @@ class _Download:
         into: str,
         bounds: Bounds,
         project_folders: Sequence[str],
+        submitted_s: float,
     ) -> None:
         """Write all files that are allowed and available. The arguments are those of `_fetch`.
 
@@ -368,10 +399,16 @@ class _Download:
                 map(project_rules.includes, {path, destination.real_path(path)})
             )
 
-        # 2. Save the user's versions of files that the job may have written without having them.
-        # This precedes all writes, because a database and its log must be saved together.
-        replacing = self._maybe_unseen(zip(names, files, strict=True), destination, lost_blobs)
-        aside.keep_previous({path: file for path, file in replacing if not is_project_file(path)})
+        # 2. Save the user's versions that the job can't have seen, or may not have. This precedes
+        # all writes, because a database and its log must be saved together.
+        at_risk = (
+            (name, file)
+            for name, file in zip(names, files, strict=True)
+            if is_at_risk(os.path.join(into, name), file, submitted_s)
+        )
+        replacing = self._replacing(at_risk, destination, lost_blobs)
+        to_keep = {path: file for path, file in replacing if not is_project_file(path)}
+        aside.keep_previous(to_keep, submitted_s)
         # 3. Decide on each file. These two dicts collect, by path, the files that go aside.
         project_files: dict[str, File] = {}
         appended_unseen: dict[str, File] = {}
@@ -451,20 +488,12 @@ class _Download:
             if is_settled:
                 return
 
-    def _maybe_unseen(
+    def _replacing(
         self, files: Iterable[tuple[str, File]], destination: Destination, lost_blobs: set[str]
     ) -> Iterator[tuple[str, File]]:
-        """Yield the path and entry of each `MAYBE_UNSEEN` file that will replace a file.
-
-        The job created such a file in a way that would have kept an existing file's content, as
-        sqlite3 does, or in an unknown way. It may therefore lack data that the user's version has.
-        """
+        """Yield the path and entry of each of `files` that will replace a file of the user's."""
         for name, file in files:
-            if (
-                unseen_flag(file) != MAYBE_UNSEEN
-                or name in self._already_placed
-                or self._early.version(name)
-            ):
+            if name in self._already_placed or self._early.version(name):
                 continue
             path = destination.path_of(name, _mode(file))
             is_lost = file.size and file.blob in lost_blobs

@@ -13,7 +13,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cli.destination import names_inside
 from cli.display.console import console
 from cli.display.progress import Progress
 from cli.display.text import clean, listed, short
@@ -24,6 +23,7 @@ from cli.local_names import LocalNames
 from grid.ipc.answers.following import File, Snapshot
 from grid.ipc.control_client import Client, typed
 from grid.ipc.phrases import plural
+from grid.ipc.sweeps import names_inside
 from grid.protocol import listing
 
 

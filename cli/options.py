@@ -145,10 +145,15 @@ def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> 
     """
     if text == "last":
         return home.last_job or _job_of_grid([] if own else job_rows(client.call("jobs")))
+    return look_up(client, text).id
+
+
+def look_up(client: Client, text: str) -> Resolved:
+    """Ask for the job that a name or a prefix of an id stands for, and print any warning."""
     answer = client.ask(Resolved, "resolve", prefix=text)
     if answer.warning:
         console.warn(clean(answer.warning))
-    return answer.id
+    return answer
 
 
 @contextlib.contextmanager

@@ -1,4 +1,5 @@
-"""Selects the jobs for `grid jobs`, `cancel`, `wait`, `retry`, `result` and `forget`.
+"""Selects the jobs for `grid jobs`, `cancel`, `wait`, `retry`, `result` and `forget`, and for
+`--after`.
 
 An id, a plain name or "last" names one job. A pattern, `--all` and `--state` search the user's own
 jobs, and never a colleague's. A word that is the name of one of the user's jobs is not a pattern.
@@ -21,8 +22,10 @@ from cli.parameters import Repeated
 from cli.records import Failed, OfJob
 from grid.ipc.answers.following import Note, Problem
 from grid.ipc.answers.jobs import Description, JobBatch, JobRow
-from grid.ipc.control_client import ControlError, typed
+from grid.ipc.control_client import Client, ControlError, typed
 from grid.ipc.phrases import plural
+from grid.ipc.sweeps import rest_of_sweep
+from grid.peer.home import Home
 
 UNSUCCESSFUL = "failed", "cancelled"
 LIVE = "pending", "running"
@@ -31,7 +34,9 @@ STATES = *LIVE, *ENDED, "removed"
 SYNONYMS = {"queued": "pending", "done": "finished"}
 USUAL_STATES = {"jobs": STATES, "cancel": LIVE, "retry": UNSUCCESSFUL, "forget": ENDED}
 """The states that a command searches for without `--state`. Other commands take all but removed."""
-OUTCOME_COMMANDS = "wait", "result", "retry"
+AFTER = "--after"
+"""This option of `grid submit` selects jobs as a command does."""
+OUTCOME_COMMANDS = "wait", "result", "retry", AFTER
 """The commands that default to the last job, and for which a retry replaces its earlier attempt."""
 FATAL_CODES = "peer-lost", "no-peer", "interrupted"
 """The codes of the errors that concern the whole command, and not just one of its jobs."""
@@ -52,24 +57,29 @@ def select(command: str, words: Repeated, every: bool, states: Repeated) -> Iter
         if command not in OUTCOME_COMMANDS:
             raise UsageError("missing argument 'JOB...'", f"see: grid {command} --help")
         words = ["last"]
-    selection = Selection(command)
+    selection = Selection(command, *options.open_client())
     with selection.client:
         selection.find(words or [], every, wanted_states)
+        if command in ("wait", "result") and not wanted_states:
+            for warning in selection.sweep_warnings(selection.jobs):
+                console.warn(warning)
         yield selection
 
 
 class Selection:
     """The jobs of one command, and its connection to the peer."""
 
-    def __init__(self, command: str) -> None:
+    def __init__(self, command: str, home: Home, client: Client) -> None:
         self._command = command
-        self.home, self.client = options.open_client()
+        self.home, self.client = home, client
         self.jobs: list[str] = []
         """The ids of the named jobs in the order given, and then of the others, oldest first."""
         self.rows: dict[str, JobRow] = {}
         """All of the grid's jobs by id, oldest first. They are not fetched for one plain word."""
-        self.names: set[str] = set()
-        """The plain names, each of which has selected only its newest job."""
+        self.names: dict[str, list[str]] = {}
+        """Maps each plain name, which has selected only its newest job, to the rest of its
+        sweep.
+        """
         self.is_many = False
         """True unless the command line names exactly one job."""
         self.status = 0
@@ -78,14 +88,14 @@ class Selection:
         """The ids of the user's jobs for each name."""
         self._by_short_id: dict[str, list[str]] = defaultdict(list)
         # The peer's note that `rows` may be incomplete, because some machines did not answer.
-        self._warning = ""
+        self.warning = ""
 
     def find(self, words: list[str], every: bool, states: Collection[str]) -> None:
         """Fill in `jobs`. `every` is true with `--all` or `--state`.
 
         Each word is handled in one of two ways:
 
-        - An id, "last" or a plain name stands for one job, which `_resolve` finds.
+        - An id, "last" or a plain name stands for one job, which `resolve` finds.
         - A pattern, or a name if `every` is true, stands for all of the user's jobs with the
           matching names. `_search` filters those by state, after all words have been read.
 
@@ -104,14 +114,14 @@ class Selection:
         searched_names = set() if words else set(self._own)
         # A name or a pattern may miss jobs if the list is incomplete. A command line that has only
         # ids from the list misses nothing, and needs no warning.
-        if self._warning and (every or any(short(word) not in self._by_short_id for word in words)):
-            console.warn(self._warning)
+        if self.warning and (every or any(short(word) not in self._by_short_id for word in words)):
+            console.warn(self.warning)
         for word in words:
             if matches := self._names_for(word, every):
                 searched_names.update(matches)
                 continue
             try:
-                job = self._resolve(word, every)
+                job = self.resolve(word, every)
                 if not states or self.client.ask(Description, "show", job=job).state in states:
                     self.jobs.append(job)
             except ControlError as error:
@@ -122,8 +132,20 @@ class Selection:
                 console.fail(error)
         if searched_names or every:
             self.is_many = True
-            self._search(searched_names, states)
+            found, left_out = self._search(searched_names, states)
+            self.jobs += found
+            if not self.jobs:
+                console.say("none of your jobs is selected. To list them: grid jobs")
+            if left_out:
+                console.note(left_out)
         self.jobs = list(dict.fromkeys(self.jobs))
+
+    def matching(self, word: str) -> tuple[list[str], str] | None:
+        """Return what `_search` finds for a pattern, or None if `word` is for `resolve`."""
+        if _has_wildcard(word) and not self.rows:
+            self._list()
+        names = self._names_for(word, every=False)
+        return self._search(set(names), ()) if names else None
 
     def _list(self) -> None:
         """Fetch all of the grid's jobs, and index them by id, short id and name."""
@@ -131,7 +153,7 @@ class Selection:
         rows = []
         for event, data, _ in stream:
             if event == "note":
-                self._warning = typed(Note, data).text
+                self.warning = typed(Note, data).text
             else:
                 rows += typed(JobBatch, data).jobs
         for row in sorted(rows, key=lambda row: row.submitted_s):
@@ -151,42 +173,41 @@ class Selection:
 
         return fnmatch.filter(self._own, word)
 
-    def _resolve(self, word: str, every: bool) -> str:
+    def resolve(self, word: str, every: bool = False) -> str:
         """Return the id of the one job that an id, a name or "last" means. Raises ControlError."""
         # Use the fetched list if there is one. A command line may have thousands of words, and the
         # peer would search all jobs for each of them.
         if word in self._own and word != "last":
-            self.names.add(word)
-            return self._own[word][-1]
+            namesakes = [self.rows[job] for job in self._own[word]]
+            self.names[word] = rest_of_sweep(namesakes[-1], namesakes)
+            return namesakes[-1].id
         if len(matching_ids := self._by_short_id[word]) == 1:
             return matching_ids[0]
-        # In a command that changes a job, "last" must not fall back on the grid's newest job.
-        own_jobs_only = self._command in ("cancel", "retry", "forget")
-        job = options.resolve_job(self.home, self.client, word, own=own_jobs_only)
+        if word == "last":
+            # In a command that changes a job, "last" must not fall back on the grid's newest job.
+            own_jobs_only = self._command in ("cancel", "retry", "forget", AFTER)
+            return options.resolve_job(self.home, self.client, word, own=own_jobs_only)
+        answer = options.look_up(self.client, word)
         # The word is no prefix of the id, so the peer has taken it as a name.
-        if word != "last" and not job.startswith(word.lower()):
+        if not answer.id.startswith(word.lower()):
             # `_names_for` has already taken the user's own names, so this one is a colleague's.
             if every:
                 hint = "name a colleague's job by its id"
                 raise ControlError("unknown-job", f"you have no job {word!r}", hint)
-            self.names.add(word)
-        return job
+            self.names[word] = answer.passed_over
+        return answer.id
 
-    def _search(self, names: set[str], states: Collection[str]) -> None:
-        """Add the user's jobs with these names and states, and print how many were left out."""
+    def _search(self, names: set[str], states: Collection[str]) -> tuple[list[str], str]:
+        """Return the user's jobs with these names and states, and a note on the others or ""."""
         state_by_job = {job: self.rows[job].state for name in names for job in self._own[name]}
         # "retried" is not a real state and is never wanted, so such a job counts as left out.
         if self._command in OUTCOME_COMMANDS:
             state_by_job |= {job: "retried" for name in names for job in self._retried(name)}
         wanted_states = states or USUAL_STATES.get(self._command, LIVE + ENDED)
-        self.jobs += [job for job in self.rows if state_by_job.get(job) in wanted_states]
-        if not self.jobs:
-            console.say("none of your jobs is selected. To list them: grid jobs")
-        if skipped_counts := Counter(
-            state for state in state_by_job.values() if state not in wanted_states
-        ):
-            counts = (f"{count} {state}" for state, count in sorted(skipped_counts.items()))
-            console.note(f"left out: {', '.join(counts)}")
+        skipped = Counter(state for state in state_by_job.values() if state not in wanted_states)
+        counts = ", ".join(f"{count} {state}" for state, count in sorted(skipped.items()))
+        found = [job for job in self.rows if state_by_job.get(job) in wanted_states]
+        return found, counts and f"left out: {counts}"
 
     def _retried(self, name: str) -> Iterator[str]:
         """Yield the user's unsuccessful jobs of this name that a later one has repeated.
@@ -203,6 +224,22 @@ class Selection:
                         yield earlier
             if self.rows[job].state in UNSUCCESSFUL:
                 unsuccessful.add(job)
+
+    def sweep_warnings(self, chosen: Collection[str]) -> Iterator[str]:
+        """Yield a warning for each plain name whose sweep has jobs that are not `chosen`."""
+        import glob
+        import shlex
+
+        for name, rest in self.names.items():
+            if count := len(set(rest).difference(chosen)):
+                if self._command == AFTER:
+                    advice = f"write: {AFTER} {shlex.quote(glob.escape(name) + '*')}"
+                else:
+                    advice = f"type: grid {self._command} --all {shlex.quote(name)}"
+                yield (
+                    f"{name} means only the newest job of that name, and not the "
+                    f"{plural(count, 'other job')} of its sweep. For all of yours, {advice}"
+                )
 
     def mention_namesakes(
         self, rows: Collection[JobRow], states: Collection[str], what: str

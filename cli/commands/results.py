@@ -7,7 +7,6 @@ The commands get their data from this machine's peer. `grid submit` and `grid sq
 from __future__ import annotations
 
 import os
-import re
 import signal
 import time
 from collections.abc import Callable
@@ -19,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import UNSET, UnsetType
 
 from cli.display.console import console
-from cli.display.text import Line, Lines, clean, files_line, short
+from cli.display.text import Line, Lines, clean, download_command, files_line, short
 from cli.display.verify import checks_of, name_in
 from cli.errors import DETACHED, TIMED_OUT, Exit, Failure, UsageError, status_of_outcome
 from cli.options import (
@@ -41,6 +40,7 @@ from grid.ipc.answers.following import Ending, Logs, Piece, Result
 from grid.ipc.answers.jobs import SNAPSHOT_REMARK, Description, time_taken
 from grid.ipc.control_client import Client, ConnectionLost, ControlError, Stream, typed
 from grid.ipc.phrases import plural
+from grid.ipc.sweeps import folder_name
 from grid.peer.home import Home, parse_duration
 from grid.platform import nfs
 
@@ -53,8 +53,6 @@ STDERR_LINES = 8
 STDERR_BYTES_MAX = 4096
 STAGES_MAX = 5
 """The failed tasks of at most this many stages are counted. The latest stages are chosen."""
-FOLDER_NAME_CHARS_MAX = 60
-"""A job's folder has at most this much of the job's name, so that it fits into 255 bytes."""
 
 
 def logs(
@@ -222,12 +220,6 @@ def result(
     raise Exit(selection.status)
 
 
-def folder_name(name: str, job: str) -> str:
-    """Return the name of a job's folder. It needs no quotes, is not hidden, and is no option."""
-    safe = re.sub(r"^\W|[^\w.=-]", "_", name[:FOLDER_NAME_CHARS_MAX])
-    return f"{safe}-{short(job)}"
-
-
 def _result(selection: Selection, into: Path | None, now: bool, json: bool, job_id: str) -> int:
     """Carry out `grid result` for the job with the id `job_id`, and return its exit status."""
     client = selection.client
@@ -270,29 +262,29 @@ def _result(selection: Selection, into: Path | None, now: bool, json: bool, job_
     status = status_of_outcome(outcome)
     if files or json or into:
         # Imported here because it would take half the time of a job without files.
-        from cli.download import FileList, fetch
+        from cli.download import FileList, fetch, submission_time
     if collected is not None:
         named_files = [NamedFile(file.name, file.size) for file in FileList(client, job_id, files)]
         stdout = collected.decode("utf-8", "surrogateescape")
         console.record(OfJob(job_id), answer, Output(named_files, stdout, folder))
     else:
         if status or outcome.error:
-            report_end(client, job_id, outcome)
+            description = report_end(client, job_id, outcome)
             if not selection.is_many:
                 _point_to_stderr(job_id, outcome)
         else:
-            _describe_with_remarks(client, job_id)
+            description = _describe_with_remarks(client, job_id)
         if files and into is None:
             file_list = FileList(client, job_id, files)
             console.say_line(
                 files_line(
                     file_list.names,
                     file_list.size,
-                    hint=f". To download: grid result {short(job_id)} -o .",
+                    hint=f". To download: {download_command(description.name, job_id)}",
                 )
             )
     if into is not None:
-        fetch(client, job_id, files, into)
+        fetch(client, job_id, files, into, submitted_s=submission_time(client, job_id))
         if not files:
             console.note("The job left no files.")
     if not json:
@@ -352,13 +344,13 @@ def see_files(client: Client, job: str) -> None:
 
 def report_end(
     client: Client, job: str, outcome: Ending, *, output: bool = False, label: str = ""
-) -> None:
-    """Print one line that says how the job ended and how many tasks it ran.
+) -> Description:
+    """Print one line that says how the job ended and how many tasks it ran, and describe it.
 
     If `output` is true, also print the command that fetches the job's output and files. A `label`
     tells the job from others of its name.
     """
-    description = _describe_with_remarks(client, job)
+    description = _describe_with_remarks(client, job, label)
     if description.failed_alone:
         console.alert(
             "the job has failed here without most of the machines that keep it, and may still be "
@@ -370,7 +362,7 @@ def report_end(
         if label:
             error.message = f"{label}: {error.message}"
         console.fail(error)
-        return
+        return description
     console.say_line(
         end_line(label or description.name or f"job {short(job)}", outcome, description)
     )
@@ -379,20 +371,27 @@ def report_end(
         console.alert(advice)
     if output:
         _point_to_stderr(job, outcome)
-        files = f" -o .  ({plural(description.files, 'file')})" if description.files else ""
-        console.say(
-            f"  get its output{' and files' if files else ''}:  grid result {short(job)}{files}"
-        )
+        point_to_results(job, description)
+    return description
 
 
-def _describe_with_remarks(client: Client, job: str) -> Description:
+def point_to_results(job: str, description: Description) -> None:
+    """Print the command that fetches an ended job's output and files."""
+    if files := description.files:
+        command = download_command(description.name, job)
+        console.say(f"  get its output and files:  {command}  ({plural(files, 'file')})")
+    else:
+        console.say(f"  get its output:  grid result {short(job)}")
+
+
+def _describe_with_remarks(client: Client, job: str, label: str = "") -> Description:
     """Print the remarks about how a job has run, and return its description."""
     description = Description()
     # The reply to "show" only adds details, so the outcome is reported even if this request fails.
     with suppress(ControlError):
         description = client.ask(Description, "show", job=job)
     for remark in description.remarks or ():
-        console.alert(clean(remark.text))
+        console.alert(clean(f"{label}: {remark.text}" if label else remark.text))
     return description
 
 

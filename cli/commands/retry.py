@@ -16,14 +16,16 @@ from __future__ import annotations
 
 import functools
 import os
+import posixpath
+import sys
 from collections import defaultdict
 from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 
-from cli.commands.results import logs
-from cli.commands.submit import Job, detached
-from cli.display.console import console
+from cli.commands.results import logs, point_to_results
+from cli.commands.submit import Job, detached, say_how_to_fetch
+from cli.display.console import console, is_terminal
 from cli.display.text import clean, short
 from cli.errors import DETACHED, Exit, UsageError, status_of_outcome
 from cli.options import ALL, LAST_JOBS, STATE, job_rows, listed_jobs
@@ -33,9 +35,10 @@ from cli.submitting import folders, reruns
 from cli.submitting.dependencies import Wanted
 from cli.submitting.submit_options import environment
 from grid.ipc.answers.following import Ending
-from grid.ipc.answers.jobs import Description, Retryable
+from grid.ipc.answers.jobs import Description, EarlierJob, Retryable
 from grid.ipc.control_client import Client, ControlError, plain
 from grid.ipc.phrases import first_few
+from grid.ipc.sweeps import folder_name, is_own_folder
 from grid.peer.home import Home
 from grid.protocol.job import CANCELLED, Step
 
@@ -97,7 +100,7 @@ def retry(
                 # For a retry, any non-empty list keeps the finished results of all functions.
                 "kept": ["*"] if keep_finished else [],
             }
-            new_id, submit_status = _submit(home, client, old_job, submission)
+            new_id, submit_status = _submit(home, client, old_job, submission, detach=detach)
             retries[job_id].append(new_id)
             status = status or submit_status
             # From here on, `dependencies_of` gives the new job in place of the old one.
@@ -112,6 +115,8 @@ def retry(
             logs(new_id, follow=True, task=None, json=False)
             if status := status_of_outcome(client.ask(Ending, "wait", job=new_id)):
                 return status
+            if (description := client.ask(Description, "show", job=new_id)).files:
+                point_to_results(new_id, description)
         return 0
 
     with select("retry", words, every, state) as selection:
@@ -212,10 +217,14 @@ class _Pipeline:
 
     def dependencies_of(self, job: Description) -> list[Step]:
         """Return the dependencies for a new attempt at `job`."""
-        return [
-            Step(bytes.fromhex(self._latest(each.id).id), each.name, each.must_succeed, each.folder)
-            for each in job.after or ()
-        ]
+        return [*map(self._latest_step, job.after or ())]
+
+    def _latest_step(self, earlier: EarlierJob) -> Step:
+        """Return the dependency on the newest attempt at `earlier`."""
+        id_, folder = self._latest(earlier.id).id, earlier.folder
+        if is_own_folder(folder, earlier.name, earlier.id):
+            folder = posixpath.join(posixpath.dirname(folder), folder_name(earlier.name, id_))
+        return Step(bytes.fromhex(id_), earlier.name, earlier.must_succeed, folder)
 
     def _failed_dependency(self, job: Description, to_retry: Container[str]) -> Description | None:
         """Return a dependency that still blocks `job` once those in `to_retry` are retried."""
@@ -323,7 +332,7 @@ def _check(home: Home, client: Client, job: Description) -> list[str]:
 
 
 def _submit(
-    home: Home, client: Client, old: Description, submission: dict[str, object]
+    home: Home, client: Client, old: Description, submission: dict[str, object], *, detach: bool
 ) -> tuple[str, int]:
     """Submit one retry and print its id. Return the id, and the status of `grid submit -d`."""
     ids: list[str] = []
@@ -335,12 +344,15 @@ def _submit(
         [],
         options,
         None,
-        detach=True,
+        detach=detach,
         output=None,
         after=[Wanted(each.id) for each in old.after or ()],
     )
     stream = client.stream("submit", submission=submission, detach=True)
     if (status := detached(job, home, stream, ids.append)) == DETACHED:
         raise Exit(status)
+    # On a terminal, `detached` has said this already.
+    if detach and not is_terminal(sys.stderr):
+        say_how_to_fetch(old.name, ids[0], in_place=job.in_place)
     folders.remember(home, ids[0], folders.of_job(home, old.id))
     return ids[0], status

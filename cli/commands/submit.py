@@ -31,6 +31,7 @@ import shlex
 import shutil
 import sys
 import tempfile
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -40,7 +41,7 @@ from typing import TYPE_CHECKING, Any
 from cli.commands.results import report_end, see_files
 from cli.display.console import console, is_terminal
 from cli.display.progress import Transfer
-from cli.display.text import listed, short
+from cli.display.text import download_command, listed, short
 from cli.errors import DETACHED, GRID_FAILED, Exit, Failure, UsageError, status_of_outcome
 from cli.follow import Detached, OnAccepted, OutputStream
 from cli.interrupts import termination_raises
@@ -306,7 +307,7 @@ def _run(job: Job, home: Home, client: Client, staging: Path, on_accepted: OnAcc
     """Submit the job to this machine's peer. `on_accepted` gets its id before the user does."""
     reused_job_id = job.reuse is not None and resolve_job(home, client, job.reuse, own=True)
     if job.after:
-        after = dependencies.resolve(home, client, job.after, job.in_place)
+        after = dependencies.resolve(home, client, job.after, job.in_place, job.notes)
         job = replace(job, options=job.options | {"after": after})
     submission = pack_job(job, staging, client)
     if reused_job_id:
@@ -441,11 +442,15 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
             ]
         )
     job.print_notes()
-    if is_interactive:
-        console.say(
-            f"  follow it    grid logs -f {short(id_)}\n"
-            f"  get results  grid result {short(id_)}{'' if job.in_place else ' -o .'}"
-        )
+    if is_interactive and job.detach:
+        console.say(f"  follow it    grid logs -f {short(id_)}")
+        say_how_to_fetch(job.called, id_, in_place=job.in_place)
+
+
+def say_how_to_fetch(name: str, id_: str, *, in_place: bool) -> None:
+    """Print the command that waits for a detached job, and fetches its output and files."""
+    command = f"grid result {short(id_)}" if in_place else download_command(name, id_)
+    console.say(f"  get results  {command}")
 
 
 def _follow(
@@ -496,6 +501,7 @@ def _follow(
         if job.command
         else OutputStream(peer_folder, client, is_local_grid=is_local_grid)
     )
+    submitted_s = time.time()
     try:
         stream = client.stream("submit", submission=submission, detach=False)
         outcome = output_stream.run(stream, accepted)
@@ -503,7 +509,7 @@ def _follow(
         # After a job in place, refresh this machine's NFS cache so that the job's files show.
         see_files(output_stream.client, output_stream.job)
         report_end(output_stream.client, output_stream.job, outcome)
-        _download_files(output_stream, job, output, status)
+        _download_files(output_stream, job, output, status, submitted_s)
         if status and home is not None:
             job.remember(home, output_stream.job)
             reruns.offer(home, output_stream.client, output_stream.job)
@@ -520,19 +526,18 @@ def _follow(
 
 
 def _download_files(
-    output_stream: OutputStream, job: Job, output: Path | None, status: int
+    output_stream: OutputStream, job: Job, output: Path | None, status: int, submitted_s: float
 ) -> None:
-    """Download the job's files.
+    """Download the job's files. `submitted_s` is as for `cli.download.fetch`.
 
     If the job itself failed, a download error is only printed, so that the command still exits with
     the job's status.
     """
     from cli.download import OUTPUT_PREFIX, fetch, fetch_in_place
 
+    client, id_ = output_stream.client, output_stream.job
     try:
-        files = output_stream.client.ask(
-            Result, "result", job=output_stream.job, stdout=False
-        ).files
+        files = client.ask(Result, "result", job=id_, stdout=False).files
         # The script's folder limits where files may be written. A program that is not sent, such as
         # gzip, gets a made-up path in the working folder.
         script = Path(job.command.program.file or "program") if job.command else job.script
@@ -540,9 +545,9 @@ def _download_files(
             # Each file goes where a local run would have put it. That may be above the working
             # folder if the user's arguments name such a path.
             arguments = job.command.mentioned if job.command else job.arguments
-            fetch_in_place(output_stream.client, output_stream.job, files, script, arguments)
+            fetch_in_place(client, id_, files, script, arguments, submitted_s=submitted_s)
         else:
-            fetch(output_stream.client, output_stream.job, files, output, OUTPUT_PREFIX, script)
+            fetch(client, id_, files, output, OUTPUT_PREFIX, script, submitted_s=submitted_s)
     except ControlError as error:
         if status == 0:
             raise

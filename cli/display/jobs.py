@@ -36,9 +36,12 @@ from grid.ipc.answers.jobs import Description, JobRow, running_s
 from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.usage import OwnerUsage
 from grid.ipc.phrases import bar, format_duration, plural
+from grid.ipc.sweeps import folder_name
 
 FAILURE_NEWS_S = 3 * 86400
 """A failed job is listed before the running ones for this long, which covers a weekend."""
+FOLDER_SHARE = 7
+"""The folder in a table's `grid result` command takes at most a seventh of the screen's width."""
 LIVE_STATES = ("running", "pending")
 PENDING_WORDS = {
     "queued": "queued",
@@ -183,7 +186,7 @@ def job_cells(job: JobRow, name_or_id: str, width: int) -> Cells:
         "state": (state, style),
         "submitted": format_age(job.submitted_s),
         "by": fit(owner_of(job), width // 8),
-        "where": where(job, name_or_id),
+        "where": where(job, name_or_id, width),
     }
 
 
@@ -264,8 +267,11 @@ def state_word(job: JobRow) -> str:
     return "waiting" if job.waits_for else PENDING_WORDS.get(job.phase or "", "starting")
 
 
-def where(job: JobRow, name_or_id: str) -> str:
-    """Return the column "where": `_place`, and remarks, as on restarts, priority and GPUs."""
+def where(job: JobRow, name_or_id: str, width: int = 0) -> str:
+    """Return the column "where": `_place`, and remarks, as on restarts, priority and GPUs.
+
+    `width` is that of the screen, or 0 if nothing is cut.
+    """
     # `wait_reason` is the peer's own explanation of why the job makes no progress, if it has one.
     if job.phase in ("awaiting-machine", "interrupted") and not job.wait_reason:
         return f"no machine can run it: grid status {name_or_id}"
@@ -279,10 +285,10 @@ def where(job: JobRow, name_or_id: str) -> str:
             remarks.append(f"priority {priority}")
         if (gpus := job.gpus) and not job.wait_reason:
             remarks.append(f"{plural(gpus, 'GPU')} per task")
-    return _place(job, name_or_id) + (f" ({', '.join(remarks)})" if remarks else "")
+    return _place(job, name_or_id, width) + (f" ({', '.join(remarks)})" if remarks else "")
 
 
-def _place(job: JobRow, name_or_id: str) -> str:
+def _place(job: JobRow, name_or_id: str, width: int) -> str:
     """Return the column "where" without its remarks. It is unrelated to `job.place`.
 
     For a waiting job, the text gives the reason, and for a running job it lists the machines. For
@@ -307,7 +313,13 @@ def _place(job: JobRow, name_or_id: str) -> str:
         return f"ended twice: grid show {name_or_id}"
     if state == "failed":
         return f"why: grid logs {name_or_id}"
-    return f"{plural(files, 'file')}: grid result {name_or_id} -o ." if files else machines
+    if not files:
+        return machines
+    # A command is useless once the table has cut it, so the id alone replaces a long folder name.
+    folder = folder_name(job.name, job.id)
+    if width and len(folder) > width // FOLDER_SHARE:
+        folder = short(job.id)
+    return f"{plural(files, 'file')}: grid result {name_or_id} -o {folder}"
 
 
 def is_quarantined(peer: Machine, jobs: Sequence[JobRow]) -> bool:

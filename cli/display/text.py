@@ -17,6 +17,7 @@ from itertools import pairwise
 from typing import TypeAlias
 
 from grid.ipc.phrases import format_size, plural, series
+from grid.ipc.sweeps import folder_name
 
 Cell: TypeAlias = tuple[str, str]
 Line: TypeAlias = list[Cell]
@@ -189,6 +190,11 @@ def format_age(unix_s: float | None) -> str:
         if age_s >= size:
             return f"{age_s // size}{unit} ago"
     return f"{age_s}s ago"
+
+
+def download_command(name: str, job: str) -> str:
+    """Return the command that downloads a job's files into a folder of their own."""
+    return f"grid result {short(job)} -o {folder_name(name, job)}"
 
 
 def files_line(names: Sequence[str], size: int, where: str = "", hint: str = "") -> Line:

@@ -4,6 +4,9 @@ A job starts with the output files of its dependencies, and of theirs. If B was 
 `--after A`, then `--after B` therefore gives [A, B]. Each entry is a `Step`, which has the folder
 from which that job was submitted, relative to the current one.
 
+A pattern stands for the user's jobs that match it at submission. Each of those gets a folder of its
+own in its `Step` instead, because the jobs of a sweep write files of the same names.
+
 A job that works *in place* (`--in-place`) uses the user's folder itself, and is sent no files.
 """
 
@@ -11,15 +14,20 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from cli.display.text import short
+from cli.display.text import one_line, short
 from cli.errors import UsageError
 from cli.options import resolve_job
+from cli.selection import AFTER, UNSUCCESSFUL, Selection
 from cli.submitting import folders
-from grid.ipc.answers.jobs import Description
+from grid.ipc.answers.jobs import Description, JobRow
 from grid.ipc.control_client import Client, ControlError, NoPeer
+from grid.ipc.phrases import plural, warning_note
+from grid.ipc.sweeps import folder_name
+from grid.packing.terms import Notes
 from grid.peer.home import Home
 from grid.protocol.job import DEPENDENCIES_MAX, FINAL, Step
 
@@ -32,6 +40,8 @@ The grid waits for the end of the whole job, even where Slurm waits only for one
 TYPES: Final = (*MUST_SUCCEED, "afternotok", "afterburstbuffer", "singleton")
 SLURM_ID: Final = re.compile(r"[0-9]{1,7}")
 """Matches a cluster's job id, which might by chance be the start of an id of this grid."""
+MATCHES_SHOWN_MAX: Final = 20
+"""A longer list of a pattern's matches would push the other messages off the screen."""
 
 
 class Wanted(NamedTuple):
@@ -79,17 +89,18 @@ def _exists(home: Home, client: Client, job: str) -> bool:
     return True
 
 
-def resolve(home: Home, client: Client, wanted: Sequence[Wanted], in_place: bool) -> list[Step]:
+def resolve(
+    home: Home, client: Client, wanted: Sequence[Wanted], in_place: bool, notes: Notes
+) -> list[Step]:
     """Return the dependencies of a job, direct and indirect, in topological order.
 
-    Raises UsageError, or ControlError if a job is unknown.
+    Messages for the user are added to `notes`. Raises UsageError, or ControlError if a job is
+    unknown.
     """
     dependencies: dict[str, Step] = {}
-    for request in wanted:
-        _check_supported(request)
-        direct = client.ask(
-            Description, "show", job=resolve_job(home, client, request.job, own=True)
-        )
+    requests, matches = _select(Selection(AFTER, home, client), wanted, in_place, notes)
+    for request in requests:
+        direct = client.ask(Description, "show", job=request.job)
         _check_files(direct, in_place)
         folder = os.path.relpath(folders.of_job(home, direct.id) or os.curdir)
         # A job that works in place finds the files of all earlier jobs in its folder.
@@ -106,6 +117,8 @@ def resolve(home: Home, client: Client, wanted: Sequence[Wanted], in_place: bool
         must_succeed = MUST_SUCCEED[request.kind] or (
             direct.id in dependencies and dependencies[direct.id].must_succeed
         )
+        if direct.id in matches and not in_place:
+            folder = folder_name(direct.name, direct.id)
         dependencies[direct.id] = Step(bytes.fromhex(direct.id), direct.name, must_succeed, folder)
     if len(dependencies) > DEPENDENCIES_MAX:
         raise UsageError(
@@ -114,6 +127,50 @@ def resolve(home: Home, client: Client, wanted: Sequence[Wanted], in_place: bool
             "combine some of them into one job with --array or --commands",
         )
     return [*dependencies.values()]
+
+
+def _select(
+    selection: Selection, wanted: Sequence[Wanted], in_place: bool, notes: Notes
+) -> tuple[list[Wanted], set[str]]:
+    """Return a request with the full id for each job, and the ids that patterns have matched."""
+    requests = []
+    matches: set[str] = set()
+    for request in wanted:
+        _check_supported(request)
+        if (found := selection.matching(request.job)) is None:
+            requests.append(request._replace(job=selection.resolve(request.job)))
+            continue
+        jobs, left_out = found
+        if not jobs:
+            raise UsageError(
+                f"{request.job!r} matches no job to wait for ({left_out})",
+                "list jobs with: grid jobs",
+            )
+        requests += [request._replace(job=job) for job in jobs]
+        matches.update(jobs)
+        rows = [selection.rows[job] for job in jobs]
+        notes.append(_list_of_matches(request.job, rows, left_out, in_place))
+    if matches and selection.warning:
+        notes.append(warning_note(selection.warning))
+    notes += map(warning_note, selection.sweep_warnings([each.job for each in requests]))
+    return requests, matches
+
+
+def _list_of_matches(pattern: str, rows: Sequence[JobRow], left_out: str, in_place: bool) -> str:
+    """Return a note with a line for each job that a pattern has matched."""
+    heading = f"{pattern!r} matches {plural(len(rows), 'job')}"
+    if left_out:
+        heading += f" ({left_out})"
+    if not in_place:
+        heading += ". Each one's files arrive in a folder of their own"
+    lines = [f"{heading}:"]
+    for row in rows[:MATCHES_SHOWN_MAX]:
+        label = f"{short(row.id)}  {row.name}" if in_place else f"{folder_name(row.name, row.id)}/"
+        state = f"({row.state})" if row.state in UNSUCCESSFUL else ""
+        lines.append("  " + one_line(f"{label} {row.arguments or ''} {state}"))
+    if more := rows[MATCHES_SHOWN_MAX:]:
+        lines.append(f"  and {len(more):,} more: grid jobs {shlex.quote(pattern)}")
+    return "\n".join(lines)
 
 
 def _check_supported(wanted: Wanted) -> None:

@@ -60,7 +60,9 @@ class SubmitFlags(Flags, frozen=True):
         help="Work in this folder itself, on the machines that share it, and send no copy."
     )
     after: Repeated = option(
-        metavar="JOB", help="Start when this job has succeeded, with its output files. Repeatable."
+        metavar="JOB",
+        help="Start when this job has succeeded, with its output files. Repeatable. A pattern, "
+        "such as 'fit-*', waits for all matches, and puts each one's files into NAME-ID.",
     )
     file: Repeated = _need(
         metavar="PATH",

@@ -32,6 +32,7 @@ from grid.protocol.job import (
 )
 from grid.protocol.lineage import Lineage
 from grid.storage.disk import write_file
+from grid.storage.job_output import NOTICES
 
 if TYPE_CHECKING:
     pass
@@ -177,7 +178,7 @@ def forget_records(folder: Path) -> None:
     """
     if folders.has_ended(folder):
         return
-    for name in ("spec", "stdout", "stderr", HISTORY, LINEAGE, FETCHED, folders.TRACE):
+    for name in ("spec", "stdout", "stderr", NOTICES, HISTORY, LINEAGE, FETCHED, folders.TRACE):
         (folder / name).unlink(missing_ok=True)
     with contextlib.suppress(OSError):
         folder.rmdir()

@@ -4,6 +4,9 @@ The output has two parts. The script's stdout and stderr are stored in files, wh
 job has ended. The prints of tasks are kept in memory, and the oldest are dropped when they exceed a
 size limit.
 
+The order between the two streams is kept only for the grid's own notices, such as that of a
+restart, because their place says which output belongs to which attempt.
+
 A client uses long polling. It sends the positions up to which it has read, and gets an
 answer as soon as there is something new. The peer keeps no state about clients. A client that
 loses its connection can therefore repeat the poll at any peer that has the same output.
@@ -16,6 +19,7 @@ import json
 import os
 from collections import deque
 from collections.abc import Callable, Mapping
+from functools import cached_property
 from itertools import islice
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -38,6 +42,10 @@ PROGRESS_S = 0.2
 """If only the job's progress has changed, a poll waits at least this long. Progress can change
 thousands of times a second.
 """
+NOTICES = "notices.json"
+"""The file beside the streams that holds `JobOutput._notices`."""
+NOTICES_MAX = 200
+"""Each notice with a recorded place costs a client one more poll. Later ones follow stdout."""
 
 _Print: TypeAlias = tuple[PeerId, int, int, int, bytes]
 """A piece of a task's output, as its peer, stage, task index, file descriptor and bytes."""
@@ -200,6 +208,7 @@ class JobOutput:
             for name in ("stdout", "stderr"):
                 (folder / name).unlink(missing_ok=True)
                 (folder / f"{name}.missing").unlink(missing_ok=True)
+            (folder / NOTICES).unlink(missing_ok=True)
         self.stdout = JobLog(folder / "stdout")
         self.stderr = JobLog(folder / "stderr")
         self.prints = Prints()
@@ -224,8 +233,39 @@ class JobOutput:
 
     def write_at(self, fd: int, at: int, data: bytes) -> None:
         """Store bytes at position `at` of stdout (`fd` 1) or stderr (`fd` 2). Raises OSError."""
+        is_new_notice = fd == 2 and at == self.stderr.length and b"\ngrid: " in b"\n" + data
         self.log(fd).write_at(at, data)
+        if is_new_notice and len(self._notices) < NOTICES_MAX:
+            self._notices.append((self.stdout.length, self.stderr.length))
+            # If this fails, the notice only loses its place after a restart.
+            with contextlib.suppress(OSError):
+                self.stderr.path.with_name(NOTICES).write_text(json.dumps(self._notices))
         self.updated.unpark_all()
+
+    @cached_property
+    def _notices(self) -> list[tuple[int, int]]:
+        """The lengths that stdout and stderr had after each of the grid's notices was written."""
+        try:
+            saved = json.loads(self.stderr.path.with_name(NOTICES).read_bytes())
+            return [(int(out_end), int(err_end)) for out_end, err_end in saved]
+        except (OSError, ValueError, TypeError):
+            return []
+
+    def _read(
+        self, out_offset: int, err_offset: int, params: dict[str, Any]
+    ) -> tuple[bytes, bytes]:
+        """Return the next parts of stdout and stderr, which end at the next notice at the
+        latest.
+        """
+        out_end, err_end = self.end(1, params), self.end(2, params)
+        if out_offset >= 0 and self.stderr.readable(err_offset):
+            unread = (ends for ends in self._notices if err_offset < ends[1] <= err_end)
+            out_limit, err_end = next(unread, (out_end, err_end))
+            out_end = min(out_end, out_limit)
+        room = CHUNK_BYTES_MAX
+        out = self.stdout.read(out_offset, min(room, max(out_end - out_offset, 0)))
+        err = self.stderr.read(err_offset, min(room - len(out), max(err_end - err_offset, 0)))
+        return out, err
 
     def sync(self) -> None:
         """Flush stdout and stderr to the disk. Raises OSError."""
@@ -296,10 +336,7 @@ class JobOutput:
         out_offset, err_offset, first_print = (
             int(params.get(name, -1)) for name in ("stdout", "stderr", "print")
         )
-        out = self.stdout.read(out_offset, min(room, max(self.end(1, params) - out_offset, 0)))
-        err = self.stderr.read(
-            err_offset, min(room - len(out), max(self.end(2, params) - err_offset, 0))
-        )
+        out, err = self._read(out_offset, err_offset, params)
         prints, next_print = (
             self.prints.after(first_print, room - len(out) - len(err))
             if first_print >= 0

@@ -175,3 +175,34 @@ def test_lost_file_leaves_the_users_version_alone(machine: Machine, out: Path) -
         machine.fetch(out, file("a", ONE, mode=MAYBE))
     assert (out / "a").read_bytes() == b"old"
     assert not (out / ASIDE).exists()
+
+
+def test_file_that_has_changed_since_the_submission_is_kept(
+    out: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    # The first download gives its file a modification time from before the second job's submission.
+    download.fetch(*offered({"rows": b"1", "same": b"s"}, 0o666), out)
+    submitted_s = (out / "rows").stat().st_ctime - 1
+    for _ in range(2):
+        job = offered({"rows": b"2", "same": b"s", "new": b"n"}, 0o666)
+        download.fetch(*job, out, submitted_s=submitted_s)
+        kept = {f"{ASIDE}/previous/rows": b"1"}
+        assert contents(out) == {"rows": b"2", "same": b"s", "new": b"n", **kept}
+    (warning,) = warnings(capfd)
+    assert "replaces rows, which had changed here since the job was submitted" in warning
+
+
+def test_file_from_before_the_submission_is_replaced(
+    out: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    (out / "rows").write_bytes(b"1")
+    submitted_s = (out / "rows").stat().st_ctime + 1
+    download.fetch(*offered({"rows": b"2"}, 0o666), out, submitted_s=submitted_s)
+    assert (contents(out), warnings(capfd)) == ({"rows": b"2"}, [])
+
+
+def test_link_of_the_job_does_not_destroy_a_changed_file(out: Path) -> None:
+    (out / "latest").write_bytes(b"mine")
+    for _ in range(2):
+        download.fetch(*offered({"latest": b"other"}, stat.S_IFLNK | 0o777), out, submitted_s=0)
+    assert (out / ASIDE / "previous/latest").read_bytes() == b"mine"

@@ -424,8 +424,8 @@ def test_result_brings_all_files(peer: Grid) -> None:
     done = peer("result", "last")
     assert done.stdout == "out\n"
     assert (
-        "2 files: output/a/b.txt and plot.png (13 B). To download: grid result 00eeeeee -o ."
-        in done.stderr
+        "2 files: output/a/b.txt and plot.png (13 B). "
+        "To download: grid result 00eeeeee -o job__31m.py-00eeeeee" in done.stderr
     )
     done = peer("result", "last", "-o", "got")
     assert done.returncode == 0

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from cli import options
-from cli.commands.results import folder_name
 from cli.selection import select
 from grid.ipc.control_client import Client, ControlError
+from grid.ipc.sweeps import folder_name
 
 
 class Events(list[Any]):
@@ -108,3 +108,14 @@ def test_label_has_the_arguments_on_one_line(peer: ListedPeer) -> None:
 )
 def test_folder_has_a_safe_name(name: str, start: str) -> None:
     assert folder_name(name, "ab" * 32) == f"{start}-abababab"
+
+
+def test_plain_name_warns_of_the_rest_of_its_sweep(
+    peer: ListedPeer, capfd: pytest.CaptureFixture[str]
+) -> None:
+    jobs = [peer.add("fit", arguments=rate) for rate in "123"]
+    assert found("wait", "fit", jobs[0]) == [jobs[2], jobs[0]]
+    assert "not the 1 other job of its sweep" in capfd.readouterr().err
+    found("wait", "fit", *jobs)
+    found("wait", "fit", every=True)
+    assert not capfd.readouterr().err

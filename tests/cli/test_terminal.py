@@ -494,7 +494,7 @@ def test_job_is_called_by_its_id_where_names_repeat() -> None:
         "".join(text for text, _ in line)
         for line in overview(status_of(peers=[], jobs=same), 100, 24)
     )
-    assert "grid result 00000000 -o ." in text
+    assert "grid result 00000000 -o pi.py-00000000" in text
     assert "pi.py  00000000" in text
 
 

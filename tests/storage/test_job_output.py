@@ -213,3 +213,16 @@ def test_print_larger_than_the_ring_or_an_answer(monkeypatch: pytest.MonkeyPatch
     prints = Prints()
     prints.add(P, 0, 0, 1, b"x" * 1000)
     assert prints.after(0, 10) == ([(P, 0, 0, 1, b"x" * 1000)], 1)
+
+
+def test_notices_of_the_grid_keep_their_places_after_a_restart(tmp_path: Path) -> None:
+    pieces = [(1, b"step 1\n"), (2, b"grid: resumed\n"), (1, b"step 2\n"), (2, b"Error\n")]
+    output = JobOutput(tmp_path)
+    for fd, data in pieces:
+        output.write_at(fd, output.log(fd).length, data)
+    shown, at = b"", {"stdout": 0, "stderr": 0}
+    for _ in range(2):
+        answer, body = JobOutput(tmp_path).answer(at, FINISHED)
+        shown, at = shown + body, {"stdout": sum(answer.stdout), "stderr": sum(answer.stderr)}
+    assert answer.final
+    assert shown == b"".join(data for _, data in pieces)

@@ -17,7 +17,17 @@ from cli.commands.results import ending_lines, remark_lines
 from cli.commands.watching.tasks import task_lines, task_name
 from cli.display.jobs import LIVE_STATES
 from cli.display.overview import upgrade_line
-from cli.display.text import Line, Lines, format_age, listed, one_line, short, unfolded, wrap_line
+from cli.display.text import (
+    Line,
+    Lines,
+    download_command,
+    format_age,
+    listed,
+    one_line,
+    short,
+    unfolded,
+    wrap_line,
+)
 from cli.records import NotableTasks, Notified, OfJob, TaskRun
 from grid.ipc.answers.jobs import Description, Explanation, time_queued
 from grid.ipc.control_client import Client, typed
@@ -144,6 +154,6 @@ def _next_commands(job: Description, rows: list[TaskRun]) -> Iterator[tuple[str,
     if job.state == "failed":
         yield "see its errors", f"grid logs {id_}"
     if job.files:
-        yield f"get {plural(job.files, 'file')}", f"grid result {id_} -o ."
+        yield f"get {plural(job.files, 'file')}", download_command(job.name, job.id)
     elif job.state != "failed":
         yield "get its output", f"grid result {id_}"

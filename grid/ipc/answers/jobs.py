@@ -359,6 +359,8 @@ class Resolved(Struct):
     id: str
     warning: str = ""
     """A sentence for the user if the name may have been meant for another job."""
+    passed_over: list[str] = []
+    """The ids of the other jobs in the sweep of which a name has selected the newest."""
 
 
 class Retryable(Struct):

@@ -18,9 +18,11 @@ from __future__ import annotations
 
 import functools
 import time
+from functools import partial
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, peer_id
 from dht.core.membership import Certificate, Chain
+from dht.node import Node
 from grid.peer.assembly.connections import Connections
 from grid.peer.assembly.local import Local
 from grid.peer.assembly.work import Work
@@ -41,6 +43,7 @@ from grid.peer.kept.holdings import Holdings
 from grid.peer.kept.owner_requests import OwnerRequests
 from grid.peer.kept.removals import Removals
 from grid.peer.kept.repair import Repair
+from grid.peer.members.directory import Directory
 from grid.peer.policy.quarantine import Quarantine
 from grid.peer.queue import admission
 from grid.peer.queue.capacities import Capacities
@@ -144,7 +147,7 @@ class Leadership:
             mesh,
             net.presence,
             membership,
-            local.directory.count_members,
+            partial(_count_expected, local.directory, net.node),
             self.queries.local.reasons.add,
         )
         # The jobs' Raft replicas. `dormancy` closes those of waiting jobs to save resources.
@@ -279,3 +282,11 @@ class Leadership:
         access = self._net.access
         features = access.features_of(peer) or ()
         return self._may_run(peer, spec) and not access.jobs.needs.missing(spec, features)
+
+
+def _count_expected(directory: Directory, node: Node) -> int:
+    """Return the number of members, without those that have left in order."""
+    return sum(
+        not (directory.is_out(machine) or node.has_left(peer_id(key)))
+        for key, machine in directory.machines().items()
+    )

@@ -68,7 +68,10 @@ class Cancellations:
             self._forget_if_refused(job, error)
             if error.code not in DELAYS:
                 raise
-            hint = "this machine will cancel the job as soon as it can. To check: grid show JOB"
+            hint = (
+                "this machine will cancel the job as soon as it can. "
+                f"To check: grid show {job.hex()[:8]}"
+            )
             raise ControlError(error.code, error.message, hint) from None
         return Cancelled(answer.state)
 

@@ -480,7 +480,9 @@ class JobAnswers:
             if stage_info is None and any(each.index > stage >= 0 for each in description.stages):
                 problem += " any more: only its latest stages are kept"
             raise ControlError(
-                "unknown-task", f"the job has {problem}", "list its stages with: grid show JOB"
+                "unknown-task",
+                f"the job has {problem}",
+                f"list its stages with: grid show {short_id(known_job.job)}",
             )
         # Prints are not replicated, so only the job's first leader (epoch 1) can have them all.
         has_all_prints = prints.whole and description.epoch == 1
@@ -506,14 +508,15 @@ class JobAnswers:
                     raise ControlError("not-leader", "another peer has become the job's leader")
                 with trio.move_on_after(limits.HEARTBEAT_S):
                     await run.output.updated.park()
+        hint = f"check the job's state with: grid show {short_id(run.job)}"
         if run.life.outcome is None and running_script(run):
             text = (
                 f"{run.spec.name} is being stopped, and has {limits.STOP_S:g} s to save its state"
             )
-            raise ControlError(STOPPING, text, "check the job's state with: grid show JOB")
+            raise ControlError(STOPPING, text, hint)
         if run.life.outcome is None:
             text = "the job was stopped here, but its cancellation isn't final yet"
-            raise ControlError("not-final", text, "check the job's state with: grid show JOB")
+            raise ControlError("not-final", text, hint)
 
 
 def removed_error(rows: JobRows, job: JobId) -> ControlError:

@@ -18,6 +18,7 @@ from dht.core.identity import PeerId, peer_from_hex
 from dht.core.membership import Membership
 from grid.ipc.answers.jobs import JobRow, Resolved
 from grid.ipc.control_client import ControlError
+from grid.ipc.sweeps import rest_of_sweep
 from grid.peer.archive.archive import BATCH_JOBS, REMOVED
 from grid.peer.asking import for_each
 from grid.peer.jobs.job_answers import LIST_BYTES_MAX, LISTED_MAX, MATCHES_MAX
@@ -83,7 +84,9 @@ class JobList:
     presence: Presence
     membership: Membership
     count_members: Callable[[], int]
-    """A function that returns the number of the grid's machines, including those that are off."""
+    """A function that returns the number of the grid's machines that should answer. It includes
+    those that are off, unless they have announced that to this peer.
+    """
     add_reasons: Callable[[dict[JobId, JobRow]], Awaitable[None]]
     """A function that adds to each waiting job's row why it waits, and its place in the queue."""
 
@@ -218,7 +221,7 @@ class JobList:
                 f"too few machines answer to tell whether {job} is the newest job of that name. "
                 "To be sure of the job, give its id"
             )
-        return Resolved(row.id, "; ".join(warnings))
+        return Resolved(row.id, "; ".join(warnings), rest_of_sweep(row, named))
 
     async def _ask_other_peers(
         self, leaders: set[str] | None = None, answered: list[PeerId] | None = None, **question: Any

@@ -69,7 +69,7 @@ async def report(held: HostedJob, script_on: str, placer: Placer, queries: JobQu
     with trio.move_on_after(CRASH_S):
         while held.life.phase in BEGUN and kind_of(held.spec) is JobKind.SCRIPT:
             await held.output.updated.park()
-    notes = _placement_notes(placer, held.spec, script_on, waits=held.life.phase is Phase.QUEUED)
+    notes = _placement_notes(placer, held, script_on)
     if placer.awaited(held):
         notes.append(f"to run it anyway, type: grid start {short_id(held.job)}")
     elif held.life.phase in (Phase.AWAITING_MACHINE, Phase.INTERRUPTED):
@@ -121,8 +121,9 @@ def _ending(held: HostedJob, outcome: Outcome) -> str:
     return f"has failed: {why}"
 
 
-def _placement_notes(placer: Placer, spec: JobSpec, script_on: str, *, waits: bool) -> list[str]:
+def _placement_notes(placer: Placer, held: HostedJob, script_on: str) -> list[str]:
     """Return the lines that tell a detached script's user where it can't run, and why."""
+    spec, waits = held.spec, held.life.phase is Phase.QUEUED
     if kind_of(spec) is not JobKind.SCRIPT:
         text = "--script-on doesn't say where commands run. To choose a machine, use --tag"
         return [warning_note(text)] if script_on == "here" else []
@@ -137,7 +138,7 @@ def _placement_notes(placer: Placer, spec: JobSpec, script_on: str, *, waits: bo
         text = (
             f"no machine that may run the script has {resources}, so the script doesn't "
             "queue and gets no reservation. Only its tasks wait for a machine that fits them "
-            "(see: grid status JOB)"
+            f"(see: grid status {short_id(held.job)})"
         )
         has_choice = any(peer != first_leader(spec) for peer in fitting_if_unrestricted)
         if has_choice:

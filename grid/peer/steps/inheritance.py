@@ -11,6 +11,9 @@ dependencies had run in the user's folders, one after another:
 - What a dependency has removed is gone, with the same exception.
 - A symbolic link becomes a copy of its target, as it does when a file is sent.
 
+A dependency that a pattern has matched has a folder of its own instead. It gets all its files, as
+with `grid result`, and changes nothing outside.
+
 Paths are names in the job's tarball, whose root stands for "/" on the user's machine. Every file
 that a dependency can have written thus has a place. Other names are converted on the way in and
 out. For a script "p/src/run.py" that starts in "p", the path "p/out/a.csv" appears as:
@@ -37,6 +40,7 @@ from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import Description
 from grid.ipc.patterns import STDLIB, manifest_name, plain_name
 from grid.ipc.phrases import first_few
+from grid.ipc.sweeps import is_own_folder, names_inside, without_ids
 from grid.protocol.job import JobSpec, Step
 from grid.storage.blobs.blob import BlobId, blob_id_from_hex
 from grid.storage.blobs.manifest import TIME_MAX, InputFile, Manifest
@@ -113,14 +117,17 @@ class Inheritance:
     def add(self, ended: Ended) -> None:
         """Apply the removals and the files of the next dependency."""
         folder = _joined(self._spec.cwd, ended.dependency.folder)
-        if ended.removed is None:
+        names = [file.name for file in ended.files]
+        if is_own_folder(folder, ended.dependency.name, ended.dependency.job.hex()):
+            names = names_inside(names)
+        elif ended.removed is None:
             self._add_warning(UNKNOWN_REMOVALS, folder)
         elif ended.removed:
             self._remove({_joined(folder, name) for name in ended.removed}, ended)
         # This dependency has waited for these jobs, so overwriting their files is no conflict.
         predecessors = {dependency.id for dependency in ended.shown.after or ()}
-        for file in ended.files:
-            path = _joined(folder, file.name)
+        for name, file in zip(names, ended.files, strict=True):
+            path = _joined(folder, name)
             mode = file.mode or 0o644
             if stat.S_ISDIR(mode):
                 self._folders[path] = None
@@ -252,8 +259,8 @@ def _in_tarball(spec: JobSpec, tarball: Path) -> Iterator[tuple[str, InputFile]]
 
 
 def _folder_and_extension(path: str) -> tuple[str, str]:
-    """Return a path's folder and extension."""
-    return posixpath.dirname(path), posixpath.splitext(path)[1]
+    """Return a path's folder and extension. The folders of a sweep's jobs all count as one."""
+    return without_ids(posixpath.dirname(path)), posixpath.splitext(path)[1]
 
 
 def _with_parents(path: str) -> Iterator[str]:

@@ -127,7 +127,7 @@ def test_ended_job_says_what_failed_and_how_to_get_its_files(status: Status):
     assert text.startswith("job.py failed with exit status 3")
     assert "ValueError: no row" in text
     assert "grid logs abababab --task 0:2" in text
-    assert "grid result abababab -o ." in text
+    assert "grid result abababab -o job.py-abababab" in text
     assert "grid stack" not in text
 
 
