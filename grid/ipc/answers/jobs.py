@@ -241,6 +241,14 @@ class Description(Struct):
         return text if total else ""
 
 
+class Held(Struct):
+    """The slots, GPUs and declared memory that a job holds on all machines together."""
+
+    slots: Count = 0
+    gpus: float = 0.0
+    memory_bytes: Count = 0
+
+
 class JobRow(Struct, kw_only=True):
     """A job in a list. The answer to "jobs" is a list of these."""
 
@@ -318,6 +326,8 @@ class JobRow(Struct, kw_only=True):
     """The codes of the job's `remarks`, as in `grid show`."""
     started_s: Time | UnsetType = UNSET
     """The time at which the job first left the queue, if it has started and that is known."""
+    held: Held | Unprinted = UNSET
+    """The resources that the job holds, if any. Only the rows of a "pulse" have this key."""
 
 
 def running_s(job: Description | JobRow, now_s: float) -> float | None:
