@@ -24,6 +24,7 @@ class World:
 
     def __init__(self) -> None:
         self.told: list[str] = []
+        self.jobs = [b"job"]
         self.answer = {LAP, OLD}
         self.left: set[PeerId] = set()
         self.leader, self.state, self.live = LAP, RUNNING, True
@@ -54,14 +55,15 @@ class World:
         announcement = SimpleNamespace(state=self.state)
         return [
             (
-                b"job",
+                job,
                 SimpleNamespace(
-                    spec=SimpleNamespace(name="pi.py"),
+                    spec=SimpleNamespace(name="pi.py", arguments="--digits 9"),
                     leader=self.leader,
                     live=self.live,
                     announcement=announcement,
                 ),
             )
+            for job in self.jobs
         ]
 
     async def look(self) -> list[str]:
@@ -98,6 +100,14 @@ async def test_job_that_moves_while_its_machine_stays(
 ) -> None:
     world.leader = OLD
     assert await world.look() == ["pi.py (81/500) continues on old"]
+
+
+async def test_job_of_a_sweep_is_told_of_with_its_arguments(
+    autojump_clock: MockClock, world: World
+) -> None:
+    world.jobs = [b"job", b"other"]
+    world.live, world.state = False, "failed"
+    assert await world.look() == ["pi.py --digits 9 failed (81/500)"] * 2
 
 
 async def test_machines_that_vanish_alone_or_all_at_once(

@@ -10,7 +10,7 @@ This module affects only what users read, and never what the peer decides.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
@@ -19,6 +19,7 @@ import trio
 from dht.core.identity import PeerId
 from dht.core.statements import NAME_CHARS_MAX
 from dht.ticks import next_tick
+from grid.ipc.answers.jobs import time_taken
 from grid.ipc.answers.status import News
 from grid.ipc.phrases import plural
 from grid.protocol.job import CANCELLED, FINISHED, PENDING, JobId, first_leader
@@ -181,22 +182,25 @@ class Presence:
             for job, entry in entries
             if job not in previous_leaders or previous_leaders[job] != self._leaders[job]
         ]
+        name_counts = Counter(entry.spec.name for _, entry in entries) if changed else Counter()
         for job, entry in changed[:CHANGES_REPORTED_MAX]:
+            label = entry.spec.name
+            # The jobs of a sweep differ only in their arguments.
+            if name_counts[label] > 1 and entry.spec.arguments:
+                label += f" {entry.spec.arguments}"
             old_leader = previous_leaders.get(job)
             new_leader = self._leaders[job]
             if new_leader is None:
-                self.tell(self._ended(job, entry))
+                self.tell(self._ended(job, entry, label))
             elif entry.announcement.state == PENDING and entry.announcement.epoch > 1:
                 # Queued jobs get a new leader whenever they wake, which is no news.
                 continue
             elif old_leader is None:
-                self.tell(
-                    f"{entry.spec.name} was submitted on {self.name(first_leader(entry.spec))}"
-                )
+                self.tell(f"{label} was submitted on {self.name(first_leader(entry.spec))}")
             else:
                 where = "here" if new_leader == self._jobs.me else f"on {self.name(new_leader)}"
                 moves_by_old_leader.setdefault(old_leader, []).append(
-                    f"{entry.spec.name}{self._progress(job)} continues {where}"
+                    f"{label}{self._progress(job)} continues {where}"
                 )
         if len(changed) > CHANGES_REPORTED_MAX:
             self.tell(
@@ -204,16 +208,14 @@ class Presence:
             )
         return moves_by_old_leader
 
-    def _ended(self, job: JobId, entry: Entry) -> str:
-        name = entry.spec.name
+    def _ended(self, job: JobId, entry: Entry, label: str) -> str:
         state = entry.announcement.state
         description = self._jobs.describe(job)
-        if state != FINISHED or not description.ended_s:
+        if state != FINISHED or not (elapsed := time_taken(description)):
             verb = f"was {state}" if state == CANCELLED else state
-            return f"{name} {verb}{self._progress(job)}"
+            return f"{label} {verb}{self._progress(job)}"
         tasks = sum(stage.done for stage in description.stages)
-        took_s = description.ended_s - description.submitted_s
-        return f"{name} finished in {took_s:.0f} s: {plural(tasks, 'task')}"
+        return f"{label} finished in {elapsed}" + (f": {plural(tasks, 'task')}" if tasks else "")
 
     def _progress(self, job: JobId) -> str:
         done, total = self._jobs.counted(job)
