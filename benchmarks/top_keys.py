@@ -21,7 +21,7 @@ KEYS = [
     ("begin a filter", "/", "filter: _"),
     ("type a letter", "f", "filter: f_"),
     ("Esc, for whose end Textual waits 100 ms", ESCAPE, "'state' "),
-    ("", "ssssg", ""),
+    ("", "sssssssg", ""),
     ("ask to cancel", "c", "Cancel "),
     ("answer no", "n", "mark"),
     ("other table", TAB, "ws0; runs"),

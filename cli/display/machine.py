@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cli.display import offers
-from cli.display.jobs import owner_of
+from cli.display.jobs import job_label, owner_of
 from cli.display.offers import device_facts
-from cli.display.overview import full_status
+from cli.display.overview import full_status, is_away
 from cli.display.text import CELL_CHARS_MAX, Lines, one_line, short
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.machines import Machine
@@ -17,7 +17,7 @@ from grid.ipc.phrases import format_size, plural
 
 def machine_lines(machine: Machine, jobs: Sequence[JobRow], load: MachineLoad | None) -> Lines:
     """Return a heading, and an unwrapped line for each fact that is known about the machine."""
-    names = {job.id: f"{job.name} ({short(job.id)})" for job in jobs}
+    names = {job.id: f"{job_label(job)} ({short(job.id)})" for job in jobs}
     offered = offers.columns([machine], models=True, chars_max=CELL_CHARS_MAX)
     slots = machine.slots
     facts = {
@@ -42,13 +42,16 @@ def machine_lines(machine: Machine, jobs: Sequence[JobRow], load: MachineLoad | 
             f"{format_size(load.sent_bytes_per_s)}/s sent, "
             f"{format_size(load.received_bytes_per_s)}/s received"
         )
-        facts["runs"] = ", ".join(
-            f"{names.get(job, short(job))} on {plural(count, 'slot')}"
-            for job, count in load.runs.items()
-        )
     facts["memory"] = ", ".join(memory)
-    facts["leads"] = ", ".join(names.get(job, short(job)) for job in machine.leads)
+    rows = [*facts.items()]
+    runs = load.runs if load else {}
+    for job, count in runs.items():
+        rows.append(("runs", f"{names.get(job, short(job))} on {plural(count, 'slot')}"))
+    # The arguments of a job that the machine also runs are not repeated.
+    names |= {job.id: f"{job.name} ({short(job.id)})" for job in jobs if job.id in runs}
+    rows.append(("leads", ", ".join(names.get(job, short(job)) for job in machine.leads)))
+    state = "away" if is_away(machine) else machine.state
     return [
-        [(one_line(f"{machine.name} ({short(machine.id)}) is {machine.state}"), "bold")],
-        *([(f"{title:<9}", "dim"), (one_line(text), "")] for title, text in facts.items() if text),
+        [(one_line(f"{machine.name} ({short(machine.id)}) is {state}"), "bold")],
+        *([(f"{title:<9}", "dim"), (one_line(text), "")] for title, text in rows if text),
     ]

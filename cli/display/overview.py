@@ -47,7 +47,7 @@ from grid.ipc import release
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.machines import Machine, Update
 from grid.ipc.answers.status import News, Status
-from grid.ipc.phrases import bar, format_rate, plural
+from grid.ipc.phrases import bar, format_duration, format_rate, plural
 from grid.peer.rest.times import in_words
 
 NARROW = 70
@@ -111,7 +111,8 @@ def overview(
 
 def headline(peers: Sequence[Machine], jobs: Sequence[JobRow], rate: float | None = None) -> Line:
     """Return the summary line, such as "3 machines   8 of 24 cores busy   1 job running"."""
-    alive = [peer for peer in peers if peer.state != "gone"]
+    away = sum(map(is_away, peers))
+    alive = [peer for peer in peers if peer.state != "gone" and not is_away(peer)]
     unreachable = sum(peer.link == "unreachable" for peer in alive)
     alive = [peer for peer in alive if peer.link != "unreachable"]
     busy, total = (sum(_cores(peer)[index] for peer in alive) for index in (0, 1))
@@ -126,8 +127,17 @@ def headline(peers: Sequence[Machine], jobs: Sequence[JobRow], rate: float | Non
     line: Line = [(plural(len(alive), "machine"), "bold")]
     if unreachable:
         line.append((f"   {unreachable} unreachable", "red"))
+    if away:
+        line.append((f"   {away} away", "red"))
     line.append((f"   {'   '.join(words)}", ""))
     return line
+
+
+def is_away(peer: Machine) -> bool:
+    """Return True if a machine has stopped answering without notice, as a suspended one does."""
+    if peer.state == "gone":
+        return not peer.left
+    return peer.state == "silent" and peer.link != "unreachable"
 
 
 def _updates(updates: Sequence[Update], width: int, room: int) -> Lines:
@@ -354,17 +364,18 @@ def _departure(peer: Machine) -> str:
 
 
 def _condition(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
-    """Return a remark on a machine's state, such as "does not answer". It may be empty."""
+    """Return a remark on a machine's state, such as "is leaving". It may be empty."""
     if peer.state == "gone":
         # `job.peers` counts the finished tasks by machine.
         done = sum(job.peers.get(peer.id, 0) for job in jobs if job.state in LIVE_STATES)
         kept_note = f"; the grid keeps its {plural(done, 'finished task')}" if done else ""
-        verb, style = ("left", "dim") if peer.left else ("gone", "red")
-        return f"{verb} {format_age(time.time() - (peer.gone_s or 0))}{kept_note}", style
+        if peer.left:
+            return f"left {format_age(time.time() - (peer.gone_s or 0))}{kept_note}", "dim"
+        return f"away for {format_duration(int(peer.gone_s or 0))}{kept_note}", "red"
     if peer.link == "unreachable":
         return links.link_cell(peer)
     if peer.state == "silent":
-        return "does not answer", "red"
+        return "away: does not answer", "red"
     if peer.state == "incompatible":
         why = "" if peer.update else ", because this machine is too old"
         return f"can't talk to this machine{why}", "red"

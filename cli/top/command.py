@@ -15,7 +15,7 @@ from cli.options import connect
 def top() -> None:
     """Watch the machines and jobs in the terminal, and cancel or retry jobs.
 
-    The footer shows the keys. Without a terminal, the tables are printed once.
+    The key ? lists all keys. Without a terminal, the tables are printed once.
     """
     if all(map(is_terminal, (sys.stdin, sys.stdout, sys.stderr))):
         # Without a peer, fail as every command does.
@@ -27,7 +27,8 @@ def top() -> None:
     from cli.commands.watching.machine_status import wait_for_loads
     from cli.display.offers import device_cells
     from cli.top.history import History
-    from cli.top.rows import JOBS, JOBS_MAX, MachineRows
+    from cli.top.job_rows import JOBS_MAX, plain_cells
+    from cli.top.rows import MachineRows
     from cli.ui.readers import GridReader
 
     with connect() as client:
@@ -35,11 +36,12 @@ def top() -> None:
         wait_for_loads(reader.snapshot(client))
         snapshot = reader.snapshot(client)
     status = snapshot.status
-    machines = MachineRows(snapshot, History()).columns()
+    machines = MachineRows(snapshot, History())
     console.lines([headline(status.peers, status.jobs)])
-    for rows, columns in (by_urgency(status.jobs), JOBS), (status.peers, machines):
-        # The progress bars (the column without a title) and the load graphs are left out.
-        cells = [without(columns.cells(row, CELL_CHARS_MAX), ("", "load")) for row in rows]
-        console.lines([[], *table_of(cells)])
-    if devices := device_cells(status.peers):
-        console.lines([[], *table_of(devices)])
+    tables = (
+        [plain_cells(job) for job in by_urgency(status.jobs)],
+        [without(machines.cells(peer, CELL_CHARS_MAX), ["load"]) for peer in status.peers],
+        device_cells(status.peers),
+    )
+    for rows in filter(None, tables):
+        console.lines([[], *table_of(rows)])

@@ -19,7 +19,8 @@ from cli.display.machine import machine_lines
 from cli.display.text import Line, Lines, short
 from cli.records import NotableTasks, TaskRun
 from cli.top.history import History
-from cli.top.page import JOB_KEYS, NEXT_KEY, Page
+from cli.top.job_rows import holds
+from cli.top.page import HELP_KEY, JOB_KEYS, Page
 from cli.top.rows import TASKS
 from cli.top.widgets import Graph, Pane, Table
 from cli.ui.readers import TAIL_BYTES, JobReader, Snapshot
@@ -43,14 +44,22 @@ class _Detail(Page):
     BINDINGS = [
         Binding("escape", "dismiss", "back", key_display="esc"),
         Binding("left", "dismiss", priority=True),
+        HELP_KEY,
     ]
 
 
 class MachinePage(_Detail):
     """The lines of `grid status MACHINE` and a graph, from the snapshots of the first screen."""
 
-    def __init__(self, machine: Machine, latest: Callable[[], Snapshot], history: History) -> None:
+    def __init__(
+        self,
+        machine: Machine,
+        latest: Callable[[], Snapshot],
+        history: History,
+        warning: Callable[[], str],
+    ) -> None:
         super().__init__()
+        self._warning = warning
         self._machine = machine
         self._latest = latest
         self._history = history
@@ -61,6 +70,10 @@ class MachinePage(_Detail):
 
     def on_mount(self) -> None:
         self.show(None)
+
+    def warning(self) -> str:
+        """Return the warning of the first screen, whose data this one shows."""
+        return self._warning()
 
     def show(self, result: None) -> Line:
         status, loads, _ = self._latest()
@@ -77,10 +90,11 @@ class JobPage(_Detail):
     """A job's state, its failed and running tasks, and the end of its output."""
 
     AUTO_FOCUS = "Table"
-    BINDINGS = [NEXT_KEY, *JOB_KEYS]
+    BINDINGS = [("tab", "app.focus_next", "next"), *JOB_KEYS]
 
-    def __init__(self, job: JobRow) -> None:
+    def __init__(self, job: JobRow, latest: Callable[[], Snapshot]) -> None:
         super().__init__()
+        self._latest = latest
         self._job = job
         self._reader = JobReader(job.id)
         self._tasks = Table("tasks")
@@ -106,6 +120,9 @@ class JobPage(_Detail):
     def show(self, result: tuple[Lines, list[TaskRun], dict[str, object]]) -> Line:
         state, tasks, output = result
         pane = self.query_one("#state", Pane)
+        for row in self._latest().status.jobs:
+            if row.id == self._job.id and (resources := holds(row)):
+                state = [*state[:1], [(f"it {resources}", "")], *state[1:]]
         pane.show(state)
         pane.set_class(not output, "alone")
         self._tasks.show(tasks, TASKS)
@@ -149,4 +166,7 @@ class TaskPage(_Detail):
         task = self._run
         call = [(task.function + task.arguments, "bold")]
         self.query_one(Pane).show([call, *_output_lines(result)], follow=True)
-        return [(f"task {task_name(task)} on {task.machine}", "bold")]
+        return [
+            (f"task {task_name(task)} on {task.machine}", "bold"),
+            (f"   {job_label(self._job)}", ""),
+        ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from typing import Final
 
 from textual.app import ComposeResult
@@ -12,21 +13,23 @@ from textual.widgets import Static
 
 from cli.commands.status import Rate
 from cli.display import links, overview
-from cli.display.jobs import by_urgency, job_label
+from cli.display.jobs import LIVE_STATES, by_urgency, job_label
 from cli.display.offers import device_cells
-from cli.display.text import Line, short, table_of
+from cli.display.text import Line, Lines, short, table_of, wrap_line
+from cli.selection import UNSUCCESSFUL
 from cli.top.details import JobPage, MachinePage
 from cli.top.history import ALL, History
-from cli.top.page import JOB_KEYS, NEXT_KEY, Page
-from cli.top.rows import JOBS, JOBS_MAX, MachineRows
+from cli.top.job_rows import JOBS, JOBS_MAX, recent_failures, summary
+from cli.top.page import HELP_KEY, JOB_KEYS, Page
+from cli.top.rows import MachineRows
 from cli.top.widgets import Graph, Pane, Table, as_text
 from cli.ui.readers import GridReader, Snapshot
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client
 
-FRAME_LINES: Final = 3
-"""The headline, the line about the row under the cursor, and the footer."""
+FRAME_LINES: Final = 4
+"""The headline, the two lines about the row under the cursor, and the footer."""
 TITLE_LINES: Final = 2
 GRAPH_LINES_LEAST: Final = 6
 DEVICES_SHARE: Final = 4
@@ -39,12 +42,15 @@ class Overview(Page):
     """The tables of jobs and machines, and below them the load and the events if there is room."""
 
     BINDINGS = [
-        NEXT_KEY,
+        # The footer has no room for this key in 80 columns. The help names it.
+        Binding("tab", "app.focus_next"),
         ("space", "mark", "mark"),
+        ("a", "mark_all", "all"),
         *JOB_KEYS,
         ("p", "pause", "pause"),
         ("p", "resume", "resume"),
         Binding("escape", "clear"),
+        HELP_KEY,
     ]
 
     def __init__(self) -> None:
@@ -74,9 +80,12 @@ class Overview(Page):
         status = snapshot.status
         rate = self._rate.update(status, time.monotonic())
         headline = overview.headline(status.peers, status.jobs, rate)
+        if failures := recent_failures(status.jobs):
+            # Only the newest failures are listed before the queue, so the others are counted here.
+            headline.append((f"   {len(failures):,} failed", "red"))
         if status.alone:
             headline = [(links.alone_warning(status.alone), "red")]
-        return snapshot, by_urgency(status.jobs), headline
+        return snapshot, by_urgency(status.jobs, overview.FAILED_FIRST_MOST), headline
 
     def show(self, result: tuple[Snapshot, list[JobRow], Line]) -> Line:
         was_paused = self._snapshot.paused
@@ -93,6 +102,9 @@ class Overview(Page):
         self.on_resize()
         if was_paused != self._snapshot.paused:
             self.refresh_bindings()
+        if sum(len(text) for text, _ in headline) > self.size.width:
+            # Narrower gaps leave room for the last counts.
+            return [(text.replace("   ", "  "), style) for text, style in headline]
         return headline
 
     def on_resize(self) -> None:
@@ -116,38 +128,53 @@ class Overview(Page):
         self._machines.styles.height = max(min(machine_lines, max(room // 2, room - job_lines)), 0)
 
     def on_table_moved(self) -> None:
-        """Describe the row under the cursor in a line of its own, since its cells may be cut."""
-        text = ""
+        """Describe the row under the cursor in two lines, since its cells may be cut."""
+        lines: Lines = []
         if self._machines.has_focus and (machine := self._machines.current):
-            text = self._machines.columns.words(machine)
+            lines = wrap_line([(self._machines.columns.words(machine), "")], self.size.width)
         elif job := self._jobs.current:
-            text = overview.joined(job.wait_reason or "", f"{job_label(job)} ({short(job.id)})")
-        self._current.update(as_text([[(text, "")]]), layout=False)
+            lines = [[(f"{job_label(job)} ({short(job.id)})", "")], [(summary(job), "")]]
+        self._current.update(as_text(lines), layout=False)
 
     def action_open(self) -> None:
         if self.focused is self._jobs and self._jobs.rows:
-            self.app.push_screen(JobPage(self._jobs.current))
+            self.app.push_screen(JobPage(self._jobs.current, lambda: self._snapshot))
         elif self.focused is self._machines and (machine := self._machines.current):
-            self.app.push_screen(MachinePage(machine, lambda: self._snapshot, self._history))
+            self.app.push_screen(
+                MachinePage(machine, lambda: self._snapshot, self._history, self.warning)
+            )
 
     def chosen_jobs(self) -> list[JobRow]:
-        marked = [job for job in self._jobs.rows if job.id in self._jobs.marked]
-        return marked or [*filter(None, [self._jobs.current])]
+        return self._jobs.marked_rows or [*filter(None, [self._jobs.current])]
+
+    def applicable(self, verb: str, jobs: Sequence[JobRow]) -> Sequence[JobRow]:
+        """Narrow several marked jobs down, so that marking a whole sweep repeats no work."""
+        if len(jobs) == 1:
+            return jobs
+        if verb == "cancel":
+            return [job for job in jobs if job.state in LIVE_STATES]
+        retried_ids = {job.reuses for job in self._snapshot.status.jobs}
+        return [job for job in jobs if job.state in UNSUCCESSFUL and job.id not in retried_ids]
 
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
         """Tell Textual which keys apply now. The footer shows only those."""
         if action in ("pause", "resume"):
             return self._snapshot.paused == (action == "resume")
-        return self.focused is self._jobs or action not in ("confirm", "mark")
+        return self.focused is self._jobs or action not in ("confirm", "mark", "mark_all")
 
     def action_mark(self) -> None:
         if job := self._jobs.current:
             self._jobs.marked ^= {job.id}
             self._jobs.action_move(1)
 
+    def action_mark_all(self) -> None:
+        """Mark all jobs that match the filter, or unmark them if they are all marked."""
+        listed: set[object] = {job.id for job in self._jobs.rows}
+        marked = self._jobs.marked
+        self._jobs.mark(marked - listed if listed <= marked else marked | listed)
+
     def action_clear(self) -> None:
-        self._jobs.marked.clear()
-        self._jobs.refresh()
+        self._jobs.mark(set())
 
     def action_pause(self) -> None:
         self.run_command("pause")

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import subprocess
 import threading
+import time
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
@@ -19,40 +20,27 @@ from typing import Any, Final
 from textual import work
 from textual.app import ComposeResult
 from textual.binding import Binding
-from textual.screen import ModalScreen, Screen
+from textual.screen import Screen
 from textual.widgets import Static
 
-from cli.display.jobs import job_label
-from cli.display.text import Line, clean, listed, short
+from cli.display.text import Line, clean
 from cli.options import connect
 from cli.peer_process.spawn import GRID_PROGRAM
+from cli.top.dialogs import Confirmation, Help
 from cli.top.widgets import Footer, Table, as_text
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.control_client import Client, ControlError
+from grid.ipc.phrases import format_duration
 
 INTERVAL_S: Final = 2.0
+STALE_S: Final = 8.0
+"""The age at which a screen's data is called old. A healthy peer may take several seconds, while it
+waits for a machine that has just gone away.
+"""
 ERROR_SHOWN_S: Final = 20.0
 MESSAGE_LINES_MAX: Final = 8
 JOB_KEYS: Final = [("c", "confirm('cancel')", "cancel"), ("r", "confirm('retry', '-d')", "retry")]
-NEXT_KEY: Final = Binding("tab", "app.focus_next", "next")
-
-
-class Confirmation(ModalScreen[bool]):
-    """Asks a question, to which only the key y answers yes."""
-
-    BINDINGS = [
-        ("y", "dismiss(True)", "yes"),
-        ("n", "dismiss(False)", "no"),
-        Binding("escape,q,enter", "dismiss(False)"),
-    ]
-
-    def __init__(self, question: str) -> None:
-        super().__init__()
-        self._question = question
-
-    def compose(self) -> ComposeResult:
-        yield Static(as_text([[(self._question, "bold"), (" (y/n)", "")]]))
-        yield Footer()
+HELP_KEY: Final = Binding("question_mark", "help", "help", key_display="?")
 
 
 class Page(Screen[None]):
@@ -62,10 +50,16 @@ class Page(Screen[None]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._headline = Static("asking this machine's peer", id="headline")
+        self._headline = Static(id="headline")
         self._due = threading.Event()
         """Set this to wake the polling thread before its interval is over."""
         self._is_open = True
+        self._title: Line = [("asking this machine's peer", "")]
+        self._shown_line: Line = []
+        self._problem = ""
+        """The reason why the latest `read` failed, or "" if it succeeded."""
+        self._read_s = time.time()
+        """The time of the data. The monotonic clock would miss a suspension of this machine."""
 
     def parts(self) -> ComposeResult:
         """Yield the widgets between the headline and the footer."""
@@ -85,6 +79,10 @@ class Page(Screen[None]):
         """Return the jobs to which `JOB_KEYS` apply."""
         return ()
 
+    def applicable(self, verb: str, jobs: Sequence[JobRow]) -> Sequence[JobRow]:
+        """Return those of the chosen jobs for which the command `verb` has something to do."""
+        return jobs
+
     def compose(self) -> ComposeResult:
         yield self._headline
         yield from self.parts()
@@ -96,6 +94,9 @@ class Page(Screen[None]):
         # This is a daemon thread and not one of Textual's workers. Textual waits for those at exit,
         # so a peer that doesn't answer would delay it.
         threading.Thread(target=self._poll, daemon=True).start()
+        # A peer that hangs raises no error for a long time, so only a timer can notice it.
+        self.set_interval(1, self._show_headline)
+        self._show_headline()
 
     def on_unmount(self) -> None:
         self._is_open = False
@@ -117,26 +118,53 @@ class Page(Screen[None]):
     def _arrived(self, result: Any) -> None:
         """Display the result of `read`, or the exception that it raised."""
         if isinstance(result, ControlError):
-            line = [(f"not up to date: {result.message}; {result.hint}".rstrip("; "), "red")]
+            self._problem = f"{result.message}; {result.hint}".rstrip("; ")
         elif isinstance(result, Exception):
-            line = [(f"not up to date: {result!r}; if this lasts, report it as a bug", "red")]
+            self._problem = f"{result!r}; if this lasts, report it as a bug"
         else:
-            line = self.show(result)
-        self._headline.update(as_text([line]), layout=False)
+            self._problem, self._read_s = "", time.time()
+            self._title = self.show(result)
+        self._show_headline()
+
+    def warning(self) -> str:
+        """Return a line that says how old the screen's data is and why, or "" if it is current."""
+        age_s = time.time() - self._read_s
+        if not self._problem and age_s < STALE_S:
+            return ""
+        why = self._problem or "waiting for this machine's peer to answer"
+        return f"not up to date ({format_duration(int(age_s))} old): {why}"
+
+    def _show_headline(self) -> None:
+        warning = self.warning()
+        line = [(warning, "bold red")] if warning else self._title
+        if line == self._shown_line:
+            return
+        self._shown_line = line
+        text = as_text([line])
+        # A new layout takes time, and only a headline that wraps or has wrapped needs one.
+        wraps = text.cell_len > self.size.width or self._headline.size.height > 1
+        self._headline.update(text, layout=wraps)
+        self.set_class(bool(warning), "stale")
 
     # ---- commands ----
 
-    def action_confirm(self, *command: str) -> None:
+    def action_help(self) -> None:
+        self.app.push_screen(Help())
+
+    def action_confirm(self, verb: str, *options: str) -> None:
         """Run a command on the jobs that are chosen now, once the user has agreed."""
-        if jobs := self.chosen_jobs():
-            names = listed([f"{job_label(job)} ({short(job.id)})" for job in jobs])
-            words = [*command, *(job.id for job in jobs)]
-            question = Confirmation(f"{command[0].capitalize()} {names}?")
+        if chosen := self.chosen_jobs():
+            jobs = self.applicable(verb, chosen)
+            if not jobs:
+                self.notify(f"There is nothing to {verb} in the marked jobs.")
+                return
+            words = [verb, *options, *(job.id for job in jobs)]
+            question = Confirmation(verb, jobs, len(chosen) - len(jobs))
             self.app.push_screen(question, partial(self._answered, words))
 
     def _answered(self, words: list[str], is_yes: bool | None) -> None:
         if is_yes:
-            self.query_one(Table).marked.clear()
+            self.query_one(Table).mark(set())
             self.run_command(*words)
 
     @work(thread=True)

@@ -1,4 +1,4 @@
-"""Defines the columns of the tables in `grid top`, in the words of `grid status`.
+"""Defines the columns for tasks and machines in `grid top`, in the words of `grid status`.
 
 A grid may have 10,000 jobs, so cells are made only for the rows on the screen. Sorting and
 filtering use the rows' own values.
@@ -6,24 +6,26 @@ filtering use the rows' own values.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from cli.commands.watching.tasks import task_cells, task_summary
 from cli.display import offers, overview
-from cli.display.jobs import drop_common_arguments, job_cells, owner_of, state_word
+from cli.display.jobs import drop_common_arguments, job_label, owner_of
 from cli.display.text import WIDE, Cells, fit, short, without
 from cli.records import TaskRun
 from cli.top.history import History
 from cli.ui.readers import Snapshot
-from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.machines import Machine
 from grid.ipc.phrases import format_size
 
-JOBS_MAX: Final = 10_000
-"""The most jobs that the view lists."""
+COMPARED_MAX: Final = 100
+"""The number of queued jobs with which the running ones are compared, to shorten their
+arguments.
+"""
 HISTORY_SHARE: Final = 10
 """The width of a machine's graph is the screen's width divided by this number."""
 
@@ -31,40 +33,13 @@ HISTORY_SHARE: Final = 10
 class Columns(NamedTuple):
     """The way in which a table shows, searches and sorts one kind of row."""
 
-    cells: Callable[[Any, int], Cells]
-    """Returns a row's cells for a screen of the given width."""
+    cells: Callable[[Sequence[Any], int], list[Cells]]
+    """Returns the visible rows' cells for a screen of the given width."""
     words: Callable[[Any], str]
     """Returns the text in which the filter searches."""
     sort_keys: dict[str, Callable[[Any], Any]]
     """The columns that can be sorted, by their titles."""
     identity: Callable[[Any], object] = attrgetter("id")
-    shorten: Callable[[list[Any]], list[Any]] = list
-    """Leaves out what the visible rows have in common."""
-
-
-def _job_cells(job: JobRow, width: int) -> Cells:
-    cells = job_cells(job, short(job.id), width)
-    # The column with the empty title is the progress bar.
-    return without(cells, ("id", "", "submitted") if width < WIDE else ())
-
-
-def _job_words(job: JobRow) -> str:
-    names = job.name, job.arguments, job.id[:8], job.owner_label, *(job.machines or ())
-    return " ".join(filter(None, (*names, state_word(job), job.state)))
-
-
-JOBS: Final = Columns(
-    _job_cells,
-    _job_words,
-    {
-        "job": lambda job: (job.name, len(job.arguments or ""), job.arguments or ""),
-        "state": state_word,
-        "done": lambda job: -job.done / (job.total or 1),
-        "by": lambda job: job.owner_label or "",
-        "submitted": lambda job: -job.submitted_s,
-    },
-    shorten=drop_common_arguments,
-)
 
 
 def _task_cells(task: TaskRun, width: int) -> Cells:
@@ -75,7 +50,7 @@ def _task_cells(task: TaskRun, width: int) -> Cells:
 
 
 TASKS: Final = Columns(
-    _task_cells,
+    lambda tasks, width: [_task_cells(task, width) for task in tasks],
     lambda task: f"{task.state} {task.machine} {task.function}{task.arguments} {task.error}",
     {
         "task": attrgetter("key"),
@@ -94,7 +69,12 @@ class MachineRows:
         self._history = history
         status = snapshot.status
         self._running = [job for job in status.jobs if job.state == "running"]
-        self._job_names = {job.id: job.name for job in self._running}
+        queued = [job for job in status.jobs if job.state == "pending"]
+        name_counts = Counter(job.name for job in status.jobs)
+        self._job_names = {
+            job.id: job_label(job) if name_counts[job.name] > 1 else job.name
+            for job in drop_common_arguments(self._running + queued[:COMPARED_MAX])
+        }
         offered = offers.columns(status.peers, models=False, chars_max=overview.OFFER_CHARS_MAX)
         ids = [peer.id for peer in status.peers]
         self._device_cells = dict(zip(ids, offered.get("gpus", ()), strict=False))
@@ -102,7 +82,11 @@ class MachineRows:
 
     def columns(self) -> Columns:
         keys = {title: partial(self._largest_first, title) for title in _FIGURES}
-        return Columns(self._cells, self.words, {"machine": attrgetter("name"), **keys})
+        return Columns(
+            lambda peers, width: [self.cells(peer, width) for peer in peers],
+            self.words,
+            {"machine": attrgetter("name"), **keys},
+        )
 
     def words(self, peer: Machine) -> str:
         """Describe a machine in one line, with the whole reason why it is idle or gone."""
@@ -111,10 +95,15 @@ class MachineRows:
         return overview.joined(peer.name, note, self._work(peer), owner_of(peer), tags)
 
     def _work(self, peer: Machine) -> str:
+        if overview.is_away(peer):
+            return ""
         load = self._snapshot.loads.get(peer.id)
+        running_ids = {job.id for job in self._running}
+        runs = [*load.runs] if load else []
+        only_leads = [job for job in peer.leads if job not in runs]
         parts = []
-        for verb, jobs in ("runs", load.runs if load else ()), ("leads", peer.leads):
-            if names := {self._job_names[job] for job in jobs if job in self._job_names}:
+        for verb, jobs in ("runs", runs), ("leads", only_leads):
+            if names := {self._job_names[job] for job in jobs if job in running_ids}:
                 parts.append(f"{verb} {', '.join(sorted(names))}")
         return overview.joined(*parts)
 
@@ -124,7 +113,7 @@ class MachineRows:
         "grid" and "owner" are the shares of its processors that the grid and other programs use.
         """
         load = self._snapshot.loads.get(peer.id)
-        if load is None or peer.state == "gone":
+        if load is None or peer.state == "gone" or overview.is_away(peer):
             return {}
         figures = {
             "memory": load.memory_used / (load.memory_total or 1),
@@ -139,7 +128,8 @@ class MachineRows:
     def _largest_first(self, title: str, peer: Machine) -> float:
         return -self._figures(peer).get(title, -1)
 
-    def _cells(self, peer: Machine, width: int) -> Cells:
+    def cells(self, peer: Machine, width: int) -> Cells:
+        """Return a machine's cells for a screen of the given width."""
         is_this = peer.id == self._snapshot.status.me
         name = fit(peer.name or short(peer.id), width // 6) + (" (this)" if is_this else "")
         cells: Cells = {"machine": name, "cores": overview.cores_of(peer)}

@@ -99,7 +99,7 @@ class Table(Widget, can_focus=True):
 
     BINDINGS = [
         ("enter", "screen.open", "open"),
-        ("s", "next_sort", "sort"),
+        Binding("s", "next_sort"),
         # This entry only lists the key in the footer. The app passes each key to `edit_filter`
         # before it looks at the bindings, and "/" is handled there.
         Binding("slash", "move(0)", "filter", key_display="/"),
@@ -140,6 +140,16 @@ class Table(Widget, can_focus=True):
         return self.rows[self._cursor] if self.rows else None
 
     @property
+    def marked_rows(self) -> list[Any]:
+        """The marked rows that match the filter."""
+        return [row for row in self.rows if self.columns.identity(row) in self.marked]
+
+    def mark(self, identities: set[object]) -> None:
+        """Mark the rows with these identities, and no others."""
+        self.marked = identities
+        self.action_move(0)
+
+    @property
     def _room(self) -> int:
         """The number of rows that fit below the titles."""
         return max(self.size.height - 1, 1)
@@ -171,6 +181,8 @@ class Table(Widget, can_focus=True):
         """Move the cursor by `rows`, and redraw. A move by 0 just brings the table up to date."""
         self._cursor = max(min(self._cursor + rows, len(self.rows) - 1), 0)
         title = f"{self.id} {self._cursor + bool(self.rows):,}/{len(self.rows):,}"
+        if self.marked:
+            title += f", {len(self.marked_rows):,} marked"
         if self._sort:
             title += f", sorted by {self._sort!r}"
         if self._is_reversed:
@@ -259,8 +271,7 @@ class Table(Widget, can_focus=True):
         top = min(self._top, self._cursor, len(self.rows) - room)
         self._top = max(top, self._cursor - room + 1, 0)
         visible_rows = self.rows[self._top : self._top + room]
-        cells = [self.columns.cells(row, width) for row in self.columns.shorten(visible_rows)]
-        self._titles, *body = table_of(cells, width - 1)
+        self._titles, *body = table_of(self.columns.cells(visible_rows, width), width - 1)
         lines = [[(" ", ""), *self._titles]]
         for row, line in zip(visible_rows, body, strict=True):
             line.insert(0, ("*" if self.columns.identity(row) in self.marked else " ", "bold"))

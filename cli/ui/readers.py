@@ -91,6 +91,7 @@ class GridReader:
             if self._is_expired:
                 self._is_expired = False
                 self._status_s = self._listed_s = -math.inf
+                self._status = Status("", "")
             now_s = time.monotonic()
             max_age_s = STATUS_S + STATUS_S_PER_MACHINE * len(self._status.peers)
             previous_rows = self._jobs.copy()
@@ -109,7 +110,7 @@ class GridReader:
                 or pulse.peers.keys() != previous_pulse.peers.keys()
             )
             if machines_changed or now_s >= self._status_s + max_age_s:
-                self._status = client.ask(Status, "status", without_jobs=True)
+                self._read_machines(client, pulse)
                 self._status_s = now_s
             self._pulse = pulse
             if self._has_whole_queue:
@@ -130,12 +131,30 @@ class GridReader:
             )
             return Snapshot(status, pulse.loads, pulse.paused)
 
+    def _read_machines(self, client: Client, pulse: Pulse) -> None:
+        """Fetch the machines, and keep as silent those that have dropped out of the list.
+
+        The peer's list lacks a machine that has stopped answering but doesn't count as gone yet.
+        """
+        status = client.ask(Status, "status", without_jobs=True)
+        accounted_for = {*pulse.gone, *(each.id for each in status.peers)}
+        missing = [
+            Machine(each.id, each.name, each.address, state="silent")
+            for each in self._status.peers
+            if each.id not in accounted_for and each.state != "gone"
+        ]
+        self._status = replace(status, peers=status.peers + missing)
+
     def _read_jobs(self, client: Client) -> None:
         # The reply (`stream.result`) has the usual list. With `older`, the peer first streams its
         # older ended jobs in batches, because they may not fit into one reply.
         stream = client.stream("jobs", older=self._jobs_max > JOBS_LISTED_MAX)
         older_rows = [row for _, batch, _ in stream for row in batch["jobs"]]
         rows = job_rows(stream.result + older_rows)
+        # Only a pulse says what a job holds, and one pulse may not cover all running jobs.
+        for row in rows:
+            if row.state == RUNNING and row.id in self._jobs:
+                row.held = self._jobs[row.id].held
         self._jobs = {row.id: row for row in rows}
         # `place` is a queued job's position among its owner's, from 1, and is unset for other jobs.
         # Another machine's list may lack the front of a queue of thousands. A place above the
@@ -186,7 +205,7 @@ class GridReader:
 
 def _updated(machine: Machine, change: MachineChange | None) -> Machine:
     """Return a machine's row with the known values of `change`."""
-    if change is None or machine.state == "gone":
+    if change is None or machine.state in ("gone", "silent"):
         return machine
     new_values = {key: value for key, value in asdict(change).items() if value is not None}
     return replace(machine, **new_values)

@@ -468,7 +468,7 @@ def test_machine_that_left_is_not_shown_as_lost() -> None:
         peers=[machine(1, state="gone", gone_s=60.0, left=left) for left in (True, False)]
     )
     notes = [line[-1][0] for line in plain_machines(status)[1:]]
-    assert [note.split()[0] for note in notes] == ["left", "gone"]
+    assert [note.split()[0] for note in notes] == ["left", "away"]
 
 
 def test_resting_machine_shows_the_cores_of_the_tasks_that_it_lets_finish() -> None:

@@ -177,6 +177,10 @@ class Inventory:
                 occupancies[peer] = replace(occupancy, holders=tuple(holders))
         return occupancies
 
+    def is_silent(self, peer: PeerId) -> bool:
+        """Return True if a machine has stopped answering, so that `survey` has its old answer."""
+        return self._occupancies.is_silent(peer)
+
     async def machines(
         self, run: JobRun | HostedJob, for_progress: bool, runs: Callable[[PeerId, JobSpec], bool]
     ) -> Machines:

@@ -28,6 +28,8 @@ RETRY_S: Final = 5.0
 """The shortest pause before a machine that failed to answer is asked again."""
 UPDATE_S: Final = 0.5
 """Callers wait this long for an answer that only replaces an older one."""
+OVERDUE_S: Final = 2.0
+"""A machine counts as silent once a question has been open for this long, as in `grid status`."""
 
 
 @dataclass
@@ -68,6 +70,13 @@ class Poll(Generic[T]):
     def answered_s(self, peer: PeerId) -> float:
         """Return the time on trio's clock at which the answer that `get` returns arrived."""
         return self._entries[peer].answered_s
+
+    def is_silent(self, peer: PeerId) -> bool:
+        """Return True if a machine's latest question has failed or is overdue."""
+        if (entry := self._entries.get(peer)) is None:
+            return False
+        is_overdue = entry.done is not None and trio.current_time() - entry.asked_s > OVERDUE_S
+        return is_overdue or entry.has_failed
 
     async def refresh(self, peers: Collection[PeerId], age_s: float, first_s: float) -> None:
         """Ask those of `peers` whose answer is older than `age_s`, and forget all other machines.

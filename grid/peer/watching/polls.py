@@ -15,9 +15,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 import trio
-from msgspec.structs import asdict
+from msgspec import UNSET
+from msgspec.structs import asdict, replace
 
-from grid.ipc.answers.jobs import JobRow
+from grid.ipc.answers.jobs import Held, JobRow
 from grid.ipc.answers.watching import MachineLoad, Pulse, Tail
 from grid.ipc.control_client import ControlError
 from grid.peer.control import job_in
@@ -25,6 +26,7 @@ from grid.peer.jobs.queries import recently_live
 from grid.peer.members.inventory import Inventory, change_of
 from grid.protocol import answers, features
 from grid.protocol.job import RUNNING, JobId
+from grid.protocol.occupancy import Holder
 from grid.scheduler.summary import summary
 from grid.storage.job_output import CHUNK_BYTES_MAX
 
@@ -85,9 +87,12 @@ class Polls:
             occupancies = await self.inventory.survey(REQUESTS_PER_S)
         loads = {}
         changes = {}
+        holders: list[Holder] = []
         for peer, occupancy in occupancies.items():
-            if occupancy is None:
+            # The last figures of a suspended machine must not pass for current ones.
+            if occupancy is None or self.inventory.is_silent(peer):
                 continue
+            holders += occupancy.holders
             # `change_of` picks the parts of the machine's row in `grid status` that change quickly.
             changes[peer.hex()] = change_of(occupancy)
             if occupancy.load:
@@ -96,6 +101,8 @@ class Polls:
                     slots_by_job[holder.job.hex()] += holder.slots
                 # The unary plus drops the jobs with no slots.
                 loads[peer.hex()] = MachineLoad(**asdict(occupancy.load), runs=dict(+slots_by_job))
+        held = held_by_job(holders)
+        rows = [replace(row, held=held.get(row.id, UNSET)) for row in rows]
         return Pulse(loads, changes, rows, self.is_paused(), sorted(gone_peers))
 
     def _due(self, unfinished: list[str], newest_s: float) -> dict[PeerId, list[JobId]]:
@@ -161,6 +168,18 @@ class Polls:
         offset = max(length - size, client_offset if client_offset <= length else 0)
         data = await read(offset) if offset < length else b""
         return Tail(offset, data[: length - offset])
+
+
+def held_by_job(holders: Iterable[Holder]) -> dict[str, Held]:
+    """Add up the machines' reports by the jobs' ids, without the jobs that only wait."""
+    totals: dict[str, Held] = {}
+    for holder in holders:
+        if holder.slots or holder.gpus:
+            total = totals.setdefault(holder.job.hex(), Held())
+            total.slots += holder.slots
+            total.gpus += holder.gpus
+            total.memory_bytes += holder.memory_bytes
+    return totals
 
 
 async def length_of(read: Callable[[int], Awaitable[bytes]], guess: int) -> int:

@@ -6,7 +6,7 @@ import time
 
 from cli.top import app, overview, page
 from cli.ui.readers import Snapshot
-from grid.ipc.answers.jobs import JobRow
+from grid.ipc.answers.jobs import Held, JobRow
 from grid.ipc.answers.machines import Machine, SlotUse
 from grid.ipc.answers.status import Status
 from grid.ipc.answers.watching import MachineLoad
@@ -15,17 +15,17 @@ HOSTILE = "[b]\x1b]0;title\x07é[/x]"
 FIRST_JOBS = [
     {"name": HOSTILE, "state": "failed"},
     {"state": "pending", "phase": "awaiting-machine", "wait_reason": "no machine has a GPU"},
-    {"state": "running", "done": 10, "left_s": 90.0},
+    {"state": "running", "done": 10, "left_s": 90.0, "held": Held(32)},
     {"state": "pending", "phase": "queued", "place": 1},
     {"state": "pending", "phase": "queued", "place": 2},
 ]
 
 
-def command(machines, jobs):
-    return [sys.executable, "-m", __name__, str(machines), str(jobs)]
+def command(machines, jobs, failures=0):
+    return [sys.executable, "-m", __name__, str(machines), str(jobs), str(failures)]
 
 
-def snapshot(machines, jobs):
+def snapshot(machines, jobs, failures):
     """Return a grid in which ws1 has an earlier release, and the urgent jobs are the oldest."""
     rows = []
     for n in range(jobs):
@@ -35,6 +35,8 @@ def snapshot(machines, jobs):
         rows.append(
             JobRow(id=f"{n:08}" * 8, leader="", submitted_s=time.time() - jobs + n, **fields)
         )
+    for row in rows[jobs - failures :]:
+        row.state = "failed"
     peers = [
         Machine(f"{n:040}", f"ws{n}", state="alive", slots=SlotUse(8, 4)) for n in range(machines)
     ]

@@ -9,7 +9,7 @@ from msgspec import UNSET
 from cli.commands.watching import machine_status
 from cli.ui import readers
 from cli.ui.readers import GridReader
-from grid.ipc.answers.jobs import JobRow
+from grid.ipc.answers.jobs import Held, JobRow
 from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.status import Status
 from grid.ipc.answers.watching import Pulse
@@ -62,6 +62,29 @@ def test_places_stay_if_the_front_of_the_queue_is_not_listed():
     assert GridReader().snapshot(FakeClient(row(1, place=3_000))).status.jobs[0].place == 3_000
     client = FakeClient(row(1, place=1, owner="ann"), row(2, place=2, owner="bob"))
     assert [each.place for each in GridReader().snapshot(client).status.jobs] == [2, 1]
+
+
+def test_a_job_keeps_its_resources_until_a_pulse_covers_it_again():
+    client, reader = FakeClient(row(1, "running")), GridReader()
+    client.changes = [row(1, "running", held=Held(4))]
+    reader.snapshot(client)
+    client.changes = []
+    reader.expire()
+    assert reader.snapshot(client).status.jobs[0].held == Held(4)
+
+
+def test_a_machine_that_drops_out_of_the_list_is_silent_until_it_is_gone(monkeypatch):
+    monkeypatch.setattr(readers, "STATUS_S", -1)
+    client, reader = FakeClient(), GridReader()
+
+    def states(peers, gone=()):
+        pulse = Pulse({}, {}, [], paused=False, gone=[*gone])
+        client.ask = MagicMock(side_effect=[pulse, Status("", "", peers)])
+        return [each.state for each in reader.snapshot(client).status.peers]
+
+    assert states([Machine("ab", "attic", state="alive")]) == ["alive"]
+    assert states([]) == states([]) == ["silent"]
+    assert states([], gone=["ab"]) == []
 
 
 def test_a_peer_without_pulse_gives_its_jobs():

@@ -1,6 +1,7 @@
 """Drives `grid top` with keys and the mouse in a terminal, on a made-up grid and on real peers."""
 
 import re
+import signal
 import subprocess
 import sys
 
@@ -25,18 +26,21 @@ def view():
 
 @pytest.mark.smoke
 def test_urgent_jobs_and_all_machines_fit_a_small_screen(view):
-    view.see(
-        r"failed.*\n.*stuck +ada +no machine has a GPU\n.*1m 30s left.*\n.*#1.*\n.*#2.*\n.*seed 29"
-    )
-    view.see(r"ws0 \(this\) +4/8 +50% +25% +12% +▆+ +runs fit.py\n ws1 +4/8 {14,}50%")
+    view.see(r"failed.*\n.*stuck +no machine has.*\n.*1m 30s left +32\n.*#1.*\n.*#2.*\n.*seed 29")
+    view.see(r"ws0 \(this\) +4/8 +50% +25% +12% +▆+ +runs fit.py …--seed 2\n ws1 +4/8 {14,}50%")
     view.see("enter open .* q quit")
     assert {cell.fg for cell in view.screen.buffer[23].values()} == {"blue", "default"}
     view.resize(160, 50)
-    view.see(r"seed 9 (.*\n)+.*64.0 GiB +2.0 KiB(.*\n)+.*processor load")
+    view.see(r"seed 10 (.*\n)+.*64.0 GiB +2.0 KiB(.*\n)+.*processor load")
     view.resize(12, 3)
     view.press(END)
     view.resize(80, 24)
     view.see("jobs 30/30")
+
+
+def test_many_failures_leave_the_queue_on_the_screen():
+    with Window(simulated_top.command(8, 30, failures=20)) as view:
+        view.see(r"21 failed\n(.*\n)+.*queued #2")
 
 
 def test_keys_sort_filter_and_open(view):
@@ -46,7 +50,7 @@ def test_keys_sort_filter_and_open(view):
     view.press("/[/nothing]", r"jobs 0/0, filter: \[/nothing]")
     view.press(ESCAPE, "jobs 1/30")
     view.press(TAB + "sS", r"sorted by 'machine'.*\n.*\n ws7")
-    view.press(ENTER, r"runs +fit.py \(00000002\) on 4 slots")
+    view.press(ENTER, r"runs +fit.py --data .* --seed 2 \(00000002\)\s+on 4\s+slots")
     view.press(f"{LEFT}{ENTER}{ENTER}{LEFT}j{TAB}j", r"jobs 2/30(.*\n)+.*machines 2/8")
 
 
@@ -62,9 +66,23 @@ def test_mouse_sorts_selects_and_scrolls(view):
 def test_only_a_confirmed_action_runs_and_only_on_the_chosen_jobs(view):
     view.press("r", r"Retry \[b]é\[/x]")
     view.press("n", "enter open")
-    view.press("jjj  c", "Cancel fit.py")
+    view.press("jjj  c", r"Cancel 2 jobs(.*\n)+.*--seed 3 +00000003 .*\n.*--seed 4 +00000004")
     view.press("y", "cancel 00000003 00000004")
     assert b"retry -d" not in view.written
+
+
+def test_a_command_on_all_jobs_takes_those_to_which_it_applies(view):
+    view.press("a", "30 marked")
+    view.press("c", r"Cancel 4 jobs(.*\n)+.*nothing to cancel in 26 other marked jobs")
+    view.press("nr", r"Retry \[b](.*\n)+.*nothing to retry in 29 other")
+    view.press("na", "jobs 1/30 ")
+    view.press(f"/queued{ENTER}ar", "nothing to retry in the marked jobs")
+    view.press("cy", "cancel 00000003 00000004 +│")
+
+
+def test_the_help_fits_a_small_screen(view):
+    view.press("?", r"^up down(.*\n)+^a +Mark all(.*\n)+^away ")
+    view.press("q", r"a all .* \? help q quit")
 
 
 def test_names_stay_text_without_colours_in_an_ascii_locale():
@@ -123,9 +141,33 @@ def test_a_lab_is_run_from_the_view(tmp_path):
             view.press("p", "p resume")
             view.press("p", "p pause")
             attic.kill()
-            view.see("attic .*(gone|does not answer)")
+            view.see("attic .*away")
             desk.stop()
-            view.see("not up to date: .*peer isn't running")
+            view.see(r"not up to date \(.* old\): .*peer isn't\s+running")
             desk.start()
             view.see(r"\A\d machines? ")
             assert view.quit() == 0
+
+
+@pytest.mark.clocks("failures")
+def test_a_sweep_is_watched_while_machines_are_suspended(tmp_path):
+    with Grid(tmp_path) as grid:
+        desk = grid.home("desk").start(slots=2)
+        script = desk.script("import time; time.sleep(3600)", "train.py")
+        for seed in "12":
+            desk("submit", "-d", "--memory", "200M", script, "--epochs", "9", "--seed", seed)
+        attic = grid.home("attic").start(desk.invite)
+        with Window([*PROGRAM, "top"], desk.environment()) as view:
+            view.see(r"train.py …--seed 1 +running +\d[\dms ]+ 1 +200 MiB")
+            view.see("attic .*%")
+            attic.process.send_signal(signal.SIGSTOP)
+            view.see(r"\A1 machine +1 away(.*\n)+ attic +away")
+            attic.process.send_signal(signal.SIGCONT)
+            view.see(r"\A2 machines(.*\n)+ attic .*%")
+
+            view.press(TAB + ENTER, "is alive")
+            desk.process.send_signal(signal.SIGSTOP)
+            view.see(r"\Anot up to date \(.* old\)(.*\n)+.*is alive")
+            view.press(LEFT, r"\Anot up to date(.*\n)+.*jobs 1/2")
+            desk.process.send_signal(signal.SIGCONT)
+            view.see(r"\A\d machines? ")

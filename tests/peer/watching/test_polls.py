@@ -4,12 +4,13 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from grid.ipc.answers.jobs import Held
 from grid.packing.submission import arguments_text
 from grid.peer.watching import polls
 from grid.peer.watching.load import LoadMeter
 from grid.peer.watching.polls import length_of
 from grid.platform.resources import Counters
-from grid.protocol.occupancy import Load
+from grid.protocol.occupancy import Holder, Load
 from grid.storage.job_output import CHUNK_BYTES_MAX
 from grid.transport.meter import Traffic
 from simulations.scenario import Size
@@ -50,6 +51,15 @@ async def test_no_load_is_an_average_over_a_long_silence(autojump_clock):
     assert meter.read() == Load(0.75, 2, 8, 0, 0, grid_cpu=0.25, disk_free=77)
 
 
+def test_a_job_holds_the_sum_of_what_its_machines_report():
+    holders = [
+        Holder(b"ada", b"\1", slots=2, memory_bytes=100, gpus=0.5),
+        Holder(b"ada", b"\1", slots=4, memory_bytes=200, gpus=1),
+        Holder(b"ada", b"\2", queued=7),
+    ]
+    assert polls.held_by_job(holders) == {"01": Held(6, 1.5, 300)}
+
+
 def test_long_arguments_keep_both_ends():
     text = arguments_text(["a\udcff", *map(str, range(10_000))], {})
     assert (text[:8], text[-9:], len(text)) == ("'a?' 0 1", "9998 9999", 243)
@@ -74,6 +84,8 @@ def test_lists_explain_a_sleeping_queue_and_pulses_take_turns(monkeypatch):
                 ]
             for turn in (0, 1):
                 pulse = await host.ask("pulse", {"unfinished": ids[turn:] + ids[:turn]})
+                held = pulse["jobs"][0].pop("held", None)
+                assert held == (None if turn else {"slots": 1, "gpus": 0, "memory_bytes": 0})
                 assert pulse["jobs"] == [rows[turn]]
         assert world.held(hosts[0], 12).dormant.term == term
 
