@@ -26,6 +26,7 @@ from typing import Any, Final, TypeAlias
 from grid.api.cache_names import is_cache_name
 from grid.api.settings import addresses, contents, copies, diffs
 from grid.api.settings.addresses import Address
+from grid.api.settings.advice import use_setup
 from grid.api.settings.change_groups import value_named
 from grid.api.settings.contents import Contents, Kept
 from grid.api.settings.diffs import Values
@@ -249,8 +250,8 @@ class AppliedChanges:
         elif source.changed:
             self._warn(
                 f"tasks see {_names(source.diff.changed)} as imported, because the script's "
-                f"changes can't be loaded in a worker ({errors[0]}). If tasks need them, make "
-                "them in a function passed to grid.setup"
+                f"changes can't be loaded in a worker ({errors[0]}). "
+                + use_setup("If tasks need them, make them")
             )
         return True
 
@@ -287,7 +288,7 @@ class AppliedChanges:
             self._warn(
                 f"tasks may see another {_names(source.diff.changed)} than the script, because "
                 f"a worker's import gives {_names(differing)} other contents, and no copy can "
-                "take its place. If that matters, assign it in a function passed to grid.setup"
+                f"take its place. {use_setup('If that matters, assign it')}"
             )
 
     def _is_exact(self, diff: Diff) -> bool:

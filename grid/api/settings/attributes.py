@@ -33,6 +33,7 @@ from grid.api.errors import tell
 from grid.api.pickling.definitions import SCALARS, nested
 from grid.api.pickling.module_origin import is_installed
 from grid.api.pickling.pickler import can_send
+from grid.api.settings.advice import use_setup
 from grid.api.settings.assignments import ANY_NAME, Target, assigned
 from grid.api.settings.modules import MODULES
 from grid.api.settings.standard import Setting
@@ -136,7 +137,7 @@ def warn_about_unsent(task_codes: list[types.CodeType]) -> None:
         if not isinstance(value, SIMPLE):
             _tell_once(
                 f"warning: tasks don't see the {type(value).__name__} that the script assigns to "
-                f"{'.'.join(path)}. If they need it, assign it in a function passed to grid.setup"
+                f"{'.'.join(path)}. {use_setup('If they need it, assign it')}"
             )
 
 

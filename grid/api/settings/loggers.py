@@ -27,6 +27,7 @@ from grid.api.call_types import Reduced
 from grid.api.errors import tell, warn
 from grid.api.pickling import paths
 from grid.api.pickling.pickler import cloud_dumps
+from grid.api.settings.advice import use_setup
 
 Logging = tuple[int, bool, Mapping[str, tuple[Any, ...]]]
 """A logging configuration, which consists of three parts:
@@ -132,8 +133,7 @@ def _pack_handler(handler: logging.Handler) -> _Packed | None:
             "which can't be sent to workers"
         )
         warn(
-            f"{warning}: {error}. "
-            "If tasks need the handler, add it in a function passed to grid.setup",
+            f"{warning}: {error}. {use_setup('If tasks need the handler, add it')}",
             about=warning,
         )
         return None
@@ -161,8 +161,7 @@ def _load_handler(name: str, data: bytes) -> logging.Handler:
     except Exception as error:
         return _Missing(
             f"the tasks' log records won't reach the logging handler {name}, "
-            f"which can't be loaded: {error}. "
-            "If tasks need the handler, add it in a function passed to grid.setup"
+            f"which can't be loaded: {error}. {use_setup('If tasks need the handler, add it')}"
         )
 
 

@@ -30,6 +30,7 @@ from grid.api.call_types import SCALARS
 from grid.api.errors import tell
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import contents
+from grid.api.settings.advice import use_setup
 from grid.api.settings.module_snapshot import Snapshot
 from grid.api.settings.object_graph import IMMUTABLE, OPAQUE, PLAIN, ROLES, Graph, Node, is_constant
 from grid.api.settings.watched_values import QUICK_BYTES_MAX, Target, module_of
@@ -235,7 +236,7 @@ class UnsentChanges:
                 self._changed[label] = True
                 tell(
                     f"warning: tasks don't see the script's change to the {label}. "
-                    "If they need it, make it in a function passed to grid.setup"
+                    + use_setup("If they need it, make it")
                 )
 
 

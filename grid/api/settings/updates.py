@@ -34,6 +34,7 @@ from grid.api.pickling import own_variables
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import change_groups, contents
 from grid.api.settings.addresses import Address, address_of
+from grid.api.settings.advice import use_setup
 from grid.api.settings.change_groups import Group, is_in_place, lenders_to
 from grid.api.settings.diffs import Edit, Values, Writer, is_raw
 from grid.api.settings.module_snapshot import (
@@ -256,8 +257,8 @@ class Updates:
             return
         loss = f"tasks see {label_of(target)} as it was when its module was imported"
         warn(
-            f"{loss}, because its new value can't be sent: {reason}. The job goes on without it: "
-            "if tasks need it, set it in a function passed to grid.setup",
+            f"{loss}, because its new value can't be sent: {reason}. The job goes on without it. "
+            + use_setup("If tasks need it, set it"),
             about=loss,
         )
 
