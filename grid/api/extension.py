@@ -87,6 +87,7 @@ _HOMES = {
     "hides": "grid.api.folders.sandbox_messages",
     "hidden_path_message": "grid.api.folders.sandbox_messages",
     "how_to_share": "grid.api.folders.sandbox_messages",
+    "objection": "grid.ipc.advice",
 }
 """The module or package that has each name. A variable that is rebound can't be listed, because an
 importer would keep its first value. It needs a function, such as `job_copy_root`.
@@ -143,6 +144,7 @@ if TYPE_CHECKING:
     from grid.api.settings.threads import overridden as overridden
     from grid.ipc import secrets as secrets
     from grid.ipc import sql_parser as sql_parser
+    from grid.ipc.advice import objection as objection
     from grid.ipc.control_client import NoPeer as NoPeer
     from grid.ipc.control_client import home_folder as home_folder
     from grid.ipc.patterns import has_magic as has_magic

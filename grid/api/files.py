@@ -33,6 +33,7 @@ import operator
 import os
 import pathlib
 import posixpath
+import re
 import shlex
 import sys
 from collections.abc import Iterable, Iterator
@@ -54,7 +55,7 @@ from grid.api.remote_files.extents import (
 )
 from grid.api.session.current import attached, current
 from grid.api.session.session import Session
-from grid.ipc import wire
+from grid.ipc import advice, wire
 from grid.ipc.patterns import (
     PACK_BYTES,
     STDLIB,
@@ -429,10 +430,11 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
             for path, file in files_by_path.items()
         }
     if not files_by_path:
-        raise FileNotFoundError(
-            f"no file matches {text!r}: submit with --file {shlex.quote(text)}, "
+        remedy = advice.objection(re.sub(r"/\*+\Z", "", text)) or (
+            f"submit with --file {shlex.quote(text)}, "
             "or correct the pattern, which is relative to the script's folder and skips dotfiles"
         )
+        raise FileNotFoundError(f"no file matches {text!r}: {remedy}")
     return sorted(files_by_path.values())
 
 

@@ -67,6 +67,14 @@ LINKED = ".//"
 marks an exception: a file that was sent, but is linked to another name on the user's machine (see
 `grid.packing.unsent`).
 """
+FACT = LINKED + "/"
+"""The beginning of that list's further prefixes. Earlier releases take such an entry for a linked
+file that the job doesn't have, and so ignore it.
+"""
+WITHHELD = FACT + "withheld/"
+"""This prefix marks a path that no message may suggest sending, nor any folder that contains it."""
+NOT_ABOVE = FACT + "not-above/"
+"""This prefix marks a name that is in none of the folders above the job's on the user's machine."""
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
 """The folders inside the standard library's folder that hold third-party packages."""
 

@@ -18,6 +18,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `whole_project.py` adds the rest of the project for `--as-is`.
 - `dotfiles.py` chooses the project's settings, and `credentials.py` recognises files with secrets.
 - `libraries.py` finds the shared libraries that compiled files need.
+- `downloads.py` remembers which files are earlier jobs' results.
 - `inputs.py` finds the files that the user named with `--file`.
 - `databases.py` makes consistent copies of the SQLite databases among a job's files.
 - `staging.py` copies the input files into packs, whose borders `borders.py` chooses.

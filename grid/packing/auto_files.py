@@ -138,6 +138,8 @@ class FileCollector:
     """The paths of the dotfiles that the line of `--as-is` has named already."""
     suggested: list[str] = field(default_factory=list)
     """Those of them that are not sent, but that the line suggests sending."""
+    withheld: list[str] = field(default_factory=list)
+    """The files that `--as-is` has left out because they may hold secrets."""
     hidden: OrderedSet = field(default_factory=dict)
     """Mentioned paths that exist, but that a leading dot keeps from being sent unasked."""
     words: set[str] = field(default_factory=set)

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import warning_note
-from grid.packing import locale
+from grid.packing import credentials, locale
 from grid.packing.auto_files import SHOWN_MAX, FileCollector
 from grid.packing.terms import JobOptions, Notes, Sizes, Variables
 from grid.platform import proxies
@@ -47,9 +47,7 @@ def check_dotenv(collector: FileCollector, env: Variables, inputs: Container[str
     if paths and not env and not any(path in inputs for path in paths):
         raise PackError(
             "the script reads variables from .env, which is not sent: it may contain secrets",
-            "pass the variables that the job needs: "
-            f"grid submit --env NAME=VALUE {collector.typed}. If all members of the grid may read "
-            f"the file, add --file {shlex.quote(os.path.relpath(paths[0]))}",
+            "pass the variables that the job needs: add --env NAME=VALUE",
         )
 
 
@@ -62,10 +60,8 @@ def check_outside(collector: FileCollector, inputs: Sizes, notes: Notes) -> None
 
     def note(path: str, reason: str) -> None:
         name = collector.shown(path)
-        notes.append(
-            f"not sent because it {reason} the script's folder: {name}; to send it, "
-            f"add --file {shlex.quote(name)}"
-        )
+        remedy = credentials.objection(path) or f"to send it, add --file {shlex.quote(name)}"
+        notes.append(f"not sent because it {reason} the script's folder: {name}; {remedy}")
 
     for outside_path in collector.outside:
         if not any(

@@ -7,10 +7,16 @@ can miss a secret, and other rules must not rely on them alone.
 
 from __future__ import annotations
 
+import glob
 import os
 import re
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
 from typing import Final
 
+from grid.ipc import advice
 from grid.ipc.patterns import RECOVERY_KEY, SECRET_PATH, is_hidden
 from grid.packing import tarball
 
@@ -43,6 +49,45 @@ SECRET_SETTING: Final = re.compile(
 """Matches a setting such as `db_password = x`, and a URL of any kind with a password. Only dotfiles
 are searched for it, because it would match much ordinary code.
 """
+FILES_SEARCHED_MAX: Final = 200
+"""Before a folder is suggested, the contents of this many of its files are searched."""
+NAMES_SEARCHED_MAX: Final = 2_000
+"""The names of this many are checked, which takes about as long."""
+
+
+def objection(path: str) -> str:
+    """Return the advice to give instead of suggesting `--file PATH`, or "" if that is harmless.
+
+    `path` is the absolute path of a file or a folder, or a pattern.
+    """
+    path = path.removesuffix("/**").removesuffix("/*") or "/"
+    if reason := advice.objection(path):
+        return reason
+    if os.path.isfile(path):
+        return advice.FOR_SECRETS if is_secret(path) else ""
+    for count, file in enumerate(islice(_entries_of(path), NAMES_SEARCHED_MAX)):
+        if advice.is_secret_name(file) or (count < FILES_SEARCHED_MAX and is_secret(file)):
+            name = os.path.relpath(file)
+            return f"{name} may hold secrets, so send only the files that the job needs"
+    return ""
+
+
+def _entries_of(pattern: str) -> Iterator[str]:
+    """Yield the matches of a folder or a pattern, and then what lies below them, except dotfiles.
+
+    Unlike `patterns.walk`, this reads no more of a huge folder than the caller takes.
+    """
+    folders: deque[str] = deque()
+    for path in [pattern] if os.path.isdir(pattern) else glob.iglob(pattern):
+        yield path
+        folders.append(path)
+    while folders:
+        with suppress(OSError), os.scandir(folders.popleft()) as listing:
+            for entry in listing:
+                if not entry.name.startswith("."):
+                    yield entry.path
+                    if entry.is_dir():
+                        folders.append(entry.path)
 
 
 def is_secret(path: str) -> bool:

@@ -7,8 +7,9 @@ dotfile is therefore in one of four groups:
 - It is *sent* if Git tracks it, it is among the well-known `SETTINGS`, it has no Git filter, and
   nothing shows that it holds a credential. A filter is how git-crypt and its like encrypt a file in
   the repository while it is readable in the working folder.
-- It is *withheld* if it may hold secrets. The user is told, but not encouraged to send it. That
-  includes a file that Git ignores, unless it is well known, since secrets are kept out of Git so.
+- It is *withheld* if it may hold secrets. The user is told, but not encouraged to send it. The
+  job gets its name, and warns if the program looks for it. This group includes a file that Git
+  ignores, unless it is well known, since secrets are kept out of Git so.
 - It is passed over in silence if it is among the `UNREAD`.
 - Any other is *suggested*, with the `--file` option that sends it. The job gets its name, and
   warns if the program looks for it.
@@ -63,8 +64,13 @@ class InGit(enum.Enum):
     FILTERED = enum.auto()
 
 
-def choose(dotfiles: Mapping[Path, InGit], room: int) -> tuple[list[str], list[str], str]:
-    """Return the dotfiles to send within `room` bytes, the suggested ones, and a line or ""."""
+def choose(
+    dotfiles: Mapping[Path, InGit], room: int
+) -> tuple[list[str], list[str], list[str], str]:
+    """Return the sent, the suggested and the withheld dotfiles, and a line for the user or "".
+
+    The sent ones fit into `room` bytes.
+    """
     sent: list[str] = []
     suggested: list[str] = []
     withheld: list[str] = []
@@ -89,7 +95,7 @@ def choose(dotfiles: Mapping[Path, InGit], room: int) -> tuple[list[str], list[s
     if suggested:
         options = first_few([*map(file_option, suggested)], NAMES_MAX).replace(", --", " --")
         parts.append(f"other dotfiles are not sent. If all members may read them, add {options}")
-    return sent, suggested, "; ".join(parts)
+    return sent, suggested, withheld, "; ".join(parts)
 
 
 def _names(paths: list[str]) -> str:

@@ -141,7 +141,9 @@ def pack(
         oversized=oversized,
         dotfiles=collector.suggested,
     )
-    submission.unsent = scan.write(staging)
+    # An unedited program may search all folders above its own for its settings.
+    sought = collector.words if "as-is" in submission.options else ()
+    submission.unsent = scan.write(staging, collector.withheld, sought)
     notes += sent_line.describe(sent_descriptions, scan, collector, submission)
     # 5. Complete and write the tarball. It gets files that recreate the user's import path. URLs in
     # the script's header are blanked, because all members could read a password in them.
@@ -400,18 +402,15 @@ def _divide_files(
             raise PackError(
                 f"the script lists the files in {auto_files.listed([group])}, "
                 "which is too large to send automatically",
-                f"grid submit {file_option(group)} {collector.typed}",
+                how_to_send([group]),
             )
     # Data files of local packages that found no room count as omitted too.
     handled_paths = {*priority_files, *pack_files, *(each.path for each in omitted)}
     for path in sorted({path for path in source_files if str(path) not in handled_paths}):
         omitted.append(Group(str(path), collector.shown(path), tarball.sizes_of([path])))
     if omitted:
-        file_options = " ".join(map(file_option, omitted[: auto_files.SHOWN_MAX]))
-        notes.append(
-            f"too large to send automatically: {auto_files.listed(omitted)}; "
-            f"to send it, add {file_options}"
-        )
+        remedy = how_to_send(omitted[: auto_files.SHOWN_MAX], "to send it, ")
+        notes.append(f"too large to send automatically: {auto_files.listed(omitted)}; {remedy}")
     files = map(Path, (*priority_files, *automatic_files))
     # The tarball's root will lie above all these folders. Those of `pack_files` count too, because
     # such files are placed into the same tree.
@@ -435,9 +434,18 @@ def _divide_files(
     return tarball_contents, pack_files, oversized
 
 
-def file_option(group: Group) -> str:
-    """Return the `--file` option with which the user can send a group's files."""
-    return "--file " + shlex.quote(group.label.rstrip("/"))
+def how_to_send(groups: Iterable[Group], beginning: str = "") -> str:
+    """Return `beginning` and the options that send the groups, or the reasons not to send them."""
+    options = []
+    objections = []
+    for group in groups:
+        label = group.label.rstrip("/")
+        if objection := credentials.objection(os.path.abspath(label)):
+            objections.append(f"don't send {label}: {objection}")
+        else:
+            options.append(f"--file {shlex.quote(label)}")
+    suggestions = [f"{beginning}add {' '.join(options)}"] if options else []
+    return "; ".join([*suggestions, *objections])
 
 
 def add_libraries(

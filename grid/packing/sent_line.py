@@ -10,6 +10,10 @@ Each unsent file gets a `_Rank`, which says how likely the job is to need it. Th
 *companions*, such as the index a.bam.bai beside the input a.bam. `_ranked` assigns the ranks,
 `describe` filters and counts the files, and `_options` picks a few from each rank.
 
+No option sends a file that may hold secrets. If the job is likely to need one, the line only names
+it. Scripts, downloaded results and the products of builds are passed over, unless something
+suggests that the job needs them.
+
 The line is printed only on the user's machine, so it may name dotfiles, unlike the list that the
 job carries. Both come from the bounded scan of `unsent.py`.
 """
@@ -22,13 +26,13 @@ import os
 import re
 import shlex
 from collections import defaultdict
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import filterfalse, islice
 from typing import Final
 
 from grid.ipc.patterns import is_hidden
-from grid.ipc.phrases import plural
-from grid.packing import credentials, unsent
+from grid.ipc.phrases import first_few, plural
+from grid.packing import credentials, downloads, unsent
 from grid.packing.auto_files import FileCollector
 from grid.packing.submission import Submission
 from grid.packing.terms import Notes
@@ -50,6 +54,13 @@ DOCUMENTATION: Final = re.compile(
 """Matches a README, a licence or the like, as in LICENSE-MIT but not license_plates.csv."""
 SCRIPTS: Final = (".py", ".pyw", ".pyi", ".ipynb", ".sh", ".bash", ".bat", ".sbatch", ".slurm")
 """The suffixes of scripts. A Python job already has those that it imports or names."""
+UNLIKELY: Final = re.compile(
+    r"/(_?build|dist|target|htmlcov|CMakeFiles|cmake-build-[^/]*|\.[^/]*cache|\.coverage)(/|\Z)"
+    r"|\.(o|pyc|whl|R|r|jl|pl|smk|nf|slrm|sub|pbs)\Z"
+)
+"""Matches the products of builds and tools, and further kinds of script. A job that needs one
+usually names it, and otherwise fails without it.
+"""
 
 
 class _Rank(enum.IntEnum):
@@ -89,6 +100,9 @@ def describe(
     parts = [f"sent with the job: {', '.join(sent)}"] if sent and not is_whole_project else []
     # `count` is the number of unsent files that matter. `ranks` has the paths to suggest for them.
     ranks: dict[str, _Rank] = {}
+    files_by_shown_path: defaultdict[str, list[str]] = defaultdict(list)
+    secrets: list[str] = []
+    results = downloads.recorded()
     count = 0
     is_count_partial = False
     for path, shown_path, rank in _ranked(scan, collector):
@@ -96,6 +110,13 @@ def describe(
             continue
         if is_whole_project and (rank > _Rank.MENTIONED or credentials.is_secret(path)):
             continue
+        if _is_unlikely(path, rank, collector, results):
+            continue
+        is_likely = rank is _Rank.DOTFILE or (rank is _Rank.MENTIONED and path == shown_path)
+        if is_likely and credentials.objection(path):
+            secrets.append(os.path.relpath(path))
+            continue
+        files_by_shown_path[shown_path].append(path)
         # A partly sent folder has no name to show, and what is too large has a note of its own.
         if not (shown_path.endswith("/") or path in scan.oversized or shown_path in scan.oversized):
             ranks[shown_path] = min(rank, ranks.get(shown_path, rank))
@@ -105,12 +126,29 @@ def describe(
             is_count_partial = True
         else:
             count += 1
-    if options := _options(ranks):
+    if options := _options(ranks, files_by_shown_path):
         amount = plural(min(count, unsent.NAMES_MAX) if is_count_partial else count, "file")
         if is_count_partial:
             amount = f"more than {amount}" if count else "some files"
         parts.append(f"not sent: {amount}. If the job needs any, add {options}")
+    if secrets:
+        names = _printable(first_few(secrets, OTHERS_MAX))
+        parts.append(f"not sent, as they may hold secrets: {names}. Pass values with --env NAME")
     return ["; ".join(parts)] if parts else []
+
+
+def _is_unlikely(path: str, rank: _Rank, collector: FileCollector, results: Container[str]) -> bool:
+    """Return whether a file only happens to lie nearby, and is of a kind that jobs rarely read.
+
+    `results` has the keys of the files that were downloaded from jobs.
+    """
+    if rank < _Rank.DOTFILE:
+        return False
+    # The project may itself lie in a folder such as build.
+    below_base = len(os.path.commonpath([path, collector.cwd]))
+    if path.endswith(SCRIPTS) or UNLIKELY.search(path, below_base):
+        return True
+    return downloads.key_of(path) in results
 
 
 def _ranked(scan: unsent.Scan, collector: FileCollector) -> Iterator[tuple[str, str, _Rank]]:
@@ -153,8 +191,8 @@ def _stem(path: str) -> str:
     return f"{folder}/{name.partition('.')[0]}"
 
 
-def _options(ranks: dict[str, _Rank]) -> str:
-    """Return the options that send the likeliest paths.
+def _options(ranks: dict[str, _Rank], files: Mapping[str, list[str]]) -> str:
+    """Return the options that send the likeliest paths. `files` has the unsent files in each.
 
     Within a rank, the rarest suffix in a folder comes first, because many files of one kind are
     often old outputs. Many companions of one kind are named by a pattern, such as data/*.bam.bai.
@@ -173,18 +211,29 @@ def _options(ranks: dict[str, _Rank]) -> str:
     ending = ""
     for rank, paths in by_rank.items():
         limit = COMPANIONS_MAX if rank is _Rank.COMPANION else OTHERS_MAX
-        suggestions = paths
-        if rank in (_Rank.COMPANION, _Rank.OTHER):
-            # Every member of the grid could read a private key that is sent, so one is never
-            # suggested merely for lying nearby. One path beyond the limit shows if there are more.
-            suggestions = [*islice(filterfalse(credentials.is_secret, paths), limit + 1)]
+        # One path beyond the limit shows if there are more.
+        suggestions = [*islice(_harmless(paths, files), limit + 1)]
         options += map(file_option, suggestions[:limit])
         if len(suggestions) > limit:
             ending = " and so on"
     return " ".join(options) + ending
 
 
+def _harmless(paths: Iterable[str], files: Mapping[str, list[str]]) -> Iterator[str]:
+    """Yield the paths that hold no secrets. A folder that does is replaced by its other files."""
+    for path in paths:
+        if not credentials.objection(os.path.abspath(path)):
+            yield path
+        else:
+            known_files = filter(os.path.isfile, files.get(path, ()))
+            yield from filterfalse(credentials.objection, known_files)
+
+
 def file_option(path: str) -> str:
     """Return the option for a path, with "?" for each character that would garble the line."""
     name = os.path.relpath(path) + ("/" if os.path.isdir(path) else "")
-    return "--file " + shlex.quote("".join(char if char.isprintable() else "?" for char in name))
+    return "--file " + shlex.quote(_printable(name))
+
+
+def _printable(text: str) -> str:
+    return "".join(char if char.isprintable() else "?" for char in text)

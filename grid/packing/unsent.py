@@ -8,8 +8,8 @@ names, against which it checks its failed lookups (see `grid.api.folders.unsent_
 The list covers all that lies below the *base folders*: the working folder, the script's, and those
 of the user's other code. It also covers the entries of any other folder that the job has, except
 for the tarball's root. It has no names that begin with a dot, except for those that `--as-is`
-suggests sending (see `dotfiles.py`). Nor does it have virtual environments, peers' data folders
-(homes), or the logs and folders that earlier jobs have left.
+suggests sending or withholds (see `dotfiles.py`). Nor does it have virtual environments, peers'
+data folders (homes), or the logs and folders that earlier jobs have left.
 
 The list is JSON. Its paths are relative to the tarball's root, and have three forms:
 
@@ -27,6 +27,11 @@ forms cause at most a warning, and earlier releases ignore them. That prefix mar
 - a partly listed folder that the job has, where most missing names exist on no machine;
 - what is too large to send, since the user has been warned and the script may do without it;
 - what lies outside the base folders, and dotfiles.
+
+Two more prefixes give facts by which the job words its warnings. `WITHHELD` marks the files that
+may hold secrets, and the home folder. `NOT_ABOVE` marks the names that a search in the folders
+above the job's would not find. Only names that occur in the job's own files are marked so, because
+the contents of those folders are private.
 """
 
 from __future__ import annotations
@@ -37,12 +42,14 @@ import os
 import re
 import stat
 from collections import deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from grid.ipc.patterns import LINKED, is_peer_home
+from grid.ipc import advice
+from grid.ipc.patterns import LINKED, NOT_ABOVE, WITHHELD, is_peer_home
+from grid.packing import credentials
 from grid.packing.tarball import FolderSnapshot
 
 NAMES_MAX: Final = 5_000
@@ -130,10 +137,14 @@ class Scan:
         # `snapshot.root`, except in a job with dependencies, whose root is "/".
         self._run(str(snapshot.top))
 
-    def write(self, staging: Path) -> str | None:
+    def write(
+        self, staging: Path, withheld: Iterable[str] = (), sought: Iterable[str] = ()
+    ) -> str | None:
         """Write the list into `staging`, and return its path, or None if everything is sent.
 
         The empty folders below the base folders are added to the snapshot instead of the list.
+        `withheld` are files that are known to hold secrets. `sought` are the words of the job's
+        files, any of which it may look for in the folders above its own.
         """
         snapshot = self._snapshot
         snapshot.folders.update(map(Path, self._empty_folders))
@@ -150,11 +161,32 @@ class Scan:
         )
         # `LINKED` is the prefix ".//", and `snapshot.name` gives a path within the tarball.
         names += [LINKED + snapshot.name(path) for path in islice(linked, NAMES_MAX)]
+        names += [
+            WITHHELD + snapshot.name(path)
+            for path in map(Path, dict.fromkeys([*withheld, *self._private_paths()]))
+            if path.is_relative_to(snapshot.root)
+        ]
+        names += [NOT_ABOVE + name for name in _not_above(snapshot.top, sought)]
         if not names:
             return None
         file = staging / "unsent.json"
         file.write_text(json.dumps(names), "ascii")
         return str(file)
+
+    def _private_paths(self) -> Iterator[str]:
+        """Yield the listed files that hold secrets, and the home folder if anything in it is
+        listed.
+
+        The files that are nearest to the job come first, and only those are opened.
+        """
+        paths = [path for _, path, suffix in self._listed if not suffix]
+        for count, path in enumerate(paths):
+            is_searched = count < credentials.FILES_SEARCHED_MAX and os.path.isfile(path)
+            if advice.is_secret_name(path) or (is_searched and credentials.is_secret(path)):
+                yield path
+        home = os.path.realpath(Path.home())
+        if any(home in (path, os.path.dirname(path)) for path in paths):
+            yield home
 
     def lacks(self, path: str) -> bool:
         """Return whether nothing at or below `path` is sent.
@@ -285,6 +317,24 @@ class Scan:
         with contextlib.suppress(OSError):
             return entry.is_file() or (entry.is_dir() and entry.name != "__pycache__")
         return False
+
+
+def _not_above(top: Path, words: Iterable[str]) -> list[str]:
+    """Return the words with a dot that are in no folder from `top` or the home upwards."""
+    home = Path.home()
+    absent = {word for word in words if "." in word.rstrip(".")}
+    for folder in dict.fromkeys([top, *top.parents, home, *home.parents]) if absent else ():
+        try:
+            with os.scandir(folder) as listing:
+                present = [entry.name for entry in islice(listing, ENTRIES_MAX)]
+        except FileNotFoundError:
+            continue
+        except OSError:
+            return []
+        if len(present) == ENTRIES_MAX:
+            return []
+        absent.difference_update(present)
+    return sorted(absent)[:NAMES_MAX]
 
 
 def _with_parents(paths: Iterable[str]) -> set[str]:

@@ -61,7 +61,7 @@ def choose(
     # Settings come first, because a tool that lacks them gives another result without an error.
     found = project.dotfiles(sent)
     collector.explained.update(map(str, found))
-    settings, collector.suggested, dotfiles_line = dotfiles.choose(found, room)
+    settings, collector.suggested, withheld, dotfiles_line = dotfiles.choose(found, room)
     chosen = tarball.sizes_of(settings)
     room -= sum(chosen.values())
     excess = []
@@ -74,6 +74,8 @@ def choose(
         else:
             chosen[path] = sizes[path]
             room -= sizes[path]
+
+    collector.withheld = [*withheld, *secrets]
 
     verb = "would be" if is_dry_run else "is"
     line = (

@@ -61,7 +61,7 @@ WALLS = {
     "glob.glob('/lab/data/*.csv')": "--share /lab/data ",
     "list(Path('/lab/data').rglob('*'))": "--share /lab/data ",
     "list(os.walk(Path.home() / 'photos'))": "/photos ",
-    "os.listdir('/etc')": "--share /etc ",
+    "os.listdir('/etc')": "private files and keys",
     "open('/usr/result.txt', 'w')": "--share /usr:rw ",
     "open(Path.home() / 'lab/notes.txt', 'a')": "/lab:rw ",
     "subprocess.run(['cat', '/lab/a.csv'], capture_output=True, check=True)": "--share /lab ",

@@ -176,14 +176,14 @@ def test_folders_that_are_written_to_are_there(home: Path) -> None:
 
 def test_hidden_files_that_are_named_are_told(home: Path) -> None:
     (note,) = packed(home, "import os\nos.path.exists('.secret.json')").notes
-    assert "add --file .secret.json " in note
+    assert "may hold secrets: .secret.json" in note
     text = "def load_dotenv(): pass\nload_dotenv()"
     assert told(packed(home, text)) == []
     write(home, ".env", "KEY=1")
     with pytest.raises(PackError, match=r"reads variables from \.env, which is not sent") as error:
         packed(home, text)
     assert "--env" in error.value.hint
-    assert error.value.hint.endswith("--file .env")
+    assert error.value.hint.endswith("add --env NAME=VALUE")
     assert ".env" in members(packed(home, text, files=[".env"]))
     assert packed(home, text, env={"KEY": "1"}).env == {"KEY": "1"}
 
@@ -214,7 +214,7 @@ def test_folder_that_is_listed_comes_or_the_job_is_refused(
             str(error)
             == "the script lists the files in photos/ (3 files, 3.9 KiB), which is too large to send automatically"
         )
-        assert error.hint == "grid submit --file photos job.py"
+        assert error.hint == "add --file photos"
         assert members(packed(home, text, files=["photos"])) == ["job.py", *PHOTOS]
     assert members(packed(home, "import glob\nglob.glob('photos/?.jpg')")) == ["job.py", *PHOTOS]
 

@@ -28,7 +28,7 @@ __all__ = ["desk"]
 def offered(submission: Submission) -> tuple[str, list[str]]:
     """Return the line's count of unsent files, and the values of its options."""
     (line,) = (note for note in submission.notes if "not sent: " in note)
-    found = re.search(r"not sent: (.*)\. If the job needs any, add (.*?)( and so on)?\Z", line)
+    found = re.search(r"not sent: (.*)\. If the job needs any, add (.*?)( and so on)?(;|\Z)", line)
     assert found, line
     words = shlex.split(found[2])
     assert set(words[::2]) == {"--file"}
@@ -72,10 +72,10 @@ def test_list_of_items_is_not_offered(desk: Path) -> None:
 
 def test_old_outputs_crowd_out_nothing(desk: Path) -> None:
     fill(desk, *(f"a{n}.png" for n in range(100)), *(f"b{n}/out" for n in range(100)))
-    fill(desk, "roads.shp", "roads.prj", ".Renviron", "tiles/1/a", "tiles/2/a", "z.cfg")
+    fill(desk, "roads.shp", "roads.prj", ".Rprofile", "tiles/1/a", "tiles/2/a", "z.cfg")
     write(desk, "map.R", 'list.files("tiles")')
     count, values = offered(of_command(read("Rscript", "map.R"), files=["roads.shp"]))
-    assert (count, values[:4]) == ("205 files", ["roads.prj", "tiles/", ".Renviron", "z.cfg"])
+    assert (count, values[:4]) == ("205 files", ["roads.prj", "tiles/", ".Rprofile", "z.cfg"])
 
 
 def test_companions_of_items_come_first_also_outside_the_folder(desk: Path) -> None:
@@ -143,7 +143,8 @@ def test_file_that_is_too_large_is_counted_but_named_only_once(
 def test_dotfile_that_stays_is_named_only_here(desk: Path) -> None:
     fill(desk, "data/a", "data/.secret", ".Rprofile", ".aws/config", ".ssh/key")
     submission = packed(desk, "open('.aws/config')", files=["data", "*"])
-    assert offered(submission)[1] == [".aws/config", ".Rprofile", "data/.secret"]
+    assert offered(submission)[1] == [".Rprofile"]
+    assert "may hold secrets: data/.secret, .aws/config" in submission.notes[0]
     assert (sorted(members(submission)), submission.unsent) == (["data/a", "job.py"], None)
 
 
@@ -176,6 +177,6 @@ def test_readmes_licences_and_unused_scripts_are_not_offered(desk: Path) -> None
     fill(desk, "README.md", "docs/readme.en.txt", "LICENSE-MIT", "licence.txt", "LICENSES/a.txt")
     fill(desk, "other.py", "tools/run.sh")
     assert packed(desk, "").notes == []
-    assert {*offered(of_command(read("make")))[1]} == {"job.py", "other.py", "tools/"}
+    assert of_command(read("make")).notes == []
     fill(desk, "license_plates.csv")
     assert offered(packed(desk, "")) == ("1 file", ["license_plates.csv"])

@@ -14,7 +14,7 @@ import pytest
 
 from cli.submitting import slurm_scripts
 from cli.submitting.submit_options import SubmitFlags
-from grid.packing import tarball, unsent
+from grid.packing import credentials, tarball, unsent
 from grid.packing.commands.pack import pack_command
 from grid.packing.pack import Submission
 from tests.packing.test_commands import read
@@ -127,6 +127,7 @@ def test_folders_beyond_the_bound_are_marked(desk: Path, monkeypatch: pytest.Mon
 
 
 def test_many_large_folders_are_not_all_read(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(credentials, "NAMES_SEARCHED_MAX", 0)
     monkeypatch.setattr(unsent, "NAMES_MAX", 10)
     monkeypatch.setattr(unsent, "ENTRIES_MAX", 15)
     fill(desk, *(f"{folder}/{n}" for folder in "abc" for n in range(11)))

@@ -28,9 +28,11 @@ from typing import Any, Final
 
 from grid.api.commands import plan, slurm
 from grid.api.errors import tell
-from grid.api.folders import unsent_hooks
+from grid.api.folders import unsent_hooks, unsent_messages
 from grid.api.folders.changes import Key
 from grid.api.folders.effects import Read, Reading
+from grid.api.session.current import current
+from grid.ipc import advice
 
 WARNINGS_MAX: Final = 3
 """The number of files that get a warning."""
@@ -99,10 +101,17 @@ class OwnFiles:
         match = NOT_FOUND.search(text)
         if match and match[1] not in self._warned and not os.path.lexists(match[1]):
             self._warned.add(match[1])
-            tell(
-                f"the job can't see {match[1]}. If that is your virtual environment, add it to "
-                f"each machine's shares: grid set --share {shlex.quote(match[1])}"
-            )
+            # For a program in ~/bin or ~/.local/bin, only that folder may be suggested.
+            home = current().setup.home
+            folder = f"{match[1]}/bin" if advice.objection(match[1], home) else match[1]
+            kind = "is your virtual environment" if folder == match[1] else "has your programs"
+            if objection := advice.objection(folder, home):
+                tell(f"the job can't see {folder}: {objection}")
+            else:
+                tell(
+                    f"the job can't see {folder}. If that {kind}, add it to "
+                    f"each machine's shares: grid set --share {shlex.quote(folder)}"
+                )
         # 3. The text names another command's own file. `check_miss` reads only `key[1]`, so the 0
         # in the key is a placeholder.
         other_inputs = self.names.difference(self._names_in(self._lines[position]))
@@ -147,9 +156,11 @@ class OwnFiles:
         if missing_path := next((path for path in paths if not os.path.lexists(path)), None):
             self._warned.add(name)
             relative_path = os.path.relpath(missing_path)
+            condition = "if all commands need that, "
+            remedy = unsent_messages.how_to_send(relative_path, current().setup, condition)
             tell(
                 f"a command looked for {relative_path}, which is another command's input file: "
-                f"if all commands need that, add --file {shlex.quote(relative_path)}"
+                f"{remedy}"
             )
 
 

@@ -30,7 +30,14 @@ from typing import Final, NamedTuple
 
 from grid.api.commands import plan, process
 from grid.api.errors import GridError
-from grid.api.folders import large_files, observer, opens, outside_writes
+from grid.api.folders import (
+    large_files,
+    observer,
+    opens,
+    outside_writes,
+    sandbox_messages,
+    unsent_messages,
+)
 from grid.api.patches import exists
 from grid.api.session.current import current
 from grid.ipc import wire
@@ -46,6 +53,8 @@ FETCHES_MAX: Final = 100
 """The most times that an input is fetched for one command. A machine that is short of room may
 delete the file again before the task has opened it.
 """
+ERROR_BYTES_MAX: Final = 8 << 10
+"""The cause of a failure is sought in this many bytes at the end of the command's stderr."""
 
 
 class Result(NamedTuple):
@@ -120,11 +129,23 @@ def run(settings: plan.Settings, line: str) -> Result:
                 os.rmdir(folder)
     if ended.status and not ended.is_unfinished:
         why = ended.why or f"exit status {ended.status}"
+        _explain(program, ended)
         if _runs_again(ended, why, settings.retries):
             raise GridError(why)
         current().trace_failure(why)
     report_system()
     return Result(ended, removed_inputs)
+
+
+def _explain(program: str, ended: process.Ended) -> None:
+    """Have the script say, once for all commands, if the failure comes from running in a job."""
+    if ended.status in (process.NOT_FOUND, process.TIMED_OUT):
+        return
+    errors = os.fsdecode(bytes(memoryview(ended.err)[-ERROR_BYTES_MAX:]))
+    if "bdb.BdbQuit" in errors:
+        outside_writes.current.warn(unsent_messages.NO_TERMINAL)
+    elif text := sandbox_messages.forbidden(program, f"{errors}\n{ended.why}", current().setup):
+        outside_writes.current.warn(text)
 
 
 def _runs_again(ended: process.Ended, why: str, retries: int) -> bool:

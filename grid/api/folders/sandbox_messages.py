@@ -9,6 +9,7 @@ script, hidden files simply seem not to exist, so this module follows these rule
 - An error that the sandbox may have caused gets a note, which says what to type to fix it.
 - A hidden folder must not be mistaken for an empty one. Listing a facade raises an error, and
   listing a private folder prints a warning.
+- No note suggests sharing credentials or a home folder (see `grid.ipc.advice`).
 - Only lookups by the job's own code are reported. Libraries probe for optional files all the time,
   and it doesn't matter to the user if those files are hidden.
 """
@@ -27,10 +28,10 @@ from typing import Final
 
 from grid.api import patches
 from grid.api.errors import GridError
-from grid.api.folders import observer, outside_writes
+from grid.api.folders import observer, outside_writes, parent_search
 from grid.api.folders.observer import Action, Event
 from grid.api.patches import exists
-from grid.ipc import wire
+from grid.ipc import advice, wire
 
 _OFFLINE: Final = (
     r"(?i)network is unreachable|name resolution|name or service not known"
@@ -50,6 +51,19 @@ _MISSING_DATABASE: Final = "unable to open database file|no such table"
 If the sandbox hides a database file, SQLite tries to create an empty database at that path. If that
 succeeds, the first error is "no such table".
 """
+_FORBIDDEN_PROGRAMS: Final = (
+    r"apptainer|singularity|podman|docker|buildah|enroot|ch-run|runc|crun|bwrap|proot|unshare"
+    r"|nsenter|chroot|mount|fusermount3?|sudo|su|gdb|lldb|strace|ltrace|perf|py-spy"
+)
+"""A pattern for the names of programs that need a system call which the sandbox refuses."""
+_FORBIDDEN: Final = (
+    r"(?i)\b(user|mount|pid|network|new)[ _]namespace|new[ug]idmap|no new privileges"
+    r"|docker (daemon|api)|docker\.sock|no usable sandbox|bad system call"
+    r"|\b(unshare|clone|setns|u?mount|chroot|pivot_root|ptrace|bpf|perf_event)"
+    r".*(not permitted|permission denied|must be superuser)"
+    r"|\b(shmget|semget|msgget|io_uring).*not implemented"
+)
+"""A pattern for the messages with which programs report such a refusal."""
 _SEARCH_FUNCTION_WORDS: Final = "glob", "walk", "select"
 """Some functions silently treat an unlistable folder as empty. Their names contain one of these
 words.
@@ -81,7 +95,10 @@ def hides(path: str, sandbox: wire.SandboxInfo) -> bool:
 
 
 def how_to_share(folder: str, mode: str = "") -> str:
-    """Return the commands that share `folder` with jobs. `mode` is ":rw" for write access."""
+    """Return the commands that share `folder` with jobs. `mode` is ":rw" for write access.
+
+    The caller must have checked the folder with `advice.objection`.
+    """
     share = shlex.quote(folder + mode)
     return f"grid set --share {share} (without a grid: GRID_SHARE={share} grid submit ...)"
 
@@ -104,10 +121,12 @@ def hidden_path_message(
     parent = os.path.dirname(path)
     # A hidden path can't be examined, so a name with an extension is taken for a file.
     is_file = "." in os.path.basename(path)[1:] and parent != "/"
-    # If the file lies directly in the home directory or /tmp, suggest sharing just the file,
-    # because the whole folder would expose too much.
-    is_in_private_root = setup.sandbox is not None and parent in setup.sandbox.private
-    share = parent if is_file and not is_in_private_root else path
+    if objection := advice.objection(path, setup.home):
+        return f"the sandbox on {setup.name} hides {path}: {objection}"
+    # Suggest just the file if its folder would expose too much. Programs keep their tokens beside
+    # their settings in hidden folders.
+    exposes_more = "/." in parent or advice.objection(parent, setup.home)
+    share = parent if is_file and not exposes_more else path
     shown_path = share if by_folder else path
     return (
         f"the sandbox on {setup.name} hides {shown_path}: "
@@ -124,10 +143,34 @@ def read_only(path: str, setup: wire.Setup) -> str:
             f"the sandbox keeps inputs and the machine's files read-only: {fix}, and use a new name"
         )
     folder = os.path.dirname(path).rstrip("/") or path
+    text = f"the sandbox on {setup.name} is read-only at {folder}: {fix}"
+    if advice.objection(folder, setup.home):
+        return text
+    command = how_to_share(folder, ":rw")
+    return f"{text}, or make the folder writable by typing on that machine: {command}"
+
+
+def forbidden(program: str, errors: str, setup: wire.Setup) -> str:
+    """Return a message if a failed program's name or error output points to the sandbox, or ""."""
+    is_known = re.fullmatch(_FORBIDDEN_PROGRAMS, os.path.basename(program))
+    if setup.sandbox is None or not (is_known or re.search(_FORBIDDEN, errors)):
+        return ""
+    return _probably_forbidden(setup)
+
+
+def _probably_forbidden(setup: wire.Setup) -> str:
     return (
-        f"the sandbox on {setup.name} is read-only at {folder}: {fix}, "
-        f"or make the folder writable by typing on that machine: {how_to_share(folder, ':rw')}"
+        f"the sandbox on {setup.name} has probably stopped the program, because it allows no "
+        "containers, namespaces, mounts, debuggers, sudo, System V IPC or 32-bit programs. In "
+        "place of a container, send the packages with --with PACKAGE or -r environment.yml"
     )
+
+
+def _program_of(error: BaseException) -> str:
+    """Return the program whose failure an error of `subprocess` reports, or ""."""
+    command = getattr(error, "cmd", "")
+    first = command[0] if isinstance(command, list | tuple) and command else command
+    return os.fsdecode(first).partition(" ")[0] if isinstance(first, str | os.PathLike) else ""
 
 
 def no_network(session: bool) -> str:
@@ -154,9 +197,15 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
         text = f"{error} {getattr(error, 'stderr', '')}"
         # `filename2` is the destination of a call with two paths, such as a rename.
         failed_path = getattr(error, "filename2", None) or getattr(error, "filename", None)
+        program = _program_of(error)
     # The script's own exception classes may raise anything when they are formatted.
     except Exception:
         return ""
+    if message := forbidden(program, text, setup):
+        return message
+    # Python doesn't say which call was refused, as with `os.unshare`.
+    if isinstance(error, OSError) and error.errno == errno.EPERM and failed_path is None:
+        return _probably_forbidden(setup)
     if not setup.sandbox.network and re.search(_OFFLINE, text):
         return no_network(session)
     if isinstance(error, OSError) and error.errno == errno.EXDEV:
@@ -284,6 +333,9 @@ class Lookups:
         # a wrong answer. `os.makedirs` is exempt, because it looks only in order to create.
         if outside_writes.current.elsewhere(path) and "makedirs" not in helpers:
             raise GridError(hidden_path_message(path, self._setup)) from None
+        # `helpers[-1]` is the function that the job called.
+        is_test = bool(helpers) and helpers[-1] in _EXISTENCE_TESTS
+        search_warning = parent_search.warning(path, self._setup) if is_test else None
         if not hides(path, self._sandbox):
             return
         # A private folder gets only a warning, because the job may be looking for files that it has
@@ -296,9 +348,11 @@ class Lookups:
             word in function for function in helpers for word in _SEARCH_FUNCTION_WORDS
         ):
             raise GridError(hidden_path_message(path, self._setup)) from None
-        # `helpers[-1]` is the function that the job called. A test would silently return False.
-        # Other calls raise FileNotFoundError, which `note` explains.
-        elif helpers and helpers[-1] in _EXISTENCE_TESTS:
+        elif search_warning:
+            outside_writes.current.warn(search_warning)
+        # A test would silently return False. Other calls raise FileNotFoundError, which `note`
+        # explains.
+        elif is_test and search_warning is None:
             outside_writes.current.warn(hidden_path_message(path, self._setup))
 
     def _helper_functions(self, call: patches.Call) -> list[str] | None:

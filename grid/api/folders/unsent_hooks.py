@@ -20,6 +20,7 @@ The list has these forms of entry:
     "./big.bin"  With this prefix, either form causes at most a warning. It marks, for example, a
                  file that was too large to send, of which the user has already been told.
     ".//a.csv"   This file was sent, but it is a link on the user's machine. Only `linked` uses it.
+    ".///..."    This is a further fact, such as `patterns.WITHHELD`.
 
 `observer.py` intercepts the process's operations on files, and passes them to subscribers as
 events. The hooks of `_Unsent` raise errors at once. For warnings, they only record the lookup in
@@ -36,14 +37,20 @@ from __future__ import annotations
 
 import functools
 import glob
-import json
 import os
 import sys
 from collections.abc import Iterable
 from typing import Final
 
 from grid.api import patches
-from grid.api.folders import observer, opens, outside_writes, sandbox_messages, unsent_messages
+from grid.api.folders import (
+    observer,
+    opens,
+    outside_writes,
+    sandbox_messages,
+    unsent_list,
+    unsent_messages,
+)
 from grid.api.folders.effects import Read, Reading
 from grid.api.folders.merging import siblings, temporary
 from grid.api.folders.observer import Action, Event
@@ -117,8 +124,9 @@ def names() -> list[str]:
 def linked() -> list[str]:
     """Return the submitted files that are linked to another name on the user's machine."""
     entries = [] if _unsent is None else _unsent.entries
+    links = (name for name in entries if not name.startswith(patterns.FACT))
     prefix = patterns.LINKED
-    return [name.removeprefix(prefix) for name in entries if name.startswith(prefix)]
+    return [name.removeprefix(prefix) for name in links if name.startswith(prefix)]
 
 
 def _calling_module(call: patches.Call) -> tuple[str, str]:
@@ -249,13 +257,16 @@ class _Unsent:
         self._warned_paths: set[str] = set()
         """The paths that this process has warned about."""
 
-    @functools.cached_property
+    @property
     def entries(self) -> list[str]:
         """The submitted list of unsent names. `grid.packing.unsent` describes its format."""
-        if not self._setup.unsent:
-            return []
-        with open(self._setup.unsent, encoding="ascii") as file:
-            return list(json.load(file))
+        return unsent_list.entries(self._setup)
+
+    @functools.cached_property
+    def _withheld_dotfiles(self) -> list[str]:
+        """The dotfiles that may hold secrets. They have no other entry in the list."""
+        withheld = unsent_list.marked(self._setup, patterns.WITHHELD)
+        return [name for name in withheld if patterns.is_hidden(name, is_file=True)]
 
     @functools.cached_property
     def _error_names(self) -> _Names:
@@ -268,7 +279,8 @@ class _Unsent:
     def _all_names(self) -> _Names:
         """All unsent names, including those with the prefix "./", which cause at most a warning."""
         names = (name for name in self.entries if not name.startswith(patterns.LINKED))
-        return _Names(self._setup.code, (name.removeprefix("./") for name in names))
+        listed = [name.removeprefix("./") for name in names]
+        return _Names(self._setup.code, [*listed, *self._withheld_dotfiles])
 
     def lacked(self) -> list[str]:
         """Return the unsent names that are listed one by one and still don't exist here."""
@@ -287,6 +299,10 @@ class _Unsent:
         if not name or len(self._warned_paths) >= TOLD_MAX:
             return
         matches = names.matching(name) if is_pattern else [name]
+        # Nearly every project has such a dotfile, and a program that lists a folder doesn't seek
+        # it.
+        if is_pattern and not patterns.is_hidden(name, is_file=True):
+            matches = [match for match in matches if match not in self._withheld_dotfiles]
         unsent_names = [names.outermost(match.rstrip("/")) for match in matches if names.has(match)]
         # Either the user certainly has the files, or the path lies in a folder of unknown contents.
         if unsent_names:

@@ -3,10 +3,14 @@
 A job sees only the files that were sent with it. If a script works on the user's machine but can't
 find a file on the grid, that file was most likely not sent. The script's process and the workers
 call `explain` on uncaught exceptions to add a note that says how to send the file.
+
+The advice names an option to add, and no whole command, because the job doesn't know the user's
+other options. It never suggests a file that may hold secrets (see `how_to_send`).
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shlex
@@ -15,8 +19,9 @@ import traceback
 from collections.abc import Iterator
 
 from grid.api.errors import GridError
-from grid.api.folders import sandbox_messages
-from grid.ipc import wire
+from grid.api.folders import sandbox_messages, unsent_list
+from grid.api.patches import exists
+from grid.ipc import advice, patterns, wire
 from grid.ipc.phrases import first_few
 
 CHAIN_MAX = 20
@@ -25,10 +30,45 @@ because the chain may contain a cycle.
 """
 SHOWN_MAX = 3
 """The number of unsent files that a warning lists by name."""
+CANDIDATES_MAX = 20
+"""The number of a listing's unsent files among which a harmless one is sought to suggest."""
 NO_SUCH_FILE = "No such file"
 """Some libraries report a missing file with a plain OSError instead of FileNotFoundError. Such an
 error is recognized by this text in its message.
 """
+NO_TERMINAL = (
+    "a debugger was started, as by breakpoint(), but the job has no terminal: remove that call. "
+    "To debug, run the script on your machine with GRID_IN_PROCESS=1 python SCRIPT"
+)
+_NO_LIBRARY = r"([^\s:]+): cannot open shared object file"
+"""A pattern for the dynamic loader's error, which has the library's name or path."""
+
+
+def how_to_send(path: str, setup: wire.Setup, beginning: str = "") -> str:
+    """Return `beginning` and the option that sends `path`, or else the reason not to send it.
+
+    `path` may be a pattern, and is relative to the folder in which the job was submitted.
+    """
+    return _objection(path, setup) or f"{beginning}add --file {shlex.quote(path)}"
+
+
+def _objection(path: str, setup: wire.Setup) -> str:
+    """Return the advice to give if `path` is or contains what must not be sent, and else ""."""
+    root = setup.code or setup.workdir
+    absolute_path = os.path.normpath(os.path.join(setup.workdir, path))
+    name = os.path.relpath(absolute_path, root)
+    withheld = unsent_list.marked(setup, patterns.WITHHELD)
+    if advice.is_secret_name(path) or (name in withheld and not exists(absolute_path)):
+        return advice.FOR_SECRETS
+    # `--file` leaves out a folder's dotfiles, unless the folder is hidden itself.
+    if not patterns.is_hidden(name, is_file=True):
+        withheld = [each for each in withheld if not patterns.is_hidden(each, is_file=True)]
+    # Nothing is known of the root and the folders above it, which may be the user's home.
+    folder = re.sub(r"/\*+\Z", "", absolute_path)
+    is_private = advice.contains(folder, root) or os.path.relpath(folder, root) in withheld
+    if is_private or any(map(patterns.matcher(name), withheld)):
+        return "it may include private files or keys, so send only the files that the job needs"
+    return ""
 
 
 def error(path: str, setup: wire.Setup) -> GridError:
@@ -41,17 +81,19 @@ def missed(paths: list[str], setup: wire.Setup, is_listing: bool) -> str:
     """Return the warning for absolute paths that the job has looked for or would have listed."""
     names = [os.path.relpath(path, setup.workdir) for path in paths]
     if not is_listing:
-        return (
-            f"the job looked for {names[0]}, which was not uploaded: "
-            f"if the job needs that, add --file {shlex.quote(names[0])}"
-        )
+        remedy = how_to_send(names[0], setup, "if the job needs that, ")
+        return f"the job looked for {names[0]}, which was not uploaded: {remedy}"
     # Suggest sending the file's folder, unless that is the working folder or one above it ("" or
     # ".."), which may hold anything.
     folder = os.path.dirname(names[0])
-    to_send = folder if os.path.basename(folder).strip(".") else names[0]
+    candidates = [folder, *names] if os.path.basename(folder).strip(".") else names
+    harmless = (name for name in candidates[:CANDIDATES_MAX] if not _objection(name, setup))
+    remedy = _objection(names[0], setup)
+    if to_send := next(harmless, ""):
+        remedy = f"if the job needs any of that, send it, as with --file {shlex.quote(to_send)}"
     return (
         f"the job listed a folder without {first_few(names, SHOWN_MAX)}, which you have not "
-        f"uploaded: if the job needs any of that, send it, as with --file {shlex.quote(to_send)}"
+        f"uploaded: {remedy}"
     )
 
 
@@ -66,11 +108,12 @@ def may_have_missed(path: str, setup: wire.Setup) -> str:
 
 def missed_in_session(name: str) -> str:
     """Return the warning for a file that a task of `grid.connect` has failed to find."""
-    top = shlex.quote(name.partition("/")[0])
-    return (
-        f"a task looked for {name}, but grid.connect() doesn't send your files: "
-        f"pass the task grid.store({name!r}), or run a script with grid submit --file {top}"
+    top = name.partition("/")[0]
+    to_send = shlex.quote(name if advice.objection(top) else top)
+    remedy = advice.objection(name) or (
+        f"pass the task grid.store({name!r}), or run a script with grid submit --file {to_send}"
     )
+    return f"a task looked for {name}, but grid.connect() doesn't send your files: {remedy}"
 
 
 def is_session(setup: wire.Setup) -> bool:
@@ -83,28 +126,29 @@ def is_session(setup: wire.Setup) -> bool:
 
 def _not_sent(path: str, setup: wire.Setup) -> str:
     """Return the rest of a sentence that begins with `path`, such as "was not sent with ..."."""
+    if objection := _objection(path, setup):
+        return f"was not sent with the job: {objection}"
     if is_session(setup):
         return (
             f"is not on peer {setup.name}: grid.connect() doesn't send your files, "
             "so pass their contents to the tasks"
         )
-    script = shlex.quote(os.path.relpath(setup.script, setup.workdir))
-    # Repeat the form in which the job was submitted: a script, an installed command or a module.
-    if "/.grid/bin/" in setup.script:
-        script = f"--as-is {os.path.basename(setup.script)}"
-    # `setup.code` is the folder of this process's copy of the job's files. It is "" if the process
-    # works directly in the user's folders.
-    if spec := getattr(sys.modules.get("__main__"), "__spec__", None):
-        script = f"-m {spec.name.removesuffix('.__main__')}" if setup.code else script
-    return (
-        "was not sent with the job; if you have it: "
-        f"grid submit --file {shlex.quote(path)} {script}"
-    )
+    # The contents of an unlisted dotfile are unknown, and such files often have passwords.
+    if patterns.is_hidden(path, is_file=True):
+        condition = "if you have it, and all members may read it"
+    else:
+        condition = "if you have it"
+    return f"was not sent with the job; {condition}, add --file {shlex.quote(path)}"
 
 
 def explain(error: BaseException, setup: wire.Setup) -> None:
     """Add notes about missing files and sandbox restrictions to `error` and to its causes."""
-    if not setup.script or not setup.peer.strip("0"):
+    is_submitted = bool(setup.script and setup.peer.strip("0"))
+    # pdb quits at the end of its input. Only a script that the user has started has a terminal.
+    lacks_terminal = type(error).__name__ == "BdbQuit" and (is_submitted or setup.role == "worker")
+    if lacks_terminal and NO_TERMINAL not in getattr(error, "__notes__", ()):
+        error.add_note(NO_TERMINAL)
+    if not is_submitted:
         # A plain `python job.py` uses no peer, so its peer id is all zeros. Such a job runs
         # directly in the user's own folders, as does a job that has no script path. Nothing had to
         # be sent, so advice about sending files would be wrong.
@@ -120,7 +164,7 @@ def explain(error: BaseException, setup: wire.Setup) -> None:
             # The process that raised the error may already have added a more precise version of
             # this note. To avoid a duplicate, we skip the note if an existing one begins with the
             # same words. Python's notes are plain strings, and earlier releases send nothing else.
-            opening_words = re.split(" on peer |; if|(?<=^the sandbox)", note)[0]
+            opening_words = re.split(" on peer |; if|(?<=with the job):|(?<=^the sandbox)", note)[0]
             if not any(existing_note.startswith(opening_words) for existing_note in notes):
                 # `add_note` fails on a frozen exception.
                 vars(exception)["__notes__"] = [*getattr(exception, "__notes__", ()), note]
@@ -147,6 +191,8 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
             f"{package} was not sent with the job: if it is your own code, add the line "
             f"`import {package}` to the script; otherwise declare its package with --with PACKAGE"
         )
+    if isinstance(error, OSError | ImportError) and (match := re.search(_NO_LIBRARY, str(error))):
+        return _missing_library(match[1], setup)
     if not isinstance(error, OSError) or not (
         isinstance(error, FileNotFoundError) or NO_SUCH_FILE in str(error)
     ):
@@ -158,7 +204,7 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
         # release, which sends a plain FileNotFoundError.
         return (
             ""
-            if "--file" in str(error)
+            if "--file" in str(error) or "no file matches" in str(error)
             else "if the file was not sent with the job, send it with grid submit --file"
         )
     given_path = os.fsdecode(name)
@@ -167,31 +213,75 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
             f"there is no program {given_path} on peer {setup.name}: "
             "check its name, or install it there"
         )
-    path = os.path.relpath(os.path.join(setup.workdir, given_path), setup.workdir)
     # `--file` can't help with an absolute path outside the job's files.
     if os.path.isabs(given_path) and not os.path.abspath(given_path).startswith(
         os.path.abspath(setup.code or setup.workdir) + "/"
     ):
-        advice = (
+        is_hidden = setup.sandbox is not None and sandbox_messages.hides(given_path, setup.sandbox)
+        if advice.is_secret_name(given_path):
+            # The sandbox's own note has the same advice.
+            text = f"{given_path} is not on peer {setup.name}: {advice.FOR_SECRETS}"
+            return "" if is_hidden else text
+        remedy = (
             "use a relative path, because files beside the script are sent with the job "
             "and files written there are returned to you"
         )
         if is_session(setup):
-            advice = (
+            remedy = (
                 "grid.connect() doesn't send your files, so use grid:// (grid put PATH grid://)"
             )
-        state = (
-            "out of reach"
-            if setup.sandbox is not None and sandbox_messages.hides(given_path, setup.sandbox)
-            else "not"
+        state = "out of reach" if is_hidden else "not"
+        return f"{given_path} is {state} on peer {setup.name}: {remedy}"
+    return _missing_file(error, given_path, setup)
+
+
+def _missing_file(error: OSError, given_path: str, setup: wire.Setup) -> str:
+    """Return advice about a path within the job's files, or "" if there is none to give."""
+    # A worker knows best in which folder its task has looked.
+    if any("os.chdir" in note for note in getattr(error, "__notes__", ())):
+        return ""
+    folder = _working_folder(setup)
+    was_sent = exists(os.path.join(setup.workdir, given_path))
+    is_workers_import = setup.role == "worker" and _is_from_import(error)
+    has_moved = folder != setup.workdir and not os.path.isabs(given_path)
+    if has_moved and (was_sent or is_workers_import):
+        return (
+            f"{given_path} is not in {os.path.relpath(folder, setup.workdir)}, the working folder "
+            "after os.chdir; if a module reads it during its import, build the path from __file__, "
+            "because a worker imports the module only after that change"
         )
-        return f"{given_path} is {state} on peer {setup.name}: {advice}"
+    if was_sent and setup.role != "worker":
+        return ""
+    path = os.path.relpath(os.path.join(folder, given_path), setup.workdir)
     note = f"{path} {_not_sent(path, setup)}"
     return (
         f"{note}; if the script writes it: close it before the call"
         if setup.role == "worker" and not is_session(setup)
         else note
     )
+
+
+def _working_folder(setup: wire.Setup) -> str:
+    """Return the working folder if it lies among the job's files, and else the first one."""
+    with contextlib.suppress(OSError):
+        if advice.contains(setup.code or setup.workdir, folder := os.getcwd()):
+            return folder
+    return setup.workdir
+
+
+def _is_from_import(error: BaseException) -> bool:
+    frames = traceback.walk_tb(error.__traceback__)
+    return any(frame.f_code.co_name == "<module>" for frame, _ in frames)
+
+
+def _missing_library(library: str, setup: wire.Setup) -> str:
+    """Return advice about a shared library that the dynamic loader has failed to find."""
+    missing = f"there is no library {library} on peer {setup.name}"
+    if os.path.basename(library).startswith(("libcuda.", "libnvidia-")):
+        return f"{missing}: it is part of NVIDIA's driver, so ask for a GPU with --gpus 1"
+    if "/" in library:
+        return f"{missing}: if it is your own, send it with --file, and use a relative path"
+    return f"{missing}: install it there, or declare a package that has it with --with PACKAGE"
 
 
 def _is_program(error: BaseException, text: str) -> bool:

@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -32,7 +31,7 @@ import msgspec
 
 from grid.api.commands import driver, plan, task
 from grid.api.errors import tell
-from grid.api.folders import unsent_hooks
+from grid.api.folders import unsent_hooks, unsent_messages
 from grid.api.session.current import current
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
@@ -174,7 +173,8 @@ def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
         # If an item names a file that was not sent, its command only fails with an explanation.
         for value in row:
             if os.path.normpath(os.path.join(working_folder, value)) in unsent:
-                error = f"grid: {value} was not sent with the job: add --file {shlex.quote(value)}"
+                remedy = unsent_messages.how_to_send(value, current().setup)
+                error = f"grid: {value} was not sent with the job: {remedy}"
                 argv = [plan.JOB_PYTHON, "-c", f"raise SystemExit({error!r})"]
         # The command has no input files or folders of its own, hence the two empty values.
         yield plan.Call(command.label(row), argv, {}, [], sample.slurm)

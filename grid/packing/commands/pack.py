@@ -40,7 +40,7 @@ from pathlib import Path
 from typing import Final
 
 from grid.api.commands import plan
-from grid.ipc import patterns, script_header
+from grid.ipc import advice, patterns, script_header
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import format_size, warning_note
 from grid.packing import (
@@ -61,7 +61,7 @@ from grid.packing.commands import placeholders, programs, python_files, shell_li
 from grid.packing.commands.command import Command
 from grid.packing.commands.placeholders import Template
 from grid.packing.commands.programs import Program
-from grid.packing.pack import Prepared, add_inputs, add_libraries, add_project, file_option
+from grid.packing.pack import Prepared, add_inputs, add_libraries, add_project, how_to_send
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
@@ -274,7 +274,7 @@ def _write_tarball(
         dotfiles=collector.suggested,
         logs=command.logs,
     )
-    submission.unsent = scan.write(staging)
+    submission.unsent = scan.write(staging, collector.withheld)
     item_source_files = {os.path.abspath(source.file) for source, _ in command.sources}
     submission.notes += sent_line.describe(
         files.labels, scan, collector, submission, item_source_files
@@ -549,13 +549,11 @@ def _about_environment(program: Program, lock: str | None) -> Notes:
     path = None if program.file or lock or name.startswith("python") else shutil.which(name)
     if path is None or not (root := Path(path).parent.parent).joinpath("pyvenv.cfg").exists():
         return []
-    return [
-        warning_note(
-            f"{name} is in your virtual environment, which is not sent: add --with PACKAGE, "
-            "or give its full path and type on each machine: "
-            f"grid set --share {shlex.quote(str(root))}"
-        )
-    ]
+    text = f"{name} is in your virtual environment, which is not sent: add --with PACKAGE"
+    if not advice.objection(str(root)):
+        share = f"grid set --share {shlex.quote(str(root))}"
+        text += f", or give its full path and type on each machine: {share}"
+    return [warning_note(text)]
 
 
 def _about_absolute(paths: list[str], arguments: Words) -> Notes:
@@ -566,9 +564,9 @@ def _about_absolute(paths: list[str], arguments: Words) -> Notes:
         if word.startswith("/") and not word.startswith(auto_files.SYSTEMS)
         if word.strip("/") and os.path.exists(word)
     ]
+    remedy = "use a relative path, unless each machine shares it (grid set --share)"
     return [
-        f"not sent because its path is absolute: {path}: "
-        "use a relative path, unless each machine shares it (grid set --share)"
+        f"not sent because its path is absolute: {path}: {credentials.objection(path) or remedy}"
         for path in [*paths, *absolute_arguments][:1]
     ]
 
@@ -590,7 +588,8 @@ def _split_by_size(
     if absolute := [path for path in explicit_files.values() if path not in relative_files]:
         raise PackError(
             f"a command can't open {absolute[0]} on another machine",
-            "give --file a relative path, or share the folder with: grid set --share",
+            credentials.objection(absolute[0])
+            or "give --file a relative path, or share the folder with: grid set --share",
         )
     sizes = relative_files | tarball.sizes_of(prepared.code)
     # Fill the tarball with the required files first, then with the mentioned ones, and then with
@@ -613,7 +612,7 @@ def _split_by_size(
             raise PackError(
                 f"the command names {auto_files.listed([group])}, "
                 "which is too large to send automatically",
-                f"add {file_option(group)}",
+                how_to_send([group]),
             )
         # Any other group gets a warning. The exception is `in/*.fq` beside the template `in/{}.fq`,
         # whose files reach their commands as own files anyway. The collector widens such a pattern
@@ -625,7 +624,7 @@ def _split_by_size(
             notes.append(
                 warning_note(
                     f"too large to send automatically: {auto_files.listed([group])}; "
-                    f"to send it, add {file_option(group)}"
+                    + how_to_send([group], "to send it, ")
                 )
             )
     if sent_groups:

@@ -556,6 +556,7 @@ class Reporter:
 
     def fail_all(self, kind: str, error: BaseException, message: str) -> None:
         """Report every task of the bundle as failed, because the bundle could not be loaded."""
+        unsent_messages.explain(error, self._session.setup)
         text = format_traceback(error, error.__traceback__)
         for index in range(self._run.lo, self._bundle_end):
             self._report_failure(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import importlib
 import os
 import subprocess
@@ -11,7 +12,8 @@ import msgspec
 import pytest
 
 from grid.api.folders import unsent_messages
-from grid.ipc import wire
+from grid.api.settings.advice import use_setup
+from grid.ipc import advice, wire
 
 DESK = "/jobs/code/desk"
 SETUP = wire.Setup(
@@ -26,18 +28,18 @@ def chained() -> None:
         raise RuntimeError("no table") from error
 
 
-UNSENT = "was not sent with the job; if you have it: grid submit --file"
+UNSENT = "was not sent with the job; if you have it, add --file"
 OPEN = "; if the script writes it: close it before the call"
 
 
 @pytest.mark.parametrize(
     ("look", "note"),
     [
-        (lambda: os.stat("a.csv"), f"a.csv {UNSENT} a.csv job.py{OPEN}"),
-        (lambda: os.stat(b"/jobs/code/desk/x/a.csv"), f"x/a.csv {UNSENT} x/a.csv job.py{OPEN}"),
-        (lambda: os.stat("/jobs/code/a.csv"), f"../a.csv {UNSENT} ../a.csv job.py{OPEN}"),
-        (lambda: os.stat(".env"), f".env {UNSENT} .env job.py{OPEN}"),
-        (chained, f"my data.csv {UNSENT} 'my data.csv' job.py{OPEN}"),
+        (lambda: os.stat("a.csv"), f"a.csv {UNSENT} a.csv{OPEN}"),
+        (lambda: os.stat(b"/jobs/code/desk/x/a.csv"), f"x/a.csv {UNSENT} x/a.csv{OPEN}"),
+        (lambda: os.stat("/jobs/code/a.csv"), f"../a.csv {UNSENT} ../a.csv{OPEN}"),
+        (lambda: os.stat(".env"), f".env was not sent with the job: {advice.FOR_SECRETS}{OPEN}"),
+        (chained, f"my data.csv {UNSENT} 'my data.csv'{OPEN}"),
         (
             lambda: os.stat("/nowhere/a.csv"),
             "/nowhere/a.csv is not on peer red: use a relative path, because files beside the"
@@ -51,6 +53,11 @@ OPEN = "; if the script writes it: close it before the call"
             lambda: importlib.import_module("nosuch.part"),
             "nosuch was not sent with the job: if it is your own code, add the line"
             " `import nosuch` to the script; otherwise declare its package with --with PACKAGE",
+        ),
+        (
+            lambda: ctypes.CDLL("libnvidia-nosuch.so.1"),
+            "there is no library libnvidia-nosuch.so.1 on peer red: it is part of NVIDIA's driver,"
+            " so ask for a GPU with --gpus 1",
         ),
         (lambda: importlib.import_module("json.nosuch"), ""),
         (lambda: int("x"), ""),
@@ -92,10 +99,13 @@ def test_hidden_file_is_not_said_to_be_absent() -> None:
 
 
 @pytest.mark.parametrize(
-    ("error", "advice"),
+    ("error", "remedy"),
     [
         (FileNotFoundError("/nowhere/a.parquet"), "--share /nowhere "),
-        (Exception('No files found that match the pattern "~/a.csv"'), "--share /nowhere/home "),
+        (
+            Exception('No files found that match the pattern "~/a.csv"'),
+            "--share /people/ann/a.csv ",
+        ),
         (
             Exception('expanded paths were empty (paths: [{ inner: "/nowhere/*.csv" }])'),
             "--share /nowhere/ ",
@@ -105,10 +115,16 @@ def test_hidden_file_is_not_said_to_be_absent() -> None:
     ],
 )
 def test_error_of_a_library_gets_advice(
-    error: Exception, advice: str, monkeypatch: pytest.MonkeyPatch
+    error: Exception, remedy: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("HOME", "/nowhere/home")
+    monkeypatch.setenv("HOME", "/people/ann")
     unsent_messages.explain(
         error, msgspec.structs.replace(SETUP, sandbox=wire.SandboxInfo(("/",), (), network=False))
     )
-    assert advice in error.__notes__[-1]
+    assert remedy in error.__notes__[-1]
+
+
+def test_unedited_program_is_not_told_to_use_setup(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert use_setup("Add it") == "Add it in a function passed to grid.setup"
+    monkeypatch.setenv(wire.AS_IS, "1")
+    assert "grid.setup" not in use_setup("Add it")

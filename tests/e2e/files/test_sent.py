@@ -109,9 +109,7 @@ open(name)
 
 def test_file_that_is_found_out_too_late_is_named(peer: Peer) -> None:
     done = peer.job(MISSING)
-    note = (
-        "found.txt was not sent with the job; if you have it: grid submit --file found.txt job.py"
-    )
+    note = "found.txt was not sent with the job; if you have it, add --file found.txt"
     assert (done.status, done.out) == (
         1,
         f"{[f'{note}; if the script writes it: close it before the call']}\n",
@@ -139,7 +137,7 @@ def ask(question, name):
     try:
         return questions[question](name)
     except grid.GridError as error:
-        return str(error).partition("grid submit --file ")[2]
+        return str(error).partition("add --file ")[2]
 for question in questions:
     print(question, ask(question, whole), *grid.map(ask, [question], [part]), sep=", ")
 
@@ -151,12 +149,12 @@ print(os.listdir(whole), *grid.map(os.path.isdir, [whole]))
 ANSWERS = """
 exists, whole job.py, True
 is_dir, whole job.py, True
-file, whole job.py, part/b.csv job.py
-walk, whole job.py, part job.py
-scandir, whole job.py, part job.py
-iterdir, whole job.py, part job.py
-glob, whole job.py, 'part/*.csv' job.py
-rglob, whole job.py, 'part/**/*.csv' job.py
+file, whole, part/b.csv
+walk, whole, part
+scandir, whole, part
+iterdir, whole, part
+glob, whole, 'part/*.csv'
+rglob, whole, 'part/**/*.csv'
 whole False False []
 ['made'] True
 """
@@ -207,15 +205,12 @@ def test_what_is_too_large_to_go_along_is_asked_for(peer: Peer) -> None:
     script = peer.script(LARGE)
     refused: Done = peer("submit", script, "x")
     assert (refused.status, refused.out) == (2, "")
-    assert "grid submit --file large job.py" in refused.error
+    assert "add --file large" in refused.error
     late = peer.job(
         "from pathlib import Path\nfolder = Path('large')\nprint([*(lambda some: some.glob('*'))(folder)])"
     )
     assert (late.status, late.out) == (1, "")
-    assert (
-        "large was not sent with the job; if you have it: grid submit --file large job.py"
-        in late.err
-    )
+    assert "large was not sent with the job; if you have it, add --file large" in late.err
     expected = at_home(peer, script, "x")
     for arguments in ((), ("x",)):
         runs(peer("submit", "--file", "large", script, *arguments), expected)
@@ -275,7 +270,7 @@ def test_folder_behind_a_link_never_passes_for_an_empty_one(one: Peer, tmp_path:
     script = "import glob; print(glob.glob('linked/*.csv'), glob.glob('linked/*.none'))"
     done = one.job(script)
     assert (done.status, done.out) == (1, "")
-    assert "grid submit --file linked job.py" in done.err
+    assert "add --file linked" in done.err
     runs(one.job(script, "--file", "linked/*.csv"), "['linked/a.csv'] []\n")
 
 

@@ -119,11 +119,11 @@ def test_module_of_a_src_layout_runs_as_under_python(peer: Peer) -> None:
     runs(peer("run", *words, GRID_SLOTS="1"), out)
 
 
-def test_installed_module_runs_and_advice_repeats_its_name(peer: Peer) -> None:
+def test_installed_module_runs_and_gets_advice(peer: Peer) -> None:
     write(peer.folder, "a.json", '{"a":1}')
     runs(peer("submit", "-m", "json.tool", "--indent", "0", "a.json"), '{\n"a": 1\n}\n')
     write(peer.folder, "reader.py", "open('a.nosj'[:2] + 'nosj'[::-1])")
-    assert "grid submit --file a.json -m reader" in peer("submit", "-m", "reader").err
+    assert "add --file a.json" in peer("submit", "-m", "reader").err
     assert "can't be combined" in peer("submit", "--array", "1-2", "-m", "reader").error
 
 

@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple, Protocol
 
 import grid
-from grid.api.extension import current, how_to_share
+from grid.api.extension import current, how_to_share, objection
 from grid.data.sql import formats
 from grid.data.sql.arrow import pa
 from grid.data.sql.engine import local
@@ -139,10 +139,9 @@ def _cursor(database: Database) -> Iterator[Any]:
         if (sandbox_info := current().setup.sandbox) is not None and (
             socket := re.search(r'on socket "(/.*?)/\.s\..*No such', message)
         ):
-            remedy = (
-                ". The sandbox hides that socket: write localhost as the host, "
-                f"or type {how_to_share(socket[1])}"
-            )
+            remedy = ". The sandbox hides that socket: write localhost as the host"
+            if not objection(socket[1]):
+                remedy += f", or type {how_to_share(socket[1])}"
         elif sandbox_info is not None and not sandbox_info.network and "://" in str(database):
             remedy = (
                 ". The sandbox has no network: use grid submit --network, "

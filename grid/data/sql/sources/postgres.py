@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
-from grid.api.extension import current, how_to_share, secrets
+from grid.api.extension import current, how_to_share, objection, secrets
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import access, libpq, postgres_types
 from grid.data.sql.sources.databases import Statement, TableDescription, warn
@@ -109,8 +109,8 @@ class Postgres:
         query = urllib.parse.urlencode(options, quote_via=urllib.parse.quote)
         hidden_files = _hidden_files(options)
         sandbox_hint = "".join(
-            f". The sandbox may hide {path}: type {how_to_share(path)}"
-            for path in hidden_files.values()
+            f". The sandbox may hide {path}: {_remedy(option, path)}"
+            for option, path in hidden_files.items()
         )
         # Without its root certificate, libpq would connect without checking the server's identity.
         if "sslrootcert" in hidden_files and "require" in (
@@ -190,6 +190,16 @@ class Postgres:
                 f"the column {name} of {self} holds NaN, which is read as NULL because a decimal "
                 "can't be NaN. To keep NaN, cast the column to float8 in a view in the database"
             )
+
+
+def _remedy(option: str, path: str) -> str:
+    """Return the advice about a hidden file that this connection option names."""
+    if option in ("sslkey", "passfile") or objection(path):
+        return (
+            "every member's jobs could read it if it were shared, "
+            "so log in with a password from grid secret NAME"
+        )
+    return f"type {how_to_share(path)}"
 
 
 def _hidden_files(options: UrlOptions) -> UrlOptions:

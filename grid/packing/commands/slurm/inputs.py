@@ -22,6 +22,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from grid.ipc import advice
 from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size, warning_note
 from grid.packing import checks
@@ -127,11 +128,14 @@ def find(
     checked_words = [word for word in (*words, *listed_words) if word not in STARTUP_FILES]
     if absolute := next(filter(ABSOLUTE.fullmatch, checked_words), None):
         shown = re.sub(f"[{UNKNOWN}{INDEX}]", "*", absolute)
+        shared = "it" if advice.objection(os.path.dirname(shown)) else "its folder"
+        remedy = advice.objection(shown) or (
+            f"make it relative, or share {shared} on each machine with grid set --share. "
+            "To work in a shared folder, add --in-place"
+        )
         notes.append(
             warning_note(
-                f"the job can't see {shown}, because only relative paths are sent: "
-                "make it relative, or share its folder on each machine with grid set --share. "
-                "To work in a shared folder, add --in-place"
+                f"the job can't see {shown}, because only relative paths are sent: {remedy}"
             )
         )
     checks.check_variables(collector, {"env": {}} | options, notes)

@@ -1,0 +1,94 @@
+"""Tests that a running job's advice is harmless, short and true."""
+
+import shutil
+
+import pytest
+
+from grid.api.folders.parent_search import WARNING
+from grid.worker.sandbox.probe import probe
+from tests.e2e.grids import Grid, runs
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(probe().why), reason="needs a sandbox")]
+
+
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory):
+    with Grid(tmp_path_factory.mktemp("advice")) as grid:
+        grid.wrapper = ["env", "GRID_SHARE="]
+        yield grid.found()
+
+
+@pytest.fixture
+def peer(alone, tmp_path):
+    alone.folder = tmp_path / "project"
+    alone.folder.mkdir()
+    return alone
+
+
+def test_credentials_and_homes_are_not_to_be_shared(peer):
+    done = peer.job(
+        "import os\nos.listdir(os.path.expanduser('~'))\nos.path.exists('/home/bob')\n"
+        "open(os.path.expanduser('~/.aws/credentials'))"
+    )
+    assert (done.status, "--env" in done.err, "--share" in done.err) == (1, True, False), done.err
+
+
+SEARCH = """
+import contextlib, pathlib
+for folder in {}(pathlib.Path.cwd().parents):
+    (folder / "style.toml").is_file()
+    with contextlib.suppress(OSError):
+        open(folder / ".stylerc")
+"""
+
+
+@pytest.mark.parametrize("order", ["list", "reversed"])
+def test_search_of_parents_gets_one_line_unless_it_would_find_nothing(peer, order):
+    assert "sandbox" not in peer.job(SEARCH.format(order), "--as-is").err
+    (peer.folder.parent / "style.toml").touch()
+    for options in (["--as-is"], []):
+        done = peer.job(SEARCH.format(order), *options)
+        assert [line for line in done.err.splitlines() if "sandbox" in line] == [f"grid: {WARNING}"]
+
+
+def test_withheld_dotfile_is_missed_with_a_warning(peer):
+    (peer.folder / ".labrc").write_text("password = hunter2")
+    assert "grid: " not in peer.job("import os; os.listdir()", "--as-is").err
+    done = peer.job("import os; print(os.path.exists('.labrc'))", "--as-is")
+    runs(done, "False\n")
+    assert "the job looked for .labrc, which was not uploaded: it may hold secrets" in done.err
+    assert "--file" not in done.err + peer.job("open('.labrc')", "--as-is").err
+
+
+def test_unsent_folder_with_a_key_is_not_to_be_sent(peer):
+    (peer.folder / "deploy").mkdir()
+    (peer.folder / "deploy/a.txt").write_text("-----BEGIN PRIVATE KEY-----")
+    for call in ("__import__('os').listdir('yolped'[::-1])", "open('txt.a/yolped'[::-1])"):
+        done = peer.job(call)
+        assert (done.status, "--file" in done.err) == (1, False), done.err
+
+
+@pytest.mark.skipif(not shutil.which("unshare"), reason="needs unshare")
+def test_stopped_program_is_told_of_the_sandbox(peer):
+    commands = peer("submit", "--array", "1-3", "--", "sh", "-c", "unshare -U true")
+    script = peer.job("import subprocess; subprocess.run(['unshare', '-U', 'true'], check=True)")
+    for done in (commands, script):
+        assert done.err.count("has probably stopped the program") == 1, done.err
+    assert "sandbox" not in peer("submit", "--", "false").err
+
+
+@pytest.mark.parametrize("call", ["stop()", "grid.submit(stop).result()"])
+def test_breakpoint_gets_a_hint(peer, call):
+    done = peer.job(f"import grid\ndef stop():\n    breakpoint()\n    return 1\n{call}")
+    assert done.err.count("the job has no terminal") == 1, done.err
+
+
+@pytest.mark.parametrize("function", ["words.count", "lambda: __import__('words')"])
+def test_file_that_was_sent_is_not_called_unsent_after_chdir(peer, function):
+    peer.script("a b", "words.txt")
+    peer.script("TEXT = open('words.txt').read()\ndef count(): return len(TEXT)", "words.py")
+    done = peer.job(
+        f"import os, grid, words\nos.mkdir('out'); os.chdir('out')\ngrid.submit({function}).result()"
+    )
+    assert "words.txt is not in out, the working folder after os.chdir" in done.err
+    assert "was not sent" not in done.err

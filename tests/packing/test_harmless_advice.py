@@ -1,0 +1,68 @@
+"""Tests that `grid submit` suggests sending no secrets, and nothing that a job hardly needs."""
+
+import pytest
+
+from grid.ipc.patterns import NOT_ABOVE, WITHHELD
+from grid.packing import downloads, tarball
+from tests.packing.test_commands import read
+from tests.packing.test_pack import desk, packed, write
+from tests.packing.test_sent_line import offered
+from tests.packing.test_unsent import fill, names, of_command
+
+pytestmark = pytest.mark.slow
+
+__all__ = ["desk"]
+
+KEY = "-----BEGIN PRIVATE KEY-----"
+
+
+@pytest.mark.parametrize("name", [".netrc", ".labrc", ".aws/config", "../credentials.json"])
+def test_mentioned_secret_is_named_with_another_remedy(desk, name):
+    write(desk, name, "password = hunter2")
+    (note,) = packed(desk, f"open({name!r})").notes
+    assert (name in note, "--env" in note, "--file" in note) == (True, True, False)
+
+
+def test_folder_with_a_key_is_offered_file_by_file(desk):
+    fill(desk, "deploy/hosts.txt")
+    write(desk, "deploy/server.pem", KEY)
+    submission = packed(desk, "")
+    assert offered(submission)[1] == ["deploy/hosts.txt"]
+    assert f"{WITHHELD}deploy/server.pem" in names(submission)
+
+
+def test_link_to_the_home_is_not_offered(desk, monkeypatch):
+    fill(desk, "../ann/a.csv")
+    monkeypatch.setenv("HOME", str(desk.parent / "ann"))
+    (desk / "mine").symlink_to("../ann")
+    notes = " ".join(packed(desk, "import os; os.listdir('mine')").notes)
+    assert "private files" in notes
+    assert "--file mine " not in f"{notes} ".replace("/", "")
+
+
+def test_large_folder_with_a_key_is_not_offered(desk, monkeypatch):
+    monkeypatch.setattr(tarball, "BYTES_MAX", 100)
+    write(desk, "data/big", "x" * 200)
+    fill(desk, "data/id_rsa")
+    assert "don't send data: data/id_rsa may hold secrets" in packed(desk, "print('data')").notes[0]
+
+
+def test_absolute_secret_of_a_command_is_not_to_be_shared(desk):
+    fill(desk, ".netrc")
+    assert "--share" not in str(of_command(read("cat", str(desk / ".netrc"))).notes)
+
+
+def test_results_builds_and_other_scripts_are_offered_only_if_mentioned(desk, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(desk.parent / "cache"))
+    fill(desk, "results.csv", "run1/model.pt", "build/lib/a.txt", "dist/a.whl", "b.sbatch", "c.R")
+    downloads.record(["results.csv", "run1/model.pt", "gone"])
+    assert of_command(read("true")).notes == []
+    assert offered(of_command(read("echo", "x/run1")))[1] == ["run1/"]
+    write(desk, "results.csv", "edited")
+    assert offered(of_command(read("true"))) == ("1 file", ["results.csv"])
+
+
+def test_unedited_program_learns_which_of_its_names_are_not_above(desk):
+    fill(desk, "../here.toml", "../private.txt")
+    listed = names(packed(desk, "NAMES = 'here.toml', 'nowhere.toml'", as_is=True))
+    assert listed == {f"{NOT_ABOVE}nowhere.toml"}
