@@ -56,6 +56,8 @@ SCRIPTS: Final = (".py", ".pyw", ".pyi", ".ipynb", ".sh", ".bash", ".bat", ".sba
 """The suffixes of scripts. A Python job already has those that it imports or names."""
 UNLIKELY: Final = re.compile(
     r"/(_?build|dist|target|htmlcov|CMakeFiles|cmake-build-[^/]*|\.[^/]*cache|\.coverage)(/|\Z)"
+    # This is a job's own folder of results (see `grid.ipc.sweeps`), but not data-20240101.
+    r"|-(?=\d*[a-f])[0-9a-f]{8}/"
     r"|\.(o|pyc|whl|R|r|jl|pl|smk|nf|slrm|sub|pbs)\Z"
 )
 """Matches the products of builds and tools, and further kinds of script. A job that needs one

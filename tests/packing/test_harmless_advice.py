@@ -55,11 +55,17 @@ def test_absolute_secret_of_a_command_is_not_to_be_shared(desk):
 def test_results_builds_and_other_scripts_are_offered_only_if_mentioned(desk, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(desk.parent / "cache"))
     fill(desk, "results.csv", "run1/model.pt", "build/lib/a.txt", "dist/a.whl", "b.sbatch", "c.R")
+    fill(desk, "fit.py-3f9a12c4/a.csv")
     downloads.record(["results.csv", "run1/model.pt", "gone"])
     assert of_command(read("true")).notes == []
     assert offered(of_command(read("echo", "x/run1")))[1] == ["run1/"]
     write(desk, "results.csv", "edited")
     assert offered(of_command(read("true"))) == ("1 file", ["results.csv"])
+
+
+def test_folder_with_a_date_is_no_jobs_folder(desk):
+    fill(desk, "data-20240101/a.csv")
+    assert offered(packed(desk, ""))[1] == ["data-20240101/"]
 
 
 def test_unedited_program_learns_which_of_its_names_are_not_above(desk):

@@ -147,8 +147,8 @@ os.makedirs(os.path.join(whole, made))
 print(os.listdir(whole), *grid.map(os.path.isdir, [whole]))
 """
 ANSWERS = """
-exists, whole job.py, True
-is_dir, whole job.py, True
+exists, whole, True
+is_dir, whole, True
 file, whole, part/b.csv
 walk, whole, part
 scandir, whole, part
@@ -205,7 +205,7 @@ def test_what_is_too_large_to_go_along_is_asked_for(peer: Peer) -> None:
     script = peer.script(LARGE)
     refused: Done = peer("submit", script, "x")
     assert (refused.status, refused.out) == (2, "")
-    assert "add --file large" in refused.error
+    assert "Add --file large" in refused.error
     late = peer.job(
         "from pathlib import Path\nfolder = Path('large')\nprint([*(lambda some: some.glob('*'))(folder)])"
     )
