@@ -251,7 +251,10 @@ class WorkerSupervisor:
     async def _check_gpu_use(
         self, worker: WorkerHandle, lease: Lease, report: wire.Message
     ) -> None:
-        """Warn if a worker's first task has left its GPUs unused, before the job can end."""
+        """Warn of a worker's GPUs before the job can end, as when a task has left them unused."""
+        if worker.running:
+            self.warn_of_gpus(worker, lease.warning)
+            lease.warning = ""
         observer = self._runner.slots.gpus.observer
         # A task that fails has not got as far as its GPU, and the user has its error to read.
         if isinstance(report, wire.Slow) and report.error:

@@ -92,6 +92,7 @@ class Users:
             has_others=is_computing or any(pid not in card.drawing for pid in self.foreign),
             serves_owner=self.serves_owner and not (is_locked or card.is_lost),
             has_unknown=any(pid not in is_ours and pid not in self.foreign for pid in processes),
+            is_partition=card.uuid.startswith("MIG-"),
         )
 
     def _last_active_s(self, pid: int, card: Card, is_held: bool, now_s: float) -> float:

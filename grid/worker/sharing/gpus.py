@@ -31,6 +31,10 @@ else than load their models.
 TURN_S_MAX: Final = 120.0
 """The longest such turn. A first task that takes longer is slow by itself."""
 LOST: Final = "is lost, or admits no process"
+SEES_ONE: Final = (
+    "warning: the job got {} GPUs that include a MIG partition, so each of its processes sees only "
+    "one of them. Ask for one GPU, or choose machines with whole GPUs by --tag"
+)
 
 
 class Tenant(Protocol):
@@ -97,6 +101,8 @@ class Condition(NamedTuple):
     """True if it has a process that may or may not be the grid's. Once its leases have ended, the
     device waits for the next reading, which settles that.
     """
+    is_partition: bool = False
+    """True for a MIG partition, also if it is offered by the number of its GPU."""
 
     @property
     def attainable_bytes(self) -> int:
@@ -146,6 +152,9 @@ class Gpus:
 
     def _condition(self, device: str) -> Condition:
         return self.conditions.get(device) or Condition(Device(device))
+
+    def _is_partition(self, device: str) -> bool:
+        return device.startswith("MIG-") or self._condition(device).is_partition
 
     def reports(self) -> tuple[Device, ...]:
         """Describe the offered devices for `grid status`."""
@@ -207,6 +216,8 @@ class Gpus:
 
         if devices := find_as_good(self.leases):
             lease = Lease(claim.party, claim.amount, devices, now_s, claim.memory_bytes)
+            if len(devices) > 1 and any(map(self._is_partition, devices)):
+                lease.warning = SEES_ONE.format(len(devices))
             self.leases.append(lease)
             if self.observer is not None:
                 self.observer.wake()
@@ -249,7 +260,7 @@ class Gpus:
         def order(device: str) -> tuple[bool, bool, bool, float]:
             condition = self._condition(device)
             is_withheld = bool(condition.report.withheld_because)
-            is_unfit = claim.amount > 1 and device.startswith("MIG-")
+            is_unfit = claim.amount > 1 and self._is_partition(device)
             return is_withheld, is_unfit, condition.has_others, -self._load(device, leases)
 
         fitting = sorted(

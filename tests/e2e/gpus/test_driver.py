@@ -124,6 +124,17 @@ def test_job_is_told_once_if_it_holds_a_card_in_vain(grid: Grid, sandbox):
     assert (failing.status, "held a GPU" in failing.err) == (3, False)
 
 
+@pytest.mark.parametrize("offer", ["all", "0,1"])
+def test_job_is_told_that_it_sees_only_one_partition(grid: Grid, offer):
+    peer = Station(grid, "desk", Card(partitions=1), Card(partitions=1)).start(gpus=offer)
+    assert "MIG" not in peer.job(COMPUTES, "--gpus", "1").err
+    failing = "import grid\ngrid.submit(int, 'x').result()"
+    assert peer.job(failing, "--gpus", "2").err.count("sees only one of them") == 1
+    job = queue(peer, "--gpus", "2", peer.script("exit(3)"))
+    peer("wait", job)
+    assert peer("logs", job).err.count("sees only one of them") == 1
+
+
 def test_assignment_holds_from_the_first_import(grid: Grid):
     peer = Station(grid, "desk", Card(), Card(), Card()).start(gpus="1,2")
     model = """
