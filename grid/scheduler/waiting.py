@@ -17,6 +17,7 @@ waiting for a free core" with the code "no-free-slot".
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
@@ -26,9 +27,10 @@ from grid.ipc.answers.jobs import Reason
 from grid.scheduler.helpers.retries import BANNED
 from grid.scheduler.obstacles import Machines, in_words
 from grid.scheduler.output import pauses
+from grid.worker.processes.tools import CANT_BUILD
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Mapping
 
     from grid.protocol.resources import Lack, Resources
     from grid.replication.state.job_state import JobState
@@ -100,6 +102,26 @@ def names_or_count(peers: list[PeerId], names: NamesOf) -> str:
     return names(peers) if len(peers) <= NAMED_MAX else f"{len(peers)} other machines"
 
 
+def gist(why: str) -> str:
+    """Return a machine's reason for not running a job, without what only that machine would say.
+
+    Reasons with the same gist are shown once. If an installation fails for one cause on many
+    machines, their errors differ in the parentheses, which have URLs and the other machines' names.
+    """
+    return re.sub(r" \([^()]*\)", "", why) if why.startswith(CANT_BUILD) else why
+
+
+def _unable_reasons(why_by_peer: Mapping[PeerId, str], names: NamesOf) -> list[Reason]:
+    """Return one reason for each cause that keeps some machines from running the job."""
+    by_gist: dict[str, list[PeerId]] = {}
+    for peer, why in why_by_peer.items():
+        by_gist.setdefault(gist(why), []).append(peer)
+    return [
+        Reason("peer", f"{names_or_count(peers, names)} can't run the job: {why_by_peer[peers[0]]}")
+        for peers in list(by_gist.values())[:PEERS_MAX]
+    ]
+
+
 def explain(
     run: JobRun,
     own_name: str,
@@ -125,10 +147,7 @@ def explain(
     reasons = [Reason("held", hold_reason)] if hold_reason else []
     helpers = run.helpers
     runner = run.place.runner
-    peer_reasons = [
-        Reason("peer", f"{names([peer])} can't run the job: {why}")
-        for peer, why in (list(helpers.reasons.items())[:PEERS_MAX] if helpers is not None else ())
-    ]
+    peer_reasons = _unable_reasons(helpers.reasons, names) if helpers is not None else []
     peer_reasons += [
         Reason("peer", f"{names([peer])} gets no more of the job: {BANNED}")
         for peer in (helpers.retries.banned[:PEERS_MAX] if helpers is not None else ())

@@ -180,12 +180,7 @@ class MachineWait:
         If all machines gave the same reason, the message states it only once. A full disk is
         always named with its machine.
         """
-        answers = self._search.answers.values()
-        if (
-            self._own_readiness is not None
-            and not self._failed.error_code
-            and all(answer in (None, self._own_readiness) for answer in answers)
-        ):
+        if self._own_readiness is not None and not self._failed.error_code and len(reasons) == 1:
             return self._own_readiness.reason
         return "; ".join(reason.text for reason in reasons)
 

@@ -29,7 +29,7 @@ from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX
 from grid.protocol import features
 from grid.protocol.messages import Prepare, Prepared
 from grid.replication.placement import MayRun
-from grid.scheduler.waiting import names_or_count
+from grid.scheduler.waiting import gist, names_or_count
 
 if TYPE_CHECKING:
     from grid.peer.job_registry import JobRegistry
@@ -160,12 +160,14 @@ class Search:
         `own` is this machine's own answer, if it should be included.
         """
         jobs = self._candidates.jobs
-        by_answer: dict[Prepared, list[PeerId]] = {}
+        # The first answer of each kind stands for the others.
+        by_kind: dict[tuple[str, str], tuple[Prepared, list[PeerId]]] = {}
         for peer, answer in {jobs.me: own, **self.answers}.items():
             if answer is not None and answer != READY:
-                by_answer.setdefault(answer, []).append(peer)
+                _, peers = by_kind.setdefault((answer.state, gist(answer.reason)), (answer, []))
+                peers.append(peer)
         reasons = []
-        for answer, peers in list(by_answer.items())[:REASONS_MAX]:
+        for answer, peers in list(by_kind.values())[:REASONS_MAX]:
             machines = names_or_count(peers, jobs.names)
             cause = " ".join(answer.reason[:REASON_CHARS_MAX].split())
             if answer.state == "unable":

@@ -199,9 +199,10 @@ class Borrower:
                 # The last of uv's chain of causes says why, such as "Connection refused". uv gives
                 # only text, and it serves here only to word the error.
                 cause = detail.rpartition("cause: ")[2] if error.is_unreachable else detail
-                raise EnvironmentFailed(
-                    f"{self._explain(search, detail)}\nThe index was tried: {cause}"
-                ) from None
+                # If the index is down, it is chance which package uv names. Machines that differed
+                # in that would each have their error shown (see `grid.scheduler.waiting.gist`).
+                explanation = self._explain(search, "" if error.is_unreachable else detail)
+                raise EnvironmentFailed(f"{explanation}\nThe index was tried: {cause}") from None
         return supplied_pins
 
     async def unpack_own_package(self, python: str, site: Path) -> None:
