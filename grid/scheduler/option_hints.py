@@ -34,20 +34,22 @@ class TaskOptionHints:
             with trio.move_on_after(timeout_s):
                 await self.script.driver.exited.wait()
                 return
-            self._hint(
-                "--task-timeout", "so it keeps running", "To limit the whole job, use --timeout, or"
-            )
+            if self.spec.options.timeout_s:
+                self._hint("--task-timeout", "so only --timeout limits it")
+            else:
+                self._hint("--task-timeout", "so it keeps running. To limit it, use --timeout")
 
     def script_exited(self) -> None:
         """Say so if the script has failed, and a task would have been retried."""
         if self.spec.options.retries and self.script.driver.status:
-            self._hint("--retries", "so it is not run again", "To have it retried,")
-
-    def _hint(self, option: str, consequence: str, remedy: str) -> None:
-        if self.script.is_independent and kind_of(self.spec) is JobKind.SCRIPT:
             name = self.spec.script.rpartition("/")[2]
-            self.tell(
-                option,
-                f"warning: {option} concerns tasks, and the script has made no call, "
-                f"{consequence}. {remedy} submit it as a command: grid submit -- python {name}",
+            self._hint(
+                "--retries",
+                "so it is not run again. To have it retried, submit it as a command: "
+                f"grid submit -- python {name}",
             )
+
+    def _hint(self, option: str, consequence: str) -> None:
+        if self.script.is_independent and kind_of(self.spec) is JobKind.SCRIPT:
+            fact = f"{option} concerns tasks, and the script has made no call"
+            self.tell(option, f"warning: {fact}, {consequence}")

@@ -171,6 +171,12 @@ def test_pause_names_the_script_that_stays_and_task_options_say_that_they_do_not
     assert "--retries" not in said(desk.job("exit(0)", "--retries", "2"))
 
 
+def test_job_with_a_timeout_is_not_advised_to_use_one(grid, training):
+    (desk,) = lab(grid, 1)
+    job = training.begin(desk, "--task-timeout", "1s", "--timeout", "1h", *AS_SCRIPT)
+    until(lambda: "so only --timeout limits it" in said(desk("logs", job)), "the job warns")
+
+
 def test_interrupted_leave_says_that_the_machine_stays_and_its_program_starts_again(grid, training):
     desk = grid.found()
     job = training.begin(desk, *AS_SCRIPT)
