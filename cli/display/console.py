@@ -64,9 +64,9 @@ class Console:
         self._busy_text = ""
         self._stop_timer = threading.Event()
         self._timer_thread: threading.Thread | None = None
-        # These flags are true if the last write to stdout or stderr, respectively, ended a line.
-        self._at_line_start = True
-        self._at_error_line_start = True
+        # This is true while the terminal or file of stderr ends in an unfinished line. That line
+        # may be from stdout, if both streams go to the same place.
+        self._is_mid_line = False
         # The filters remove dangerous escape sequences from their streams. They note in `_screen`
         # what the other sequences have changed, so that `restore` can undo it.
         self._screen = Screen()
@@ -104,7 +104,8 @@ class Console:
         except (BrokenPipeError, ValueError):
             self._swallow_stdout()
             raise StdoutClosed from None
-        self._at_line_start = data.endswith(b"\n")
+        if _have_one_destination():
+            self._is_mid_line = not data.endswith(b"\n")
         self._draw()
 
     def record(self, *parts: Struct | Mapping[str, object]) -> None:
@@ -163,13 +164,17 @@ class Console:
 
     def raw_stderr(self, data: bytes) -> None:
         """Write bytes to stderr. On a terminal, dangerous escape sequences are removed."""
+        # The job's leader starts a notice on a new line of stderr, but can't know whether that
+        # stream is shown together with stdout.
+        if data.startswith(b"grid: "):
+            self._fresh_line()
         data = self._stderr.feed(data) if _is_tty(sys.stderr) else data
         if data:
             self._erase()
             with contextlib.suppress(OSError, ValueError):
                 sys.stderr.buffer.write(data)
                 sys.stderr.flush()
-            self._at_error_line_start = data.endswith(b"\n")
+            self._is_mid_line = not data.endswith(b"\n")
             self._draw()
 
     def fail(self, error: CodedError | Problem) -> None:
@@ -244,21 +249,15 @@ class Console:
             self._write_stderr(_ERASE_DOWN)
             self._is_drawn = False
 
-    def _mid_line(self) -> bool:
-        """Return whether the terminal's cursor is at the end of an unfinished line of output."""
-        return (
-            not self._at_line_start and is_terminal(sys.stdout)
-        ) or not self._at_error_line_start
-
     def _fresh_line(self) -> None:
         """End any unfinished line of output that the next message would otherwise continue."""
-        if not self._at_error_line_start or (is_terminal(sys.stderr) and self._mid_line()):
+        if self._is_mid_line:
             self._write_stderr("\n")
-            self._at_line_start = self._at_error_line_start = True
+            self._is_mid_line = False
 
     def _draw(self) -> None:
         """Draw the live lines, unless erasing them would also erase an unfinished line."""
-        if self._live and not self._mid_line():
+        if self._live and not self._is_mid_line:
             width, height = size()
             lines = self._live[: height - 1]
             text = "".join(f"{render(fit_line(line, width - 1), sys.stderr)}\n" for line in lines)
@@ -308,6 +307,16 @@ def _is_tty(stream: TextIO) -> bool:
     try:
         return stream.isatty()
     except (ValueError, AttributeError):
+        return False
+
+
+def _have_one_destination() -> bool:
+    """Return whether stdout and stderr go to one terminal, file or pipe, as with `2>&1`."""
+    if _is_tty(sys.stdout) and _is_tty(sys.stderr):
+        return True
+    try:
+        return os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
+    except (OSError, ValueError, AttributeError):
         return False
 
 

@@ -7,9 +7,12 @@ and name, so they must not be moved.
 
 from __future__ import annotations
 
+import contextlib
+import os
 import sys
 import warnings
 
+from grid.ipc.errors import FRESH_LINE
 from grid.ipc.errors import PackError as PackError
 
 
@@ -46,8 +49,28 @@ class UnpicklableResult(TaskError, TypeError):
     """The task's result can't be pickled, so it can't be sent to the caller."""
 
 
+_leaders_pipe: os.stat_result | None = None
+"""The pipe through which the job's leader reads stderr, if this process runs a job's script."""
+
+
+def note_leaders_pipe() -> None:
+    """Take note that the job's leader reads what is now this process's stderr."""
+    global _leaders_pipe
+    _leaders_pipe = os.fstat(2)
+
+
+def fresh_line() -> None:
+    """End an unfinished line of a job's stderr, such as a progress bar, before a notice."""
+    # The script may have closed or replaced both `sys.stderr` and its descriptor.
+    with contextlib.suppress(OSError, ValueError, AttributeError):
+        if _leaders_pipe and os.path.samestat(os.fstat(2), _leaders_pipe):
+            sys.stderr.flush()
+            os.write(2, FRESH_LINE)
+
+
 def tell(text: str) -> None:
     """Print a message from the grid to stderr."""
+    fresh_line()
     print(f"grid: {text}", file=sys.stderr)
 
 
@@ -115,6 +138,9 @@ def warn(text: str, about: str = "") -> None:
         frame = frame.f_back
     caller_globals = frame.f_globals
     registry = caller_globals.setdefault("__warningregistry__", {})
+    # Python shows a warning only once for each line of code.
+    if (text, UserWarning, frame.f_lineno) not in registry:
+        fresh_line()
     warnings.warn_explicit(
         text,
         UserWarning,

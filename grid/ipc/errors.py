@@ -9,6 +9,12 @@
 The exceptions that a job's script sees are separate. They are in `grid.api.errors`.
 """
 
+FRESH_LINE = b"\0\x1e\x1f\0\x1f\x1e\0"
+"""A job's script writes these bytes to its stderr before a notice of the grid. The leader replaces
+them with a line break if the last line is unfinished, and otherwise with nothing. Only the reader
+of the pipe can tell, because C code and subprocesses write to it too.
+"""
+
 
 class CodedError(Exception):
     """An error with a stable code for programs, and a message and a hint for people.

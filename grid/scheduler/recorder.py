@@ -322,6 +322,8 @@ class EventRecorder(Recorder):
         """The name under which the blob store pins this job's blobs, so that they stay."""
         self.length = dict(replica.job_state.output_length)
         """The number of bytes recorded for stdout (key 1) and stderr (key 2)."""
+        self._is_mid_line = replica.job_state.is_mid_line
+        """True if the recorded stderr ends in an unfinished line, such as a progress bar."""
         self.keep: Callable[[BlobSizes], Awaitable[None]] | None = None
         """A function that gets the blobs of actors onto the replicas.
 
@@ -663,13 +665,16 @@ class EventRecorder(Recorder):
         self._append(_Uncopied(event, blobs) if blobs else event)
 
     def tell(self, key: str, text: str) -> None:
-        """Add a notice for the user to the script's stderr.
+        """Add a notice for the user to the script's stderr, on a line of its own.
 
         Each `key` is reported only once per job, even across changes of leader.
         """
         if key not in self._told and key not in self._replica.job_state.told:
             self._told.add(key)
             line = f"grid: {text}\n".encode(errors="backslashreplace") if text else b""
+            # The line break is part of the notice, so a replayed script needn't repeat it.
+            if line and self._is_mid_line:
+                line, self._is_mid_line = b"\n" + line, False
             self._append(Told(key, self.length[2], line))
             self.length[2] += len(line)
 
@@ -701,6 +706,8 @@ class EventRecorder(Recorder):
             part = data[offset : offset + OUTPUT_BYTES_MAX]
             self._append(Output(fd, self.length[fd], part))
             self.length[fd] += len(part)
+            if fd == 2:
+                self._is_mid_line = not part.endswith(b"\n")
 
     async def checkpoint(self, event: Checkpointed) -> None:
         """Record a checkpoint, wait until it is committed, and reset the budgets.

@@ -14,6 +14,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
+from grid.ipc.errors import FRESH_LINE
 from grid.scheduler.output.driver_output import FETCH_STALLED_S, HOLD_S, DriverOutput
 from grid.storage.job_output import JobOutput
 
@@ -61,6 +62,15 @@ class Run:
     async def write(self, fd: int, data: bytes) -> None:
         os.write(self.ends[fd], data)
         await wait_all_tasks_blocked()
+
+
+@pytest.mark.parametrize("earlier", [b"", b"50%\ngrid: a\n"], ids=["first run", "replay"])
+async def test_notice_of_the_script_begins_a_line(tmp_path: Path, earlier: bytes) -> None:
+    run = Run(tmp_path, stderr=earlier)
+    async with run.running():
+        await run.write(2, b"50%")
+        await run.write(2, FRESH_LINE + b"grid: a\n" + FRESH_LINE + b"grid: b\n")
+    assert earlier + run.added[2] == b"50%\ngrid: a\ngrid: b\n"
 
 
 @pytest.mark.parametrize("fd", [1, 2])

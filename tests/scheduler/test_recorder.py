@@ -47,7 +47,11 @@ class FakeReplica:
 
     def __init__(self) -> None:
         self.job_state = SimpleNamespace(
-            output_length={1: 0, 2: 0}, inline_bytes=0, provisional=None, blobs=tuple
+            output_length={1: 0, 2: 0},
+            is_mid_line=False,
+            inline_bytes=0,
+            provisional=None,
+            blobs=tuple,
         )
         self.events: list[Any] = []
         self.told = trio.lowlevel.ParkingLot()

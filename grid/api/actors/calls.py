@@ -27,7 +27,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import sys
 import threading
 import time
 import weakref
@@ -37,7 +36,7 @@ from grid.api.actors import parcels
 from grid.api.call_types import Args
 from grid.api.channel import open_stages
 from grid.api.channel.flusher import FLUSH_S
-from grid.api.errors import GridError
+from grid.api.errors import GridError, tell
 from grid.api.folders.effects import TaskEffects
 from grid.api.folders.merging import siblings
 from grid.api.session import task_output
@@ -373,9 +372,9 @@ class _Error(_Answer):
         if not self.was_read and next(_unread_errors) < UNREAD_ERRORS_MAX:
             _, kind, message, traceback = self._parcel.error
             text = traceback.rstrip() or f"{kind}: {message}".removeprefix(": ")
-            sys.stderr.write(
-                f"grid: a call to an actor failed and nobody read its error:\n{text}\n"
-                "grid: to get such an error in your code, call .result() on the call's future\n"
+            tell(
+                f"a call to an actor failed and nobody read its error:\n{text}\n"
+                "grid: to get such an error in your code, call .result() on the call's future"
             )
 
 

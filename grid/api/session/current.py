@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from grid.api.channel import requests
-from grid.api.errors import GridError, tell
+from grid.api.errors import GridError, note_leaders_pipe, tell
 from grid.api.folders import outside_writes
 from grid.api.pickling import exceptions, paths
 from grid.api.pickling.classes import set_namespace
@@ -57,6 +57,9 @@ def attach(
     the session doesn't handle itself, with its body. `make` is called with the other three
     arguments to construct the session.
     """
+    # That module runs a submitted script. Any other script, or a notebook, has its own stderr.
+    if setup.role == "driver" and "grid.worker.child.driver" in sys.modules:
+        note_leaders_pipe()
     return _adopt(make(channel, setup, on_other))
 
 

@@ -60,8 +60,9 @@ class LeaderLog:
         """
         state = self.replica.job_state
         data = "".join(f"grid: {line}\n" for line in lines).encode(errors="backslashreplace")
-        stderr_length = state.output_length[2]
-        return [Told(key, stderr_length, data)] if data and key not in state.told else []
+        if not data or key in state.told:
+            return []
+        return [Told(key, state.output_length[2], b"\n" + data if state.is_mid_line else data)]
 
     def remark(self, code: str, text: str) -> list[JobEvent]:
         """Return the event that gives a remark this text, or none if the log has that already."""

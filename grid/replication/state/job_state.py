@@ -151,6 +151,8 @@ class JobState:
         """The encoded `Outcome`, once the job has ended."""
         self.told: dict[str, Range] = {}
         """The byte range in stderr of each notice that the grid has inserted, by its key."""
+        self._line_start = 0
+        """The length that stderr had after the last write that ended a line."""
         self.tallies: dict[bytes, int] = {}
         """The number of tasks that each peer has completed, including those in `dropped`."""
         self.inline_bytes = 0
@@ -709,11 +711,18 @@ class JobState:
     def _output(self, event: events.Output) -> None:
         self._write(event.fd, event.at, event.data)
 
+    @property
+    def is_mid_line(self) -> bool:
+        """True if stderr ends in an unfinished line, or may do so because a snapshot can't say."""
+        return self.output_length[2] != self._line_start
+
     def _write(self, fd: int, at: int, data: bytes) -> bool:
         """Append output and return True, or return False if `at` is not the end of the stream."""
         if self.output_length.get(fd) != at:
             return False
         self.output_length[fd] += len(data)
+        if fd == 2 and data.endswith(b"\n"):
+            self._line_start = self.output_length[2]
         kept = self.output[fd]
         # `kept` must be a prefix of the stream, so nothing is added once a write has not fitted.
         if len(kept) == at and sum(map(len, self.output.values())) + len(data) <= OUTPUT_KEPT_BYTES:

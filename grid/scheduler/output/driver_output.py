@@ -34,6 +34,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import trio
 
+from grid.ipc.errors import FRESH_LINE
 from grid.scheduler.extension import Extension
 from grid.scheduler.replay.output import ReplayedOutput
 from grid.scheduler.replay.shown_lines import clock_readings
@@ -81,6 +82,15 @@ def _script_length(job_state: JobState, fd: int) -> int:
     """Return the committed length of a stream, without the grid's notices."""
     notices = job_state.told.values() if fd == 2 else ()
     return job_state.output_length[fd] - sum(hi - lo for lo, hi in notices)
+
+
+def _with_fresh_lines(data: bytes, earlier: bytes) -> bytes:
+    """Replace each `FRESH_LINE` in a piece of stderr, which follows the bytes `earlier`."""
+    result, *parts = data.split(FRESH_LINE)
+    for part in parts:
+        is_mid_line = (result or earlier)[-1:] not in (b"", b"\n")
+        result += b"\n" + part if is_mid_line else part
+    return result
 
 
 class DriverOutput(Extension):
@@ -279,6 +289,7 @@ class DriverOutput(Extension):
     async def _compare(self, fd: int, data: bytes) -> None:
         """Record what is new in `data`. The peer's other tasks run between the steps."""
         if fd == 2:
+            data = _with_fresh_lines(data, self.last_stderr)
             self.last_stderr = (self.last_stderr + data)[-TAIL_BYTES:]
         stream_filter = self._filters[fd]
         # The wait of `HOLD_S` starts again only with a new line, and not when a held line grows.
