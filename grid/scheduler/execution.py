@@ -374,6 +374,9 @@ class Execution:
         if how := killed(driver, self._services.name):
             return await self._restart_killed_script(how)
         hints.script_exited()
+        if driver.status and self.script_output is not None:
+            for extension in self.extensions:
+                extension.script_failed(driver.status, self.script_output.last_stderr)
         # An extension can fail a job whose script has succeeded, by returning a reason.
         objections = [why for extension in self.extensions if (why := await extension.conclude())]
         status = driver.status if driver.status is not None else 1

@@ -97,6 +97,9 @@ class Extension:
         `is_clean` is True if its channel has ended, and False after an error or a cancellation.
         """
 
+    def script_failed(self, status: int, last_stderr: bytes) -> None:
+        """Take note of an exit status other than 0, before `conclude`. A signal's is negative."""
+
     async def conclude(self) -> str:
         """Finish after the script's exit. Return why the job fails despite status 0, or ""."""
         return ""

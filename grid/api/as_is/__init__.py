@@ -31,7 +31,7 @@ MODULES = ("multiprocessing.pool", "multiprocess.pool", "concurrent.futures.proc
 """The modules that have pools."""
 script_pid = 0
 """The id of the script's process if the job has `--as-is`. The driver sets it."""
-_settings_at_import: dict[str, str] = {}
+_settings_at_import: dict[str, dict[str, str]] = {}
 """The result of `settings` when each of the user's modules was imported."""
 
 
@@ -40,9 +40,10 @@ def is_active() -> bool:
     return os.getpid() == script_pid
 
 
-def settings() -> str:
-    """Return the working folder and the environment variables, in a form that can be compared."""
-    return repr((os.getcwd(), sorted(os.environ.items())))
+def settings() -> dict[str, str]:
+    """Return the working folder and the environment variables, by the code that reads each."""
+    variables = {f"os.environ[{name!r}]": value for name, value in os.environ.items()}
+    return {"os.getcwd()": os.getcwd(), **variables}
 
 
 def note_import(name: str) -> None:

@@ -26,6 +26,7 @@ import functools
 import hashlib
 import importlib
 import io
+import os
 import sys
 import types
 from collections.abc import Callable, Container, Iterable, Iterator
@@ -174,8 +175,8 @@ def checksums(code: Iterable[Any], loaded: Container[str] = sys.modules) -> Chec
 
     Raises StaysLocal, and whatever pickling one of the user's variables raises.
     """
-    # The settings pose as a variable of the script. Its name is shown to the user if they differ.
-    by_variable = {("__main__", "os.environ or the working folder"): as_is.settings().encode()}
+    # The settings pose as variables of the script, so the user is told which of them differs.
+    by_variable = {("__main__", name): os.fsencode(text) for name, text in as_is.settings().items()}
     queue = list(code)
     queued_ids = set(map(id, queue))
     for definition in queue:

@@ -83,11 +83,7 @@ def say_local(reason: Exception | str) -> None:
         reason = f"its calls can't be sent ({type(reason).__name__}: {reason})"
     line = str(reason).partition("\n")[0]
     if len(_told) < REASONS_MAX:
-        _report_local(line)
-        _tell_once(
-            f"a process pool stays local, on one machine, because {line}. "
-            "It works as it would without the grid, so this affects only its speed"
-        )
+        _tell_once(f"a process pool stays local, because {line}", _tell_leader)
 
 
 def say_short(name: str, pace: Pace, *, are_kept: bool) -> None:
@@ -98,22 +94,21 @@ def say_short(name: str, pace: Pace, *, are_kept: bool) -> None:
     _has_told_of_short_calls = True
     fact = f"the calls of {name} take {pace.mean_s * 1e3:.1f} ms, too little to gain from the grid"
     if are_kept:
-        _report_local(fact)
-        tell(f"{fact}. They run in the pool's own processes for as long as they stay short")
+        _tell_leader(f"{fact}, so the pool's own processes take over while they stay short")
     else:
         tell(f"{fact}. Give each call more work, or omit --as-is")
 
 
-def _report_local(reason: str) -> None:
-    """Let the job's summary repeat a reason. A leader of an earlier release ignores this."""
+def _tell_leader(sentence: str) -> None:
+    """Have the leader say why calls run locally, in the job's summary or else as a notice."""
     with contextlib.suppress(GridError):
-        current().send(wire.Print(-1, -1, wire.LOCAL_POOL_FD), reason.encode(errors="replace"))
+        current().send(wire.Print(-1, -1, wire.LOCAL_POOL_FD), sentence.encode(errors="replace"))
 
 
-def _tell_once(line: str) -> None:
+def _tell_once(line: str, say: Callable[[str], None] = tell) -> None:
     if line not in _told:
         _told.add(line)
-        tell(line)
+        say(line)
 
 
 def per_machine(size: int | None) -> Options:

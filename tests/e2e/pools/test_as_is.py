@@ -191,7 +191,7 @@ def test_each_pool_gives_the_standard_results_in_the_right_place(three):
     expected = dict.fromkeys(ON_GRID, "grid") | dict.fromkeys(LOCAL, "local")
     assert dict(re.findall(r"^place (\w+) (.*)", done.err, re.MULTILINE)) == expected, done.err
     assert "was terminated" not in done.err
-    assert "stays local, on one machine, because its calls share a multiprocessing." in done.err
+    assert "stays local, because its calls share a multiprocessing." in done.err
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -315,7 +315,7 @@ def test_old_joblib_uses_the_grid_or_says_that_it_stays_local(three, version, ex
         pytest.skip(f"joblib {version} doesn't run on this Python")
     done = three[0].job(OLD_JOBLIB, "--as-is", "--with", f"joblib=={version}")
     assert (done.status, done.out) == (0, expected), done.err
-    line = f"stays local, on one machine, because the grid can't work with joblib {version}"
+    line = f"stays local, because the grid can't work with joblib {version}"
     assert done.err.count(line) == (1 if expected == STAYS_LOCAL else 0), done.err
 
 

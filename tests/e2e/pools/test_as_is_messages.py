@@ -105,7 +105,7 @@ def test_failed_check_of_a_library_is_no_failure_of_the_job(three, failure):
     ("script", "reason"),
     [
         ("print(1)", "no pool was found"),
-        ("mp.Pool(2, maxtasksperchild=1).map(abs, [1])", "a process pool stayed local, because it"),
+        ("mp.Pool(2, maxtasksperchild=1).map(abs, [1])", "a process pool stays local, because it"),
         ("mp.Pool(2).apply(abs, [1])", "so few"),
     ],
     ids=["none", "local", "brief"],
@@ -116,6 +116,52 @@ def test_job_on_one_machine_says_why(three, script, reason):
     )
     for text in done.err, three[0]("explain", "last").out:
         assert re.search(f"has used one machine while .* idle: .*{reason}", text), text
+        assert text.count(reason) == 1, text
+
+
+@pytest.mark.parametrize(
+    ("ending", "has_remark"), [("1 / 0", False), ("raise SystemExit(1)", True)]
+)
+def test_crash_needs_no_remark_on_idle_machines(three, ending, has_remark):
+    script = (
+        f"import multiprocessing as mp\nmp.get_context('fork').Pool(2).apply(abs, [1])\n{ending}"
+    )
+    assert ("one machine" in three[0].job(script, "--as-is").err) == has_remark
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [("os.environ['SCALE'] = '2'", "os.environ['SCALE']"), ("os.chdir('..')", "os.getcwd()")],
+)
+def test_failed_job_is_told_once_which_setting_kept_its_pool_local(three, change, name):
+    script = f"import multiprocessing as mp, os\npool = mp.get_context('fork').Pool(2)\n{change}"
+    done = three[0].job(f"{script}\npool.apply(abs, [1])\nraise SystemExit(1)", "--as-is")
+    assert done.err.count(f"present value of {name}") == 1, done.err
+
+
+BARS = """
+import multiprocessing, os
+from grid.api.errors import tell, warn
+os.write(1, b"out")
+for say in tell, warn:
+    os.write(2, b"\\r[#  ]")
+    say("first")
+tell("second")
+os.write(2, b"\\r[## ]")
+multiprocessing.Pool(2, maxtasksperchild=1).close()
+"""
+
+
+def test_notices_begin_a_line_of_their_own(one):
+    job = one.detached(BARS, "--as-is")
+    assert one("wait", job).status == 0
+    done = one("logs", job)
+    assert done.out == "out"
+    lines = done.err.splitlines()
+    assert {"[#  ]", "[## ]", "grid: first", "grid: second"} <= set(lines), lines
+    assert lines.count("[#  ]") == 2
+    assert lines[lines.index("grid: second") - 1]
+    assert lines[-1].startswith("grid: a process pool stays local")
 
 
 def test_running_job_says_why_and_an_ordinary_one_does_not(three, tmp_path):

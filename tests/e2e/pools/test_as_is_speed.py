@@ -43,8 +43,9 @@ if __name__ == "__main__":
 """
     done = three[0].job(SHORT + main, "--as-is")
     assert done.out == "True\n" * 3, done.err
-    assert done.err.count("grid: the calls of place take") == 1, done.err
-    assert "grid: the calls of square" not in done.err
+    assert done.err.count("the calls of place take") == 1, done.err
+    assert "the calls of square" not in done.err
+    assert "stays local" not in done.err
 
 
 def test_restarted_script_reuses_the_long_calls_that_followed_short_ones(three, tmp_path):
