@@ -2,7 +2,7 @@
 
 `Progress` draws a bar for each running stage. If the job is waiting, it also shows why. On a
 terminal, the bars stay at the bottom and are redrawn. If stderr is not a terminal, progress is
-printed every ten seconds instead.
+printed every ten seconds instead, provided that it has changed.
 
 `Prints` shows the text that tasks print. It limits the rate of lines, because a million tasks
 would otherwise flood the terminal. `Transfer` shows how far a transfer of files has come.
@@ -68,6 +68,8 @@ class Progress:
         self._machines = 0
         self._printed_counts: object = None
         """The counts in the last progress lines. A new estimate alone doesn't add to a log."""
+        self._printed_reason = ""
+        """The last reason for waiting that was printed. A log gets it once for each wait."""
 
     def take(self, name: str, data: object) -> None:
         """Handle a "progress", "waiting" or "note" event of the job. Ignore other events."""
@@ -84,8 +86,11 @@ class Progress:
 
     def _update(self, event: following.Progress) -> None:
         now_s = self._now()
-        # An actor's one task lasts as long as the job, so it has no progress to show.
-        stages = [each for each in event.stages if not each.name.startswith(ACTOR_PREFIX)]
+        # An actor's one task lasts as long as the job, so it has no progress to show. Nor has a
+        # stage before its first task.
+        stages = [
+            each for each in event.stages if each.total and not each.name.startswith(ACTOR_PREFIX)
+        ]
         self._stages, self._machines = stages, event.peers
         # A long-running job can create stages indefinitely, so forget the stages that the latest
         # progress event does not list.
@@ -100,18 +105,22 @@ class Progress:
             started_s, _ = self._first_seen.setdefault(index, (now_s, stage.done))
             if _is_complete(stage) and index not in self._ended:
                 self._ended.add(index)
-                if self._lasting and now_s - started_s >= LONG_S:
+                # The job's last line says all about its only task, such as a single command.
+                is_only_task = len(stages) == stage.total == 1
+                if self._lasting and now_s - started_s >= LONG_S and not is_only_task:
                     console.say_line(self._line(stage, now_s))
         # A terminal gets redrawn bars. A log gets new lines only if a count has changed, or an
         # estimate of the time left has appeared or disappeared.
         counts = [(stage.done, stage.failed, stage.total, bool(stage.left_s)) for stage in stages]
+        # An open stage that has caught up may be over, as joblib's are until the script ends.
+        busy = [stage for stage in self._running() if stage.done + stage.failed < stage.total]
         if is_terminal(sys.stderr):
             if now_s >= self._next_redraw_s:
                 self._next_redraw_s = now_s + REDRAW_INTERVAL_S
                 console.live([self._line(stage, now_s) for stage in self._running()])
-        elif counts != self._printed_counts and self._time_for_a_line(now_s):
-            self._printed_counts = counts
-            console.say_line(*[self._line(stage, now_s) for stage in self._running()])
+        elif busy and counts != self._printed_counts and self._time_for_a_line(now_s):
+            self._printed_counts, self._printed_reason = counts, ""
+            console.say_line(*[self._line(stage, now_s) for stage in busy])
 
     def _show_waiting(self, event: following.Waiting) -> None:
         # The estimates of the time left don't hold while the job waits, and 0 hides them.
@@ -123,7 +132,10 @@ class Progress:
             style = "dim" if event.code in USUAL else "yellow"
             lines.append([(f"{text[:1].upper()}{text[1:]} … {waited}", style)])
         console.live(lines)
-        if text and not is_terminal(sys.stderr) and self._time_for_a_line(self._now()):
+        # A script that runs without tasks is not waiting, so a log needs no line about it.
+        is_news = text not in ("", self._printed_reason) and event.code != "driver"
+        if is_news and not is_terminal(sys.stderr) and self._time_for_a_line(self._now()):
+            self._printed_reason = text
             console.say_line(lines[-1])
 
     def _time_for_a_line(self, now_s: float) -> bool:
@@ -141,20 +153,23 @@ class Progress:
         failed = stage.failed
         started_s, done_at_start = self._first_seen[stage.index]
         elapsed_s = now_s - started_s
-        where = [f"on {plural(self._machines, 'machine')}"] if self._machines else []
         name = stage.name or "tasks"
         if sum(each.name == stage.name for each in self._stages) > 1:
             name += f" (stage {stage.index})"
         failures = [(f"  {failed:,} failed", "red")] if failed else []
         if _is_complete(stage):
-            words = [name, plural(done, "task"), f"in {format_duration(elapsed_s)}", *where]
+            words = [name, plural(done, "task"), f"in {format_duration(elapsed_s)}"]
             return [("  ".join(words), "dim"), *failures]
         rate = (done - done_at_start) / elapsed_s if elapsed_s > 0.2 else 0.0
         words = progress_words(done, total, rate, stage.left_s or 0)
+        # This count is the whole job's so far, and includes runs whose results were not used. It
+        # could contradict the job's last line, so it is left out of every line that stays.
+        if self._machines and is_terminal(sys.stderr):
+            words.append(f"on {plural(self._machines, 'machine')}")
         return [
             (f"{name}  ", ""),
             (bar(done, total), "cyan"),
-            ("  ".join(["", *words, *where]), ""),
+            ("  ".join(["", *words]), ""),
             *failures,
         ]
 
@@ -171,13 +186,16 @@ class Prints:
         self._left_out = 0
 
     def show(self, stage: int, index: int, body: bytes) -> None:
-        """Show the lines in `body`. Lines over the rate limit are only counted."""
+        """Show the lines in `body` that have text. Lines over the rate limit are only counted."""
         now_s = self._now()
         self._tokens = min(
             PRINT_LINES_BURST, self._tokens + (now_s - self._refilled_s) * PRINT_LINES_PER_S
         )
         self._refilled_s = now_s
         for line in body.decode("utf-8", "backslashreplace").splitlines():
+            # A progress bar begins each of its states with a carriage return.
+            if not line.strip():
+                continue
             if self._tokens < 1:
                 self._left_out += 1
                 continue

@@ -204,6 +204,9 @@ class _Job:
 
 def _charge_script(job: _Job) -> _Charges:
     """Charge the script with the time in which it ran alone and was not downloading anything."""
+    # A plain script is meant to run alone.
+    if not any(stage.total for stage in job.trace.job.stages):
+        return
     seconds_by_leader: dict[str, float] = defaultdict(float)
     for lane in job.trace.lanes:
         # In a SCRIPT span, the script ran while none of its calls was unfinished. Keep the spans
@@ -224,7 +227,10 @@ def _charge_script(job: _Job) -> _Charges:
     all_s = sum(seconds_by_leader.values())
     if job.matters(longest_s, repeated_s=all_s - longest_s):
         percent = min(all_s / job.seconds, 1) * 100
-        text = f"the script itself ran alone for {percent:.0f} % of the time ({job.share(all_s)})"
+        text = (
+            f"the script itself ran alone for {percent:.0f} % of the time ({job.share(all_s)}). "
+            "To spread that work too, move it into tasks"
+        )
         yield (
             longest_s,
             Advice(

@@ -301,7 +301,7 @@ def test_open_stage_is_not_done_when_it_has_caught_up(capsys: pytest.CaptureFixt
     assert capsys.readouterr().err == ""
     progress.take("progress", progress_event())
     progress.take("progress", progress_event())
-    assert capsys.readouterr().err == "f  5 tasks  in 1.0s  on 3 machines\n"
+    assert capsys.readouterr().err == "f  5 tasks  in 1.0s\n"
 
 
 def test_running_stage_says_so_now_and_then_in_a_file(capsys: pytest.CaptureFixture[str]) -> None:
@@ -311,7 +311,7 @@ def test_running_stage_says_so_now_and_then_in_a_file(capsys: pytest.CaptureFixt
         progress.take("progress", progress_event(total=100, done=now_s, failed=1, left_s=70))
     lines = capsys.readouterr().err.splitlines()
     assert len(lines) == 3
-    assert lines[-1].endswith("30/100  1.0/s  1m 10s left  on 3 machines  1 failed")
+    assert lines[-1].endswith("30/100  1.0/s  1m 10s left  1 failed")
 
 
 def test_new_estimates_alone_add_no_lines_to_a_file(capsys: pytest.CaptureFixture[str]) -> None:
@@ -322,7 +322,7 @@ def test_new_estimates_alone_add_no_lines_to_a_file(capsys: pytest.CaptureFixtur
     assert capsys.readouterr().err.count("\n") == 1
 
 
-def test_reason_to_wait_is_told_now_and_then_in_a_file(capsys: pytest.CaptureFixture[str]) -> None:
+def test_reason_to_wait_is_told_once_in_a_file(capsys: pytest.CaptureFixture[str]) -> None:
     now_s = 0.0
     progress = Progress(now=lambda: now_s)
     for now_s in range(25):
@@ -334,10 +334,45 @@ def test_reason_to_wait_is_told_now_and_then_in_a_file(capsys: pytest.CaptureFix
                 "for_s": now_s,
             },
         )
-    first, second = capsys.readouterr().err.splitlines()
-    assert (first, second) == tuple(
-        f"1 task needs a machine that joined with --tag gpu … {after}s" for after in (10, 20)
-    )
+    assert capsys.readouterr().err == "1 task needs a machine that joined with --tag gpu … 10s\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "event"),
+    [
+        ("waiting", {"text": "the script itself is running", "code": "driver", "for_s": 2}),
+        ("progress", progress_event(total=0, done=0, open=True)),
+        ("progress", progress_event(open=True)),
+        ("progress", progress_event(total=1, done=1)),
+    ],
+    ids=["plain script", "no task yet", "caught up", "only task"],
+)
+def test_file_gets_no_line_without_news(capsys, name, event) -> None:
+    clock = iter(range(0, 1000, 20))
+    progress = Progress(now=lambda: next(clock))
+    progress.take("progress", progress_event(total=1, done=1, open=True))
+    progress.take(name, event)
+    assert capsys.readouterr().err == ""
+
+
+def test_progress_bar_of_a_task_gives_no_empty_lines(capsys) -> None:
+    Prints("abcdef0123").show(1, 2, b"\n\r1/2\r   \r2/2\n")
+    assert capsys.readouterr().err == "[1:2] 1/2\n[1:2] 2/2\n"
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_notice_does_not_continue_a_line_of_stdout(tmp_path, monkeypatch, is_shared) -> None:
+    out, err = tmp_path / "out", tmp_path / ("out" if is_shared else "err")
+    with out.open("a") as stdout, err.open("a") as stderr, monkeypatch.context() as patch:
+        patch.setattr("sys.stdout", stdout)
+        patch.setattr("sys.stderr", stderr)
+        console = Console()
+        console.raw(b"a")
+        console.raw_stderr(b"grid: one\n")
+        console.raw(b"b")
+        console.say("two")
+    expected = ("a\ngrid: one\nb\ntwo\n",) * 2 if is_shared else ("ab", "grid: one\ntwo\n")
+    assert (out.read_text(), err.read_text()) == expected
 
 
 def test_words_begin_a_line_of_their_own_in_a_file(capfd: pytest.CaptureFixture[str]) -> None:

@@ -78,7 +78,15 @@ def test_serial_script(job):
     for _ in range(10):
         job.script(7)
         job.map([1] * 9)
-    assert said(job).text == "the script itself ran alone for 70 % of the time (1m 10s of 1m 40s)"
+    assert said(job).text == (
+        "the script itself ran alone for 70 % of the time (1m 10s of 1m 40s). "
+        "To spread that work too, move it into tasks"
+    )
+
+
+def test_plain_script_gets_no_advice(job):
+    job.script(100)
+    assert advice(job.trace()) is None
 
 
 def test_serial_script_in_many_steps_is_found_in_a_coarsened_trace(job):
