@@ -117,7 +117,7 @@ def _unable_reasons(why_by_peer: Mapping[PeerId, str], names: NamesOf) -> list[R
     for peer, why in why_by_peer.items():
         by_gist.setdefault(gist(why), []).append(peer)
     return [
-        Reason("peer", f"{names_or_count(peers, names)} can't run the job: {why_by_peer[peers[0]]}")
+        Reason("peer", f"{names(peers[:PEERS_MAX])} can't run the job: {why_by_peer[peers[0]]}")
         for peers in list(by_gist.values())[:PEERS_MAX]
     ]
 
