@@ -37,7 +37,7 @@ from cli.display.text import clean, listed
 from cli.staging import is_ours
 from grid.ipc.answers.following import File
 from grid.ipc.sweeps import names_inside
-from grid.packing import databases
+from grid.packing import credentials, databases
 from grid.protocol.job import APPENDED_UNSEEN, MAYBE_UNSEEN
 
 PREVIOUS: Final = "previous"
@@ -128,7 +128,7 @@ class Aside:
         console.warn(
             f"the job appended to an empty file instead of {listed(self._shown(files))}, "
             "which you did not send. What you had is unchanged, and the job's part is in "
-            f"{clean(folder)}. To append in place, add {_options(files.values())}"
+            f"{clean(folder)}{_advice('To append in place', files)}"
         )
         return refused
 
@@ -164,7 +164,7 @@ class Aside:
         if unsent:
             console.warn(
                 f"the job's output replaces {listed(self._shown(unsent))}, which you did not "
-                f"send. {kept}. If the job should build on it, add {_options(unsent.values())}"
+                f"send. {kept}{_advice('If the job should build on it', unsent)}"
             )
         if changed := [path for path in files_to_save if path in changed_paths]:
             console.warn(
@@ -254,9 +254,11 @@ def _save(path: str, target: str) -> None:
         shutil.copystat(path, target)
 
 
-def _options(files: Iterable[File]) -> str:
-    """Return the options of `grid submit` that would send these files."""
-    options = [f"--file {clean(shlex.quote(file.name))}" for file in files]
+def _advice(purpose: str, files: _Files) -> str:
+    """Return a further sentence with the options that send these files, except any with secrets."""
+    harmless = (file for path, file in files.items() if not credentials.objection(path))
+    shown = itertools.islice(harmless, OPTIONS_SHOWN_MAX + 1)
+    options = [f"--file {clean(shlex.quote(file.name))}" for file in shown]
     if len(options) > OPTIONS_SHOWN_MAX:
         options[OPTIONS_SHOWN_MAX:] = ["and so on"]
-    return " ".join(options)
+    return f". {purpose}, add {' '.join(options)}" if options else ""

@@ -70,6 +70,7 @@ from grid.ipc.control_client import Client, ControlError
 from grid.ipc.patterns import unfinished_folder
 from grid.ipc.phrases import bar, plural
 from grid.ipc.sweeps import names_inside
+from grid.packing import downloads
 from grid.protocol import limits, listing
 
 OUTPUT_PREFIX = "output/"
@@ -459,6 +460,7 @@ class _Download:
                 f"{clean(os.path.join(into, folder))}"
             )
         self._dead_paths.warn()
+        downloads.record(os.path.join(into, name) for name in self.written)
         # 5. The peer counts a job as fetched once it has sent all blobs through the control socket.
         # Large blobs bypass the socket, so we must tell it that the download is complete.
         is_partial = self.lost or self.refused or self.startup or self._staging.is_early

@@ -248,7 +248,9 @@ def _kept_until(job: Description) -> str:
 
 
 def _stages(job: Description) -> Lines:
-    rows = [[str(s.index), s.name, f"{s.done}/{s.total}", str(s.failed)] for s in job.stages]
+    rows = [
+        [str(s.index), s.name, f"{s.done}/{s.total}", str(s.failed)] for s in job.stages if s.total
+    ]
     # The column of stage numbers has a title only after failures, when the user needs the number
     # for `grid logs --task`.
     title = "stage" if any(stage.failed for stage in job.stages) else ""

@@ -79,7 +79,7 @@ def plain_jobs(jobs: Sequence[JobRow]) -> Lines:
                 job.name,
                 short(job.id),
                 job_state(job),
-                f"{job.done}/{job.total}",
+                f"{job.done}/{job.total}" if job.total else "-",
                 str(job.failed),
                 format_age(job.submitted_s),
                 owner_of(job),

@@ -113,8 +113,10 @@ def pack(
     # place relative to the script, unlike /data/a.csv, since only they can go into the tarball.
     input_files = inputs.find(specs, script_path.parent, notes)
     input_sizes = inputs.placed(input_files)
-    # Warn if the script seeds a random generator although the job has no `--seed`.
-    if script_header.seeds_generator(prepared.text) and "seed" not in submission.options:
+    # Warn if the script seeds a random generator although the job has no `--seed`. With `--as-is`,
+    # a pool's calls inherit the seed as they do at home.
+    is_unseeded = "seed" not in submission.options and "as-is" not in submission.options
+    if is_unseeded and script_header.seeds_generator(prepared.text):
         notes.append(script_header.UNSEEDED)
     checks.check_dotenv(collector, submission.env, input_sizes)
 

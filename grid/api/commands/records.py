@@ -89,7 +89,10 @@ def run(settings: plan.Settings, is_serial: bool, line: str) -> task.Result:
 
 def _with_notice(ended: process.Ended, notice: str) -> process.Ended:
     """Add a line to a result's stderr, which is the only one that becomes part of the job's."""
-    return ended._replace(err=bytes(ended.err) + f"grid: {notice}\n".encode())
+    text = bytes(ended.err)
+    if text and not text.endswith(b"\n"):
+        text += b"\n"
+    return ended._replace(err=text + f"grid: {notice}\n".encode())
 
 
 def write(count: int) -> None:

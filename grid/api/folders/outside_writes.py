@@ -33,7 +33,7 @@ import sys
 import threading
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from grid.api.errors import GridError
+from grid.api.errors import GridError, fresh_line
 from grid.api.folders.effects import MACHINE_PREFIX, Notice, TaskEffects
 from grid.api.patches import exists
 from grid.ipc import wire
@@ -382,6 +382,7 @@ class Outside:
         if self._is_worker:
             self.unsent().notices.append(notice)
         else:
+            fresh_line()
             print(line(notice), file=sys.stderr)
 
 

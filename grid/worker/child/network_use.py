@@ -17,6 +17,7 @@ import sys
 from contextlib import suppress
 from typing import Any, Final
 
+from grid.api.errors import fresh_line
 from grid.api.folders import outside_writes, sandbox_messages
 from grid.ipc import wire
 
@@ -70,6 +71,7 @@ def watch(setup: wire.Setup, foreign_ports: set[tuple[int, int]]) -> None:
         else:
             # The script may have replaced `sys.stderr` in order to capture its own output.
             text = f"grid: the script uses the network ({target}) on {setup.name}. {ADVICE}\n"
+            fresh_line()
             os.write(2, text.encode())
 
     sys.addaudithook(audit)

@@ -32,6 +32,7 @@ import trio
 
 from dht.core.identity import PeerId, peer_from_hex
 from grid.ipc import patterns
+from grid.ipc.advice import objection
 from grid.protocol.job import InPlace, JobId
 from grid.storage import trees
 from grid.worker.processes.fork_server import WorkerStartError
@@ -229,6 +230,8 @@ class Marker:
 
     def _how_to_share(self) -> str:
         path = self._folder.path
+        if reason := objection(path):
+            return f"the folder {path} is not shared for writing, and shouldn't be: {reason}"
         # `grid set --share` replaces the whole list.
         shares = [*(share.text for share in self._shares if share.text != path), f"{path}:rw"]
         options = " ".join(f"--share {shlex.quote(share)}" for share in shares)

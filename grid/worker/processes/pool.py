@@ -36,6 +36,7 @@ import trio
 
 from dht.supervision import Supervisor, contained
 from grid.ipc import wire
+from grid.ipc.advice import objection
 from grid.platform import capacity, descriptors, executables, nvidia, progress, resources
 from grid.platform.host import BOOT_CLOCK
 from grid.worker.child import orders
@@ -657,8 +658,10 @@ class JobProcesses:
 def _why_missing(program: str, path: str) -> str:
     """Explain why a job can't run a program, given the job's PATH."""
     if program_path := shutil.which(program, path=path):
-        folder = shlex.quote(os.path.dirname(os.path.realpath(program_path)))
-        return f"the sandbox hides the program {program}: to show it, join with --share {folder}"
+        real_path = os.path.realpath(program_path)
+        folder = os.path.dirname(real_path)
+        share = shlex.quote(real_path if objection(folder) else folder)
+        return f"the sandbox hides the program {program}: to show it, join with --share {share}"
     advice = ", or is not on the peer's PATH (to send it from conda, add -r environment.yml)"
     return f"the program {program} is not installed{'' if '/' in program else advice}"
 
