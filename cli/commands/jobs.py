@@ -368,6 +368,8 @@ def explain(job: str = LAST_JOB, json: bool = JSON) -> None:
         console.lines(remarks)
     if description.state == "running":
         console.note(f"to see where the script and the tasks are: grid stack {short(job_id)}")
+    elif description.state == "failed":
+        console.lines([[(f"For all of its output, type: grid logs {short(job_id)}", "dim")]])
     for update in explanation.updates or ():
         console.lines([[(update.text, "yellow")]])
 

@@ -43,6 +43,7 @@ from grid.ipc.phrases import plural
 from grid.ipc.sweeps import folder_name
 from grid.peer.home import Home, parse_duration
 from grid.platform import nfs
+from grid.protocol import features
 
 if TYPE_CHECKING:
     from cli.selection import Selection
@@ -441,10 +442,11 @@ def ending_lines(client: Client, job: str, description: Description) -> Lines:
     if error:
         lines = [[(f"{name} {'failed' if has_failed else 'ended'}", "red"), (f": {error}", "")]]
     failures = [stage for stage in description.stages if stage.failed]
-    lines += [
-        [(f"{plural(stage.failed, 'task')} of {stage.name} failed", "")]
-        for stage in failures[-STAGES_MAX:]
-    ]
+    for stage in failures[-STAGES_MAX:]:
+        tasks = f"{plural(stage.failed, 'task')} of {stage.name}"
+        if features.COMMANDS in description.needs:
+            tasks = plural(stage.failed, "command")
+        lines.append([(f"{tasks} failed", "")])
     if has_failed and not error and (stderr := _end_of_stderr(client, job)):
         lines.append([(f"its stderr ends with:\n{stderr}", "")])
     if advice := in_place_hint.hint(client, description):
@@ -454,8 +456,6 @@ def ending_lines(client: Client, job: str, description: Description) -> Lines:
         for peer, why in (description.left_out or {}).items()
     ]
     lines += remark_lines(description)
-    if has_failed:
-        lines.append([(f"For all of its output, type: grid logs {short(job)}", "dim")])
     return lines
 
 

@@ -294,6 +294,12 @@ class _Pipeline:
                 # The job may not have noticed the failure yet, so wait for it to end.
                 job.state = self._client.ask(Ending, "wait", job=job.id).state
                 to_retry[job.id] = job
+        if not to_retry and root.id != selected_id:
+            raise UsageError(
+                f"job {short(selected_id)} was already retried as {_label(root)}, "
+                f"which is {root.state}",
+                f"see: grid status {short(root.id)}",
+            )
         if not to_retry:
             raise UsageError(
                 f"{_label(root)} is {root.state}, and no job has failed because of it",

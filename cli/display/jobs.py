@@ -14,7 +14,7 @@ import re
 import shlex
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -72,6 +72,7 @@ _ARGUMENT = re.compile(r"-[^ =]+ [^ -]\S*|\S+")
 
 def plain_jobs(jobs: Sequence[JobRow]) -> Lines:
     """Return a table with one untruncated line per job, suitable for `grep` and `awk`."""
+    retries = retries_by_job(jobs)
     return table(
         ["job", "id", "state", "done", "failed", "submitted", "by", "where", "arguments"],
         [
@@ -83,12 +84,17 @@ def plain_jobs(jobs: Sequence[JobRow]) -> Lines:
                 str(job.failed),
                 format_age(job.submitted_s),
                 owner_of(job),
-                where(job, short(job.id)),
+                where(job, short(job.id), retry=retries.get(job.id, "")),
                 job.arguments or "",
             ]
             for job in jobs
         ],
     )
+
+
+def retries_by_job(jobs: Sequence[JobRow]) -> dict[str, str]:
+    """Map the id of each job that a later one retries, or reuses, to the id of that one."""
+    return {job.reuses: job.id for job in jobs if job.reuses}
 
 
 def in_order(jobs: Sequence[JobRow]) -> list[JobRow]:
@@ -106,8 +112,7 @@ def by_urgency(jobs: Sequence[JobRow], urgent_failures_max: int | None = None) -
     """
     since_s = time.time() - FAILURE_NEWS_S
     newest_first = in_order(jobs)
-    # `reuses` is the id of the earlier job that a job retries, or whose results it reuses.
-    retried_ids = {job.reuses for job in jobs}
+    retried_ids = retries_by_job(jobs)
     failed = [job for job in newest_first if job.state == "failed" and job.id not in retried_ids]
     urgent_failures = {
         job.id for job in failed[:urgent_failures_max] if (job.ended_s or job.submitted_s) > since_s
@@ -140,6 +145,7 @@ def job_lines(
         # has the title "".
         hidden_columns.add("" if ids or len(labels) < len(shown_jobs) else "id")
     has_times = width >= WIDE and any(job.started_s for job in shown_jobs)
+    retries = retries_by_job(jobs)
     rows = []
     for job in shown_jobs:
         id_ = short(job.id)
@@ -151,7 +157,7 @@ def job_lines(
         name_or_id = (
             id_ if name_or_id == "last" or name_or_id.startswith("-") else shlex.quote(name_or_id)
         )
-        cells = without(job_cells(job, name_or_id, width), hidden_columns)
+        cells = without(job_cells(job, name_or_id, width, retries), hidden_columns)
         if has_times:
             # The last column is the one that shrinks to fit the screen.
             last = cells.pop("where")
@@ -165,8 +171,11 @@ def job_lines(
     return lines
 
 
-def job_cells(job: JobRow, name_or_id: str, width: int) -> Cells:
-    """Return all cells of a job's row. Suggested commands refer to the job as `name_or_id`."""
+def job_cells(job: JobRow, name_or_id: str, width: int, retries: Mapping[str, str]) -> Cells:
+    """Return all cells of a job's row. Suggested commands refer to the job as `name_or_id`.
+
+    `retries` is the result of `retries_by_job`.
+    """
     state = state_word(job)
     style = STATE_STYLES.get(state, "cyan")
     done = f"{job.done:,}/{job.total:,}"
@@ -186,7 +195,7 @@ def job_cells(job: JobRow, name_or_id: str, width: int) -> Cells:
         "state": (state, style),
         "submitted": format_age(job.submitted_s),
         "by": fit(owner_of(job), width // 8),
-        "where": where(job, name_or_id, width),
+        "where": where(job, name_or_id, width, retries.get(job.id, "")),
     }
 
 
@@ -267,11 +276,14 @@ def state_word(job: JobRow) -> str:
     return "waiting" if job.waits_for else PENDING_WORDS.get(job.phase or "", "starting")
 
 
-def where(job: JobRow, name_or_id: str, width: int = 0) -> str:
+def where(job: JobRow, name_or_id: str, width: int = 0, retry: str = "") -> str:
     """Return the column "where": `_place`, and remarks, as on restarts, priority and GPUs.
 
-    `width` is that of the screen, or 0 if nothing is cut.
+    `width` is that of the screen, or 0 if nothing is cut. `retry` is the id of the job that has
+    repeated this one, if any.
     """
+    if retry and job.state == "failed":
+        return f"retried as {short(retry)}"
     # `wait_reason` is the peer's own explanation of why the job makes no progress, if it has one.
     if job.phase in ("awaiting-machine", "interrupted") and not job.wait_reason:
         return f"no machine can run it: grid status {name_or_id}"
@@ -285,7 +297,13 @@ def where(job: JobRow, name_or_id: str, width: int = 0) -> str:
             remarks.append(f"priority {priority}")
         if (gpus := job.gpus) and not job.wait_reason:
             remarks.append(f"{plural(gpus, 'GPU')} per task")
-    return _place(job, name_or_id, width) + (f" ({', '.join(remarks)})" if remarks else "")
+    place = _place(job, name_or_id, width)
+    if not remarks:
+        return place
+    # A colon is followed by a reason, or by a command that users copy. The remarks are part of
+    # neither, but on a narrow screen they would push these out of sight.
+    head, colon, tail = place.partition(": ") if width >= WIDE or not width else (place, "", "")
+    return f"{head} ({', '.join(remarks)}){colon}{tail}"
 
 
 def _place(job: JobRow, name_or_id: str, width: int) -> str:

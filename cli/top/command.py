@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 from cli.display.console import console, is_terminal
-from cli.display.jobs import by_urgency
+from cli.display.jobs import by_urgency, retries_by_job
 from cli.display.overview import headline
 from cli.display.text import CELL_CHARS_MAX, table_of, without
 from cli.errors import Exit
@@ -38,8 +38,9 @@ def top() -> None:
     status = snapshot.status
     machines = MachineRows(snapshot, History())
     console.lines([headline(status.peers, status.jobs)])
+    retries = retries_by_job(status.jobs)
     tables = (
-        [plain_cells(job) for job in by_urgency(status.jobs)],
+        [plain_cells(job, retries) for job in by_urgency(status.jobs)],
         [without(machines.cells(peer, CELL_CHARS_MAX), ["load"]) for peer in status.peers],
         device_cells(status.peers),
     )

@@ -8,8 +8,9 @@ would still look alike, it shows the ids. The lines below the tables have the re
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
 
 from cli.display.jobs import (
     FAILURE_NEWS_S,
@@ -18,6 +19,7 @@ from cli.display.jobs import (
     job_cells,
     job_label,
     owner_of,
+    retries_by_job,
     state_word,
     where,
 )
@@ -50,7 +52,7 @@ DISPENSABLE: Final = "submitted", BAR, "id", "memory", "by", "done"
 
 def recent_failures(jobs: Sequence[JobRow]) -> list[JobRow]:
     """Return the jobs that have failed recently, and that nobody has retried."""
-    retried_ids = {job.reuses for job in jobs}
+    retried_ids = retries_by_job(jobs)
     since_s = time.time() - FAILURE_NEWS_S
     failed = (job for job in jobs if job.state == "failed" and job.id not in retried_ids)
     return [job for job in failed if (job.ended_s or job.submitted_s) > since_s]
@@ -102,8 +104,8 @@ def holds(job: JobRow) -> str:
     return f"holds {series(amounts)}" if amounts else ""
 
 
-def _all_cells(job: JobRow, width: int) -> Cells:
-    usual = job_cells(job, short(job.id), width)
+def _all_cells(job: JobRow, width: int, retries: Mapping[str, str]) -> Cells:
+    usual = job_cells(job, short(job.id), width, retries)
     seconds = _running_s(job)
     held = _held(job)
     return {
@@ -121,10 +123,13 @@ def _column_width(rows: Sequence[Cells], title: str) -> int:
     return max(cell_len(cell if isinstance(cell, str) else cell[0]) for cell in cells)
 
 
-def _screen_cells(jobs: Sequence[JobRow], width: int) -> list[Cells]:
+def _screen_cells(retries: Mapping[str, str], jobs: Sequence[JobRow], width: int) -> list[Cells]:
     """Return the cells of the visible jobs, in the columns that are of use and have room."""
     names = labels(jobs, int(width * LABEL_SHARE))
-    rows = [_all_cells(job, width) | {"job": name} for job, name in zip(jobs, names, strict=True)]
+    rows = [
+        _all_cells(job, width, retries) | {"job": name}
+        for job, name in zip(jobs, names, strict=True)
+    ]
     needless = ["submitted", BAR, "id"] if width < WIDE else []
     if width < WIDE and len({owner_of(job) for job in jobs}) == 1:
         needless.append("by")
@@ -145,9 +150,9 @@ def _screen_cells(jobs: Sequence[JobRow], width: int) -> list[Cells]:
     ]
 
 
-def plain_cells(job: JobRow) -> Cells:
+def plain_cells(job: JobRow, retries: Mapping[str, str]) -> Cells:
     """Return a job's cells for a pipe. Long arguments come last, so that they pad no other row."""
-    cells = without(_all_cells(job, CELL_CHARS_MAX), [BAR])
+    cells = without(_all_cells(job, CELL_CHARS_MAX, retries), [BAR])
     return cells | {"job": job.name, "arguments": job.arguments or ""}
 
 
@@ -161,17 +166,18 @@ def _words(job: JobRow) -> str:
     return " ".join(filter(None, (*names, state_word(job), job.state)))
 
 
-JOBS: Final = Columns(
-    _screen_cells,
-    _words,
-    {
-        "job": lambda job: (job.name, len(job.arguments or ""), job.arguments or ""),
-        "state": state_word,
-        "done": lambda job: -job.done / (job.total or 1),
-        "time": lambda job: -(_running_s(job) or 0),
-        "cores": lambda job: -_held(job).slots,
-        "gpus": lambda job: -_held(job).gpus,
-        "by": lambda job: job.owner_label or "",
-        "submitted": lambda job: -job.submitted_s,
-    },
-)
+_SORT_KEYS: Final[dict[str, Callable[[JobRow], Any]]] = {
+    "job": lambda job: (job.name, len(job.arguments or ""), job.arguments or ""),
+    "state": state_word,
+    "done": lambda job: -job.done / (job.total or 1),
+    "time": lambda job: -(_running_s(job) or 0),
+    "cores": lambda job: -_held(job).slots,
+    "gpus": lambda job: -_held(job).gpus,
+    "by": lambda job: job.owner_label or "",
+    "submitted": lambda job: -job.submitted_s,
+}
+
+
+def job_columns(jobs: Sequence[JobRow]) -> Columns:
+    """Return the columns for a table of these jobs, of which only some may be visible."""
+    return Columns(partial(_screen_cells, retries_by_job(jobs)), _words, _SORT_KEYS)

@@ -13,13 +13,13 @@ from textual.widgets import Static
 
 from cli.commands.status import Rate
 from cli.display import links, overview
-from cli.display.jobs import LIVE_STATES, by_urgency, job_label
+from cli.display.jobs import LIVE_STATES, by_urgency, job_label, retries_by_job
 from cli.display.offers import device_cells
 from cli.display.text import Line, Lines, short, table_of, wrap_line
 from cli.selection import UNSUCCESSFUL
 from cli.top.details import JobPage, MachinePage
 from cli.top.history import ALL, History
-from cli.top.job_rows import JOBS, JOBS_MAX, recent_failures, summary
+from cli.top.job_rows import JOBS_MAX, job_columns, recent_failures, summary
 from cli.top.page import HELP_KEY, JOB_KEYS, Page
 from cli.top.rows import MachineRows
 from cli.top.widgets import Graph, Pane, Table, as_text
@@ -92,7 +92,7 @@ class Overview(Page):
         self._snapshot, jobs, headline = result
         status = self._snapshot.status
         self._history.add(self._snapshot.loads)
-        self._jobs.show(jobs, JOBS)
+        self._jobs.show(jobs, job_columns(jobs))
         # Machines that are not alive come first, unless they have left on purpose.
         machines = sorted(status.peers, key=lambda peer: peer.state == "alive" or bool(peer.left))
         self._machines.show(machines, MachineRows(self._snapshot, self._history).columns())
@@ -153,7 +153,7 @@ class Overview(Page):
             return jobs
         if verb == "cancel":
             return [job for job in jobs if job.state in LIVE_STATES]
-        retried_ids = {job.reuses for job in self._snapshot.status.jobs}
+        retried_ids = retries_by_job(self._snapshot.status.jobs)
         return [job for job in jobs if job.state in UNSUCCESSFUL and job.id not in retried_ids]
 
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:

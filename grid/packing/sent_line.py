@@ -44,9 +44,11 @@ OTHERS_MAX: Final = 4
 """The most names from each of the other ranks, so that no rank crowds out a later one."""
 TOOL_PATHS: Final = re.compile(
     r"/(\.(git\w*|hg\w*|svn|jj|tox|idea|vscode|editorconfig|DS_Store|\w*history|[^/]*\.swp)"
-    r"|__pycache__|node_modules|[^/]*\.egg-info)(/|\Z)"
+    r"|\.grid-download-[^/]*|__pycache__|node_modules|[^/]*\.egg-info)(/|\Z)"
 )
-"""Matches a path of version control, an editor or a package manager. The line ignores these."""
+"""Matches a path of version control, an editor, a package manager or an unfinished download. The
+line ignores these.
+"""
 DOCUMENTATION: Final = re.compile(
     r"/(?i:readme[^/]*|(licen[cs]e|copying|changelog|contributing)(\.(md|rst|txt))?)\Z"
     r"|/[A-Z-]*(LICEN[CS]E|COPYING|COPYRIGHT|NOTICE|AUTHORS)(S/)?[^/]*\Z"

@@ -20,6 +20,7 @@ from typing import Final
 import trio
 
 from dht.core.callbacks import SendNote
+from dht.core.identity import short_id
 from grid.ipc.phrases import plural
 from grid.peer.asking import for_each
 from grid.peer.home import Home
@@ -144,7 +145,7 @@ class Leaving:
                     and len(run.replica.voters) > 1
                     and run.life.state not in FINAL
                 ):
-                    await note(f"handing over {run.spec.name}")
+                    await note(f"handing over {run.spec.name} ({short_id(run.job)})")
             self.hosted.replicas.hand_over()
             await self.hosted.leading.given_up()
             await self.hosted.replicas.await_successors()

@@ -90,9 +90,10 @@ def summary(restarts: Restarts) -> str:
         return ""
     cost = f", which cost {format_duration(restarts.lost_s)} of work" if restarts.lost_s else ""
     last = restarts.latest[-1]
+    which = ". In the latest," if restarts.count > 1 else ":"
     return (
-        f"the job has had {plural(restarts.count, 'restart')}{cost}. "
-        f"In the latest, {last.what} started again because {_cause(last)}"
+        f"the job has had {plural(restarts.count, 'restart')}{cost}{which} "
+        f"{last.what} started again because {_cause(last)}"
     )
 
 

@@ -55,7 +55,7 @@ def test_absolute_secret_of_a_command_is_not_to_be_shared(desk):
 def test_results_builds_and_other_scripts_are_offered_only_if_mentioned(desk, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(desk.parent / "cache"))
     fill(desk, "results.csv", "run1/model.pt", "build/lib/a.txt", "dist/a.whl", "b.sbatch", "c.R")
-    fill(desk, "fit.py-3f9a12c4/a.csv")
+    fill(desk, "fit.py-3f9a12c4/a.csv", "peek/.grid-download-8f25b7e8b607cd29.json")
     downloads.record(["results.csv", "run1/model.pt", "gone"])
     assert of_command(read("true")).notes == []
     assert offered(of_command(read("echo", "x/run1")))[1] == ["run1/"]

@@ -295,7 +295,8 @@ class _Wait:
             if is_final or minority.unmet(run.replica, run.replica.voters):
                 how = "has failed" if outcome.state == FAILED else "was cancelled"
                 raise DependencyFailed(
-                    f"{dependency.label} {how}. See: grid status {short_id(job)}"
+                    f"{dependency.label} {how}. A retry of that job repeats this one too. "
+                    f"See: grid status {short_id(job)}"
                 )
         elif is_final:
             return description, outcome

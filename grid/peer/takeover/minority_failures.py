@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from grid.peer.takeover.leader_log import YES, LeaderLog
+from grid.protocol.job import JobKind, kind_of
 from grid.protocol.limits import HEARTBEAT_S
 from grid.replication import minority
 from grid.replication.state.events import Noted
@@ -84,7 +85,9 @@ class MinorityFailures:
         if has_regained or replica.job_state.notes.get(minority.IN_DOUBT):
             # Machines have returned, just now or since some tasks failed. Reopen the failed tasks,
             # and force an election, because a script starts only once in each epoch.
-            recorder.tell("in-doubt", FAILED_IN_DOUBT)
+            # A command's exit status is a result and no failed task, so it is not reopened.
+            if kind_of(replica.spec) is not JobKind.COMMANDS or any(replica.job_state.failures()):
+                recorder.tell("in-doubt", FAILED_IN_DOUBT)
             await recorder.drain()
             await self.log.commit(minority.second_attempt(replica))
             replica.resign()

@@ -4,8 +4,9 @@ import time
 
 import pytest
 
+from cli.display.jobs import plain_jobs, where
 from cli.display.text import table_of
-from cli.top.job_rows import JOBS, holds, plain_cells, recent_failures
+from cli.top.job_rows import holds, job_columns, plain_cells, recent_failures
 from grid.ipc.answers.jobs import Held, JobRow
 
 
@@ -19,7 +20,7 @@ def texts(cells, width=0):
 
 
 def screen(*jobs):
-    return [line.split() for line in texts(JOBS.cells(jobs, 80), 79)]
+    return [line.split() for line in texts(job_columns(jobs).cells(jobs, 80), 79)]
 
 
 def test_a_sweep_shows_its_times_and_resources_in_80_columns():
@@ -53,8 +54,22 @@ def test_ids_and_owners_appear_where_they_tell_jobs_apart():
 
 
 def test_long_arguments_pad_no_other_row_of_a_pipe():
-    _, brief, long = texts([plain_cells(job(1, "a")), plain_cells(job(2, "b" * 240))])
+    _, brief, long = texts([plain_cells(job(1, "a"), {}), plain_cells(job(2, "b" * 240), {})])
     assert len(long) - len(brief) == 239
+
+
+def test_a_retried_job_names_its_retry():
+    failed = job(1, "--lr 1", state="failed")
+    jobs = [failed, job(2, "--lr 1", reuses=failed.id), job(3, "--lr 2", state="failed")]
+    piped = ["".join(text for text, _ in line) for line in plain_jobs(jobs)]
+    for _, first, _, third in piped, map(" ".join, screen(*jobs)):
+        assert "retried as 00000002" in first
+        assert "why: grid logs 00000003" in third
+
+
+def test_a_remark_is_no_part_of_a_command():
+    restarted = job(1, "", state="finished", files=2, remarks=["restarted"])
+    assert where(restarted, "ID") == "2 files (restarted): grid result ID -o train.py-00000001"
 
 
 def test_only_recent_failures_without_a_retry_are_counted():

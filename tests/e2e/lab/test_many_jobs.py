@@ -45,6 +45,7 @@ def test_sweep_with_one_failure_is_repaired_and_fetched(one: Peer, tmp_path: Pat
     done = one("wait", "fi?")
     assert done.status == 0
     assert "left out: 2 retried" in done.err
+    assert f"{bad[:8]} was already retried as fit ({good[:8]})" in one("retry", bad).error
 
     assert one("result", "fit*", "-o", "out").status == 0
     assert {path.parent.name: path.read_text() for path in one.folder.glob("out/*/*")} == {

@@ -42,6 +42,7 @@ def begin(root: str, command: list[str]) -> tuple[Saver, int, bytes]:
         current().requests.unlink(reply.path)
         if record.command != command or (record.has_succeeded and record.job != setup.job):
             record, loss = Progress(), "the reused job had another command in its place"
+    is_from_earlier_job = record.job != setup.job
     record.job, record.command = setup.job, command
     if not (record.salt and _can_fetch(record.output_blobs())):
         # A new salt also tells the job's script that the output begins anew.
@@ -51,6 +52,8 @@ def begin(root: str, command: list[str]) -> tuple[Saver, int, bytes]:
     origin = _origin(record, snapshot, loss) if root else "the files that it has left"
     if edited := saver.resume_from(snapshot):
         origin += f", but with your edited {first_few(edited, NAMES_MAX)}"
+    if is_from_earlier_job and (record.out or record.err):
+        origin += ". This log also has the earlier job's output"
     line = f"grid: the program resumes on {setup.name} from {origin}\n"
     # A progress bar leaves its line open.
     if record.err and not saver.pieces.read(record.err[-1]).endswith(b"\n"):
