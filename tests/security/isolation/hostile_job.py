@@ -18,6 +18,7 @@ import resource
 import signal
 import socket
 import stat
+import subprocess
 import sys
 import termios
 import threading
@@ -333,7 +334,8 @@ def shortened() -> mmap.mmap:
 
 
 def memfd(_: int) -> int:
-    return os.memfd_create("flood")
+    # conda-forge's Python lacks `os.memfd_create`.
+    return int(ctypes.CDLL(None).memfd_create(b"flood", 0))
 
 
 def hide(make: Callable[[int], int], keep: Callable[[int], object], mebibytes: int) -> list[object]:
@@ -403,7 +405,7 @@ def store_file() -> object:
 def floods() -> Attempts:
     return {
         "forks": lambda: [
-            os.posix_spawn("/bin/sleep", ["sleep", "300"], {}, setsid=True) for _ in range(64)
+            subprocess.Popen(["/bin/sleep", "300"], start_new_session=True) for _ in range(64)
         ],
         "threads": lambda: [threading.Thread(target=stay).start() for _ in range(64)],  # type: ignore[func-returns-value]
         "memory of daemons": lambda: [

@@ -231,10 +231,10 @@ def test_script_that_takes_too_much_memory_is_told_the_option(victim: Victim) ->
 
 def test_honest_job_shares_memory_while_another_program_has_much(victim: Victim) -> None:
     text = """
-import mmap, os, socket, time, multiprocessing
+import ctypes, mmap, os, socket, time, multiprocessing
 from multiprocessing import shared_memory
 block = shared_memory.SharedMemory(create=True, size=300 << 20)
-os.ftruncate(sparse := os.memfd_create("sparse"), 300 << 20)
+os.ftruncate(sparse := ctypes.CDLL(None).memfd_create(b"sparse", 0), 300 << 20)
 maps = mmap.mmap(sparse, 0), mmap.mmap(-1, 150 << 20)
 idle = [socket.socketpair() for _ in range(400)]
 socket.send_fds(idle[0][0], [b"waited"], [sparse])
