@@ -92,7 +92,8 @@ def test_another_machine_repairs_a_pipeline_with_the_offered_line(
     assert peer("logs", "work").out.splitlines()[::2] == before.out.splitlines()
     runs(peer("result", "merge"), "10 1 \n10 2 \n10 3 \n")
     runs(peer("result", "final"), "the end\n")
-    assert "no job has failed because of it" in peer("retry", work).error
+    assert "was already retried as work" in peer("retry", work).error
+    assert "no job has failed because of it" in peer("retry", "work").error
 
 
 def test_later_jobs_that_can_not_follow_are_named(peer: Peer, fault: Path) -> None:
