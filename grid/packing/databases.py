@@ -158,7 +158,7 @@ def _back_up(path: str, copy: Path) -> bool:
     if not os.path.exists(path + "-shm"):
         return False
     uri = f"{Path(path).as_uri()}?mode=ro&readonly_shm=1"
-    with closing(sqlite3.connect(uri, LOCK_WAIT_S, uri=True)) as source:
+    with closing(sqlite3.connect(uri, timeout=LOCK_WAIT_S, uri=True)) as source:
         try:
             # `backup` would wait for a lock without a limit, so the lock is taken first.
             source.execute("BEGIN")
