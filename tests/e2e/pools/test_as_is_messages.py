@@ -233,7 +233,9 @@ def test_job_that_looks_for_an_unsent_dotfile_is_told(one):
     script = "import sys; sys.path.append('site-packages'); import library"
     done = with_library(one, script, library)
     assert done.out == "[False, False]\n", done.err
-    assert re.findall(r"the job looked for (\S+),", done.err) == [".padrc"]
+    assert re.findall(r"the job looked for (\S+),", done.err) == [".padrc", ".env.local"]
+    assert "--file .padrc" in done.err
+    assert "--file .env.local" not in done.err
 
 
 def test_library_that_refers_to_numpys_generator_uses_the_grid(one):
