@@ -227,6 +227,9 @@ def _setup_outlines(data: bytes, module: str) -> tuple[Outline, ...]:
 
 def _module_outlines(states: States) -> list[Outline]:
     """Return the outlines of the script's changes to its own modules."""
+    if "modules" not in states and IMPORTS not in states:
+        # Earlier releases compute the same key, so their results can be reused after an upgrade.
+        return [_outline(None)]
     return list(map(_outline, pickles_in(states.get("modules"), states.get(IMPORTS))))
 
 

@@ -8,6 +8,7 @@ import pytest
 from tests.e2e.gates import GATE
 from tests.e2e.grids import runs
 from tests.e2e.lab.labs import queue
+from tests.e2e.reuse.conftest import summary
 from tests.e2e.survival.jobs import can_come_back, see_each_other
 from tests.program import until
 from tests.upgrade.jobs.machines import start, upgrade
@@ -143,3 +144,14 @@ def test_resumable_job_stays_off_the_earlier_release(grid, old):
     assert today("resume").status == 0
     runs(today("result", job), "0\n")
     assert [*today.show(job)["peers"]] == [today.id]
+
+
+def test_results_of_an_ended_job_are_reused_after_the_upgrade(grid, old):
+    script = "import grid\ndef double(x): return 2 * x\nprint(*grid.map(double, range(3)))"
+    (machine,) = start(grid, old)
+    job = machine.detached(script)
+    assert machine("wait", job).status == 0
+    upgrade(machine)
+    done = machine.job(script, "--reuse", job)
+    runs(done, "0 2 4\n")
+    assert summary(done) == "3 of 3"
