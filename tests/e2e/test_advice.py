@@ -83,6 +83,12 @@ def test_breakpoint_gets_a_hint(peer, call):
     assert done.err.count("the job has no terminal") == 1, done.err
 
 
+def test_breakpoint_in_a_command_gets_a_hint(peer):
+    peer.script("breakpoint()\nprint(1)", "stop.py")
+    done = peer("submit", "--", "python", "stop.py")
+    assert done.err.count("the job has no terminal") == 1, done.err
+
+
 @pytest.mark.parametrize("function", ["words.count", "lambda: __import__('words')"])
 def test_file_that_was_sent_is_not_called_unsent_after_chdir(peer, function):
     peer.script("a b", "words.txt")

@@ -142,7 +142,9 @@ def _explain(program: str, ended: process.Ended) -> None:
     if ended.status in (process.NOT_FOUND, process.TIMED_OUT):
         return
     errors = os.fsdecode(bytes(memoryview(ended.err)[-ERROR_BYTES_MAX:]))
-    if "bdb.BdbQuit" in errors:
+    output = bytes(memoryview(ended.out)[-ERROR_BYTES_MAX:])
+    # From Python 3.14 on, pdb asks a question on stdout and exits without a traceback.
+    if "bdb.BdbQuit" in errors or b"Quitting pdb" in output:
         outside_writes.current.warn(unsent_messages.NO_TERMINAL)
     elif text := sandbox_messages.forbidden(program, f"{errors}\n{ended.why}", current().setup):
         outside_writes.current.warn(text)

@@ -141,11 +141,22 @@ def _not_sent(path: str, setup: wire.Setup) -> str:
     return f"was not sent with the job; {condition}, add --file {shlex.quote(path)}"
 
 
+def is_from_debugger(error: BaseException) -> bool:
+    """Return True if pdb has raised `error` in order to quit, here or in a task."""
+    if type(error).__name__ == "BdbQuit" or NO_TERMINAL in getattr(error, "__notes__", ()):
+        return True
+    # From Python 3.14 on, pdb calls `sys.exit`.
+    trace = error.__traceback__ if isinstance(error, SystemExit) else None
+    while trace and trace.tb_next:
+        trace = trace.tb_next
+    return trace is not None and trace.tb_frame.f_code.co_qualname == "Pdb.do_quit"
+
+
 def explain(error: BaseException, setup: wire.Setup) -> None:
     """Add notes about missing files and sandbox restrictions to `error` and to its causes."""
     is_submitted = bool(setup.script and setup.peer.strip("0"))
     # pdb quits at the end of its input. Only a script that the user has started has a terminal.
-    lacks_terminal = type(error).__name__ == "BdbQuit" and (is_submitted or setup.role == "worker")
+    lacks_terminal = is_from_debugger(error) and (is_submitted or setup.role == "worker")
     if lacks_terminal and NO_TERMINAL not in getattr(error, "__notes__", ()):
         error.add_note(NO_TERMINAL)
     if not is_submitted:

@@ -90,9 +90,9 @@ def main(sock: socket.socket) -> int:
                 source = file.read()
             code = compile(source, setup.script, "exec", dont_inherit=True)
             exec(code, module.__dict__)
-    except SystemExit:
-        raise
     except BaseException as error:
+        if isinstance(error, SystemExit) and not unsent_messages.is_from_debugger(error):
+            raise
         return report(error, setup)
     return 0
 
