@@ -35,16 +35,18 @@ def connect(fd: int, mode: str, variables: dict[str, str], *, appends: bool = Fa
 
 def broadcast(pipes: list[IO[bytes]]) -> None:
     """Copy stdin into each of the pipes for as long as its task reads, and then close them."""
+    reading = pipes.copy()
     with contextlib.suppress(OSError):
-        while pipes and (data := os.read(0, READ_BYTES)):
-            for pipe in pipes.copy():
+        while reading and (data := os.read(0, READ_BYTES)):
+            for pipe in reading.copy():
                 try:
                     pipe.write(data)
                     pipe.flush()
                 except BrokenPipeError:
-                    pipes.remove(pipe)
+                    reading.remove(pipe)
     for pipe in pipes:
-        pipe.close()
+        with contextlib.suppress(BrokenPipeError):
+            pipe.close()
 
 
 def label(pipe: IO[bytes], fd: int, prefix: str) -> None:
