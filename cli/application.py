@@ -107,6 +107,7 @@ def build(loaded: Container[str] = COMMANDS, line: Sequence[str] = ()) -> Any:
             # Typer has no setting that leaves out a range such as [0<=x<=1000], or an argument's
             # type such as <list[str]>. The manual has the ranges, and so have the errors.
             vars(option)["_get_number_range_help_str"] = lambda: None
+            vars(option)["_get_constraint_help"] = list  # Later versions call this one.
             if option.param_type_name == "argument":
                 vars(option)["display_type_rich"] = lambda ctx: None
     return group

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import sys
+import warnings
 import zipfile
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 def cells(path: str) -> list[list[Any]]:
     import python_calamine
 
-    return python_calamine.load_workbook(path).get_sheet_by_index(0).to_python()
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "The default load_merged_cells", DeprecationWarning)
+        return python_calamine.load_workbook(path).get_sheet_by_index(0).to_python()
 
 
 def test_workbook_keeps_types_and_has_no_formulas(capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,6 +13,7 @@ import io
 import re
 import zipfile
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 from xml.etree import ElementTree
 
@@ -104,15 +105,17 @@ def _sheet(content: bytes, wanted: str | None) -> tuple[str, list[list[Any]], st
         raise ValueError("a workbook needs a package. Try: pip install python-calamine") from None
     try:
         book = calamine.CalamineWorkbook.from_filelike(io.BytesIO(content))
+        load = book.get_sheet_by_name
+        # calamine warns from 0.12 on unless it gets this argument, which earlier versions reject.
+        if "load_merged_cells" in (load.__text_signature__ or ""):
+            load = partial(load, load_merged_cells=False)
         sheets = [s for s in book.sheets_metadata if s.typ == calamine.SheetTypeEnum.WorkSheet]
         names = [each.name for each in sheets]
         if wanted is None:
             visible_names = [
                 s.name for s in sheets if s.visible == calamine.SheetVisibleEnum.Visible
             ]
-            candidates = (
-                each for each in map(book.get_sheet_by_name, visible_names) if each.height
-            )
+            candidates = (each for each in map(load, visible_names) if each.height)
         else:
             matching = [name for name in names if name.strip().lower() == wanted.strip().lower()]
             if not matching:
@@ -120,7 +123,7 @@ def _sheet(content: bytes, wanted: str | None) -> tuple[str, list[list[Any]], st
                     f"it has no sheet {literal(wanted)}, only {literal(names)[1:-1]}. "
                     "Correct the option sheet"
                 )
-            candidates = (book.get_sheet_by_name(name) for name in matching[:1])
+            candidates = (load(name) for name in matching[:1])
         first = next(candidates, None)
         second = next(candidates, None)
     except calamine.CalamineError as error:
