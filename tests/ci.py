@@ -45,10 +45,10 @@ FIXED = (
 """Every run of CI has the files whose paths begin with one of these."""
 CHANGE_S = 3450
 """The tests of the change join the fixed files until the share has this duration."""
-ROTATION_S = 300
+ROTATION_S = 260
 """The rotation adds this much, however large the change is.
 
-With both used up, `.ci/run` should take about 30 minutes on two shared cores, of 40 allowed.
+With both used up, `.ci/run` should take 30 to 35 minutes on two shared cores, of 40 allowed.
 """
 UNMEASURED_S = 10
 RECENT_S = 4 * 3600
