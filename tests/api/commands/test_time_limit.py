@@ -18,13 +18,13 @@ from tests import PATIENCE_S
 pytestmark = pytest.mark.slow
 
 WORKER = """
-import json, os, sys, tempfile, types
+import json, os, sys, tempfile, time, types
 from grid.api.commands import process, slurm
 from grid.api.commands.slurm.srun import step
 
 start = [0]
 clock = lambda: start.pop() if start else os.path.getsize("clock")
-process.time = types.SimpleNamespace(monotonic=clock)
+process.time = types.SimpleNamespace(monotonic=clock, sleep=time.sleep)
 process.LIVE_AFTER_S = 1e9
 setup = types.SimpleNamespace(is_resumable=False)
 process.current = lambda: types.SimpleNamespace(stop_order=None, setup=setup)

@@ -77,7 +77,11 @@ def test_script_does_not_wait_for_a_machine_that_is_out_for_good(grid, tmp_path,
         assert desk("revoke", "gpu1").status == 0
     else:
         assert gpu("leave", "--forget").status == 0
-    until(lambda: not desk("status", "--json").json["peers"][1:], "the desk is alone")
+
+    def states():
+        return {each["state"] for each in desk("status", "--json").json["peers"][1:]}
+
+    until(lambda: states() <= {"gone"}, "the desk is alone")
     sweep = Sweep(tmp_path)
     job, _ = sweep.submit(desk, 0, "--gpus", "1", "--script-on", "any")
     sweep.started(1)
