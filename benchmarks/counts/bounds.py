@@ -6,9 +6,10 @@
     # Accept the present counts, after a change that has moved them on purpose:
     python -m benchmarks bounds --record
 
-These counts don't depend on the machine, its load or the version of Python. They include only the
-product's own functions. `lockstep.py` counts the script and the worker, and `simulated.py` the
-peers. docs/design/call-path.md explains the method.
+These counts don't depend on the machine or its load. They include only the product's own functions.
+From Python 3.15 on, a script makes a few more calls, which look for lazy imports. `lockstep.py`
+counts the script and the worker, and `simulated.py` the peers. docs/design/call-path.md explains
+the method.
 """
 
 from __future__ import annotations

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections import Counter
 from collections.abc import Callable
 
@@ -12,11 +13,15 @@ from benchmarks.counts import bounds, lockstep, simulated
 
 pytestmark = pytest.mark.slow
 
+WITHOUT_LAZY_IMPORTS = pytest.mark.skipif(
+    sys.version_info >= (3, 15), reason="the bounds lack the calls that look for lazy imports"
+)
+
 
 @pytest.mark.parametrize(
     ("count", "roles"),
     [
-        pytest.param(lockstep.count, ("script", "worker"), id="script", marks=pytest.mark.slow),
+        pytest.param(lockstep.count, ("script", "worker"), id="script", marks=WITHOUT_LAZY_IMPORTS),
         pytest.param(simulated.count, ("leader", "replicas"), id="peers", marks=pytest.mark.slow),
     ],
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -95,7 +96,8 @@ def documented(*places: str) -> set[str]:
         for line in sections[place].split("\n## ")[0].splitlines()
         if line.startswith("| `")
     ]
-    return {name for row in rows for name in re.findall("`(.+?)`", row.split("|")[1])}
+    names = {name for row in rows for name in re.findall("`(.+?)`", row.split("|")[1])}
+    return names if hasattr(os, "_clearenv") else names - {"os._clearenv"}
 
 
 ALL, SCRIPT, WORKER = "Every process", "Every script", "Every worker"

@@ -34,7 +34,8 @@ import multiprocessing, os, pathlib, pwd, socket, ssl, subprocess, tempfile
 import grid
 
 def task():
-    with multiprocessing.Manager() as manager, multiprocessing.Pool(1) as pool:
+    context = multiprocessing.get_context("fork")
+    with context.Manager() as manager, context.Pool(1) as pool:
         assert pool.map(abs, manager.list([-1])) == [1]
     with socket.create_server(("localhost", 0)) as server:
         socket.create_connection(server.getsockname()).close()
@@ -46,13 +47,13 @@ def task():
     subprocess.run("echo | awk 1 >/dev/null", shell=True, check=True)
     return pwd.getpwuid(os.getuid()).pw_name
 
-print(grid.submit(task).result(), ssl.get_default_verify_paths().capath is None)
+paths = ssl.get_default_verify_paths()
+print(grid.submit(task).result(), bool(paths.cafile or paths.capath))
 """
+    paths = ssl.get_default_verify_paths()
+    has_certificates = os.path.isfile(paths.openssl_cafile) or os.path.isdir(paths.openssl_capath)
     done = one.job(script)
-    runs(
-        done,
-        f"{pwd.getpwuid(os.getuid()).pw_name} {not os.path.isdir(ssl.get_default_verify_paths().openssl_capath)}\n",
-    )
+    runs(done, f"{pwd.getpwuid(os.getuid()).pw_name} {has_certificates}\n")
     assert "sandbox" not in done.err
 
 

@@ -88,7 +88,7 @@ import multiprocessing, sys
 def has_module():
     return "colorsys" in sys.modules
 if __name__ == "__main__":
-    print(multiprocessing.Pool(2).apply(has_module))
+    print(multiprocessing.get_context("fork").Pool(2).apply(has_module))
 """
 
 

@@ -33,7 +33,7 @@ def case(function):
     with contextlib.redirect_stderr(io.StringIO()) as said:
         try:
             function()
-        except (AttributeError, KeyError, ValueError):
+        except (AttributeError, KeyError, ValueError, pickle.PicklingError):
             assert said.getvalue(), "only a lost change explains this error"
     print(function.__name__, *re.findall("(?:changes|draws) [^,]*", said.getvalue())[:1] or ["works"])
 """
@@ -291,7 +291,7 @@ def attempt(function, *args):
         text = " ".join([str(error), *getattr(error, "__notes__", ())])
         print(type(error).__name__, "multiprocessing.Manager" in text, "grid.actor(" in text)
 
-with multiprocessing.Manager() as manager:
+with multiprocessing.get_context("fork").Manager() as manager:
     for proxy in (manager.dict(), manager.list(), manager.Value("i", 0), manager.Queue(),
                   manager.Lock(), manager.Namespace(), queue.Queue()):
         attempt(lambda: str(proxy))

@@ -129,7 +129,10 @@ class Job:
     def name(cls, x):
         cls.names.append(x)
 
-stats, index, model, ids, errors, appended = Stats(), Index(), Model(), itertools.count(), [], []
+import sys
+# From Python 3.14 on, a counter can't be pickled.
+ids = itertools.count() if sys.version_info < (3, 14) else iter(range(99))
+stats, index, model, errors, appended = Stats(), Index(), Model(), [], []
 first, second, sums = Stats(), Stats(), array.array("d", [0])
 lookup = {x: str(x) for x in range(50_000)}
 rows, people = [{"id": x} for x in range(2000)], [{"name": name} for name in "abc"]
@@ -279,7 +282,7 @@ class Square:
         return self.side // 2
 squares = [Square(2), Square(4)]
 print(list(grid.map(lambda square: square.area(), squares)), [square.side for square in squares])
-ids = itertools.count()
+ids = iter(range(9))
 def begin(x):
     global ids
     ids = itertools.count(x)

@@ -284,7 +284,9 @@ for call in (
     lambda: __import__("nowhere"),
 ):
     error = grid.submit(call).exception()
-    print(repr(error), "grid.setup" in "".join(getattr(error, "__notes__", ())))
+    # From Python 3.15 on, the repr of an ImportError also has the module's name.
+    text = f"{type(error).__name__}({error.args[0]!r})"
+    print(text, "grid.setup" in "".join(getattr(error, "__notes__", ())))
 """
 
 

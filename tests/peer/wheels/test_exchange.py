@@ -34,7 +34,8 @@ from grid.worker.processes.wheels import Pin, requirements
 from tests.doubles import material, packages
 
 JOB = JobId(b"j" * 32)
-MAC = "cp312-cp312-macosx_11_0_arm64"
+PYTHON = "cp" + python_minor().replace(".", "")
+MAC = f"{PYTHON}-{PYTHON}-macosx_11_0_arm64"
 ANY = "py3-none-any"
 
 
@@ -162,7 +163,7 @@ async def test_wheel_for_another_platform_is_downloaded_once_for_all_who_ask(
         names.append((await group.submitter.ask("fast==1.0", tags=tags)).offers[0][1].name)
 
     async with trio.open_nursery() as nursery:
-        for tags in ((MAC, ANY), (MAC, ANY), ("cp312-cp312-macosx_14_0_arm64", MAC)):
+        for tags in ((MAC, ANY), (MAC, ANY), (MAC.replace("macosx_11", "macosx_14"), MAC)):
             nursery.start_soon(ask, *tags)
     assert (names, downloads(index)) == ([mac.name] * 3, [mac.name])
 

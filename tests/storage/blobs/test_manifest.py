@@ -39,7 +39,8 @@ def test_broken_list_is_refused(tmp_path: Path, text: str) -> None:
 @pytest.mark.slow
 def test_file_takes_little_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(manifest, "READ_CHARS", 1024)
-    rows = [[f"images/{at:08}.jpg", 900, HEX, 900 * at, [0o644, 1.5]] for at in range(2000)]
+    # There are enough rows to outweigh the file's buffer, which has 128 kB from Python 3.14 on.
+    rows = [[f"images/{at:08}.jpg", 900, HEX, 900 * at, [0o644, 1.5]] for at in range(20_000)]
     (tmp_path / "manifest").write_text(json.dumps(rows))
     tracemalloc.start()
     try:

@@ -74,7 +74,7 @@ async def test_a_task_shows_its_stack_and_goes_on(tasks, monkeypatch, how):
     bundle = await begin(tasks, how)
     if how == "regex":
         with trio.fail_after(PATIENCE_S):
-            while functions(await tasks.child.stack()) != ["wait", "<lambda>", "match"]:
+            while functions(await tasks.child.stack()) != ["wait", "<lambda>", re.match.__name__]:
                 await trio.lowlevel.checkpoint()
     else:
         assert [thread.name for thread in await tasks.child.stack()] == ["MainThread"]
