@@ -81,8 +81,10 @@ def submodules(values: Iterable[Any], names: set[str]) -> list[Statement]:
         return []
     # A name moves from one collection to the other when it is imported.
     module_names = {*sys.lazy_modules, *sys.modules}  # type: ignore[attr-defined]
-    return sorted(
-        Statement(f"import {name}")
+    reachable = {
+        name
+        for prefix in prefixes
         for name in module_names
-        if name.startswith(prefixes) and name.rpartition(".")[2] in names
-    )
+        if name.startswith(prefix) and names.issuperset(name.removeprefix(prefix).split("."))
+    }
+    return [Statement(f"import {name}") for name in sorted(reachable)]

@@ -7,6 +7,7 @@ tests/e2e/reuse repeats a few of the examples on a real peer.
 from __future__ import annotations
 
 import functools
+import importlib
 import math
 import pickle
 import sys
@@ -190,6 +191,8 @@ def test_values_that_differ_subtly_have_different_outlines(one: str, other: str)
     ],
 )
 def test_only_code_that_can_read_nothing_is_confined(body: str, is_confined: bool) -> None:
+    # That this module is loaded must not matter, although `grid.context` has its last name.
+    importlib.import_module("grid.api.context")
     assert Reach([function_of(body)]).is_confined(set()) is is_confined
 
 
