@@ -105,7 +105,7 @@ def _sheet(content: bytes, wanted: str | None) -> tuple[str, list[list[Any]], st
         raise ValueError("a workbook needs a package. Try: pip install python-calamine") from None
     try:
         book = calamine.CalamineWorkbook.from_filelike(io.BytesIO(content))
-        load = book.get_sheet_by_name
+        load: Any = book.get_sheet_by_name
         # calamine warns from 0.12 on unless it gets this argument, which earlier versions reject.
         if "load_merged_cells" in (load.__text_signature__ or ""):
             load = partial(load, load_merged_cells=False)
