@@ -146,10 +146,10 @@ def is_from_debugger(error: BaseException) -> bool:
     if type(error).__name__ == "BdbQuit" or NO_TERMINAL in getattr(error, "__notes__", ()):
         return True
     # From Python 3.14 on, pdb calls `sys.exit`.
-    trace = error.__traceback__ if isinstance(error, SystemExit) else None
-    while trace and trace.tb_next:
-        trace = trace.tb_next
-    return trace is not None and trace.tb_frame.f_code.co_qualname == "Pdb.do_quit"
+    entry = error.__traceback__ if isinstance(error, SystemExit) else None
+    while entry and entry.tb_next:
+        entry = entry.tb_next
+    return entry is not None and entry.tb_frame.f_code.co_qualname == "Pdb.do_quit"
 
 
 def explain(error: BaseException, setup: wire.Setup) -> None:

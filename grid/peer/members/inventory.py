@@ -21,7 +21,7 @@ tasks, because a busy machine sends none until it is that job's turn.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -32,6 +32,7 @@ from msgspec.structs import asdict, replace
 from dht.core.callbacks import NameOf
 from dht.core.identity import PeerId, short_id
 from dht.node import Contact, Node, Unanswered
+from grid.ipc.answers.jobs import Held
 from grid.ipc.answers.machines import Gpu, Machine, MachineChange, SlotUse
 from grid.ipc.phrases import series
 from grid.peer.asking import request
@@ -355,6 +356,18 @@ def change_of(occupancy: Occupancy) -> MachineChange:
         occupancy.is_draining,
         [*map(_gpu_row, occupancy.gpus)] or None,
     )
+
+
+def held_by_job(holders: Iterable[Holder]) -> dict[str, Held]:
+    """Add up the machines' reports by the jobs' ids, without the jobs that only wait."""
+    totals: dict[str, Held] = {}
+    for holder in holders:
+        if holder.slots or holder.gpus:
+            total = totals.setdefault(holder.job.hex(), Held())
+            total.slots += holder.slots
+            total.gpus += holder.gpus
+            total.memory_bytes += holder.memory_bytes
+    return totals
 
 
 def _gpu_row(device: Device) -> Gpu:

@@ -18,12 +18,12 @@ import trio
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
-from grid.ipc.answers.jobs import Held, JobRow
+from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.watching import MachineLoad, Pulse, Tail
 from grid.ipc.control_client import ControlError
 from grid.peer.control import job_in
 from grid.peer.jobs.queries import recently_live
-from grid.peer.members.inventory import Inventory, change_of
+from grid.peer.members.inventory import Inventory, change_of, held_by_job
 from grid.protocol import answers, features
 from grid.protocol.job import RUNNING, JobId
 from grid.protocol.occupancy import Holder
@@ -168,18 +168,6 @@ class Polls:
         offset = max(length - size, client_offset if client_offset <= length else 0)
         data = await read(offset) if offset < length else b""
         return Tail(offset, data[: length - offset])
-
-
-def held_by_job(holders: Iterable[Holder]) -> dict[str, Held]:
-    """Add up the machines' reports by the jobs' ids, without the jobs that only wait."""
-    totals: dict[str, Held] = {}
-    for holder in holders:
-        if holder.slots or holder.gpus:
-            total = totals.setdefault(holder.job.hex(), Held())
-            total.slots += holder.slots
-            total.gpus += holder.gpus
-            total.memory_bytes += holder.memory_bytes
-    return totals
 
 
 async def length_of(read: Callable[[int], Awaitable[bytes]], guess: int) -> int:

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from grid.ipc.answers.jobs import Held
 from grid.packing.submission import arguments_text
+from grid.peer.members.inventory import held_by_job
 from grid.peer.watching import polls
 from grid.peer.watching.load import LoadMeter
 from grid.peer.watching.polls import length_of
@@ -57,7 +58,7 @@ def test_a_job_holds_the_sum_of_what_its_machines_report():
         Holder(b"ada", b"\1", slots=4, memory_bytes=200, gpus=1),
         Holder(b"ada", b"\2", queued=7),
     ]
-    assert polls.held_by_job(holders) == {"01": Held(6, 1.5, 300)}
+    assert held_by_job(holders) == {"01": Held(6, 1.5, 300)}
 
 
 def test_long_arguments_keep_both_ends():
