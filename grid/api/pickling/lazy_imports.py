@@ -71,6 +71,10 @@ def submodules(values: Iterable[Any], names: set[str]) -> list[Statement]:
     """Return the imports of the submodules that code with these `names` may reach from `values`.
 
     After `lazy import a.b, a.c`, the global `a` doesn't show that `a.b` may be used.
+
+    Only the last part of a module's name is compared, so some of these imports are needless. They
+    must stay, because they are part of a function's pickle. Other bytes would make it another
+    function after an upgrade, and its tasks would not find their checkpoints.
     """
     prefixes = tuple(
         f"{describe(value)[0] if type(value) is LazyImport else value.__name__}."
@@ -81,10 +85,8 @@ def submodules(values: Iterable[Any], names: set[str]) -> list[Statement]:
         return []
     # A name moves from one collection to the other when it is imported.
     module_names = {*sys.lazy_modules, *sys.modules}  # type: ignore[attr-defined]
-    reachable = {
-        name
-        for prefix in prefixes
+    return sorted(
+        Statement(f"import {name}")
         for name in module_names
-        if name.startswith(prefix) and names.issuperset(name.removeprefix(prefix).split("."))
-    }
-    return [Statement(f"import {name}") for name in sorted(reachable)]
+        if name.startswith(prefixes) and name.rpartition(".")[2] in names
+    )

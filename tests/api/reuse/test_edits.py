@@ -171,7 +171,8 @@ def test_values_that_differ_subtly_have_different_outlines(one: str, other: str)
         ("import math, time\ndef f(x): time.sleep(1); return math.sin(x)", True),
         ("import numpy as np\ndef f(x): return np.arange(x).sum()", True),
         ("import os\ndef f(x): return os.getpid()", True),
-        ("import grid\ndef f(x): return grid.context().seed", True),
+        # From Python 3.15 on, the pickle imports `grid.api.context`, which isn't known as harmless.
+        ("import grid\ndef f(x): return grid.context().seed", sys.version_info < (3, 15)),
         ("def f(x): return open(x).read()", False),
         ("from os import stat\ndef f(x): return stat(x)", False),
         ("import os\ndef f(x): return os.path.exists(x)", False),
@@ -191,8 +192,7 @@ def test_values_that_differ_subtly_have_different_outlines(one: str, other: str)
     ],
 )
 def test_only_code_that_can_read_nothing_is_confined(body: str, is_confined: bool) -> None:
-    # That this module is loaded must not matter, although `grid.context` has its last name.
-    importlib.import_module("grid.api.context")
+    importlib.import_module("grid.api.context")  # As in a job, whichever tests ran before.
     assert Reach([function_of(body)]).is_confined(set()) is is_confined
 
 
