@@ -36,7 +36,8 @@ def python(tmp_path_factory):
     folder = tmp_path_factory.mktemp("theirs")
     uv = uv_program(), "--quiet"
     subprocess.run([*uv, "venv", "--python", sys.executable, folder], check=True)
-    packages = "--editable", ROOT, REQUIREMENTS[0], f"sqlglot[rs]=={THEIRS}"
+    extra = "[rs]" if sys.version_info < (3, 15) else ""  # Its tokenizer has no later wheels.
+    packages = "--editable", ROOT, REQUIREMENTS[0], f"sqlglot{extra}=={THEIRS}"
     subprocess.run([*uv, "pip", "install", "--python", folder, *packages], check=True)
     return folder / "bin/python"
 
