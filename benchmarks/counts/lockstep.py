@@ -108,7 +108,8 @@ def samples(
     found: dict[str, list[Counter[str]]] = defaultdict(list)
     current: dict[str, int] = {}
     with (
-        tempfile.TemporaryDirectory() as folder,
+        # A worker that is forked while the peer is killed may still announce itself in the folder.
+        tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder,
         socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener,
         Grid(Path(folder)) as grid,
     ):
