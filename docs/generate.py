@@ -17,7 +17,7 @@ import re
 import textwrap
 import typing
 from collections import Counter
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Any
@@ -36,7 +36,6 @@ COMMON_USES_MIN = 5
 """A parameter that this many commands share is described once, at the top of the page."""
 TAKE_SETTINGS = {"grid add", "grid set"}
 """The commands that share most options of `grid join`."""
-PARAMETER_HEADER = ("Argument or option", "Meaning")
 Row = tuple[str, str]
 
 COMMANDS_INTRODUCTION = """\
@@ -75,6 +74,11 @@ def table(*rows: tuple[str, ...]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in cells)
 
 
+def parameter_list(rows: Iterable[Row]) -> str:
+    """Return a Markdown list of parameters. Most commands have too few of them for a table."""
+    return "\n".join(f"- {name}: {' '.join(text.split())}" for name, text in rows)
+
+
 def link(name: str, kind: str = "") -> str:
     """Return a link to the section whose heading is `kind` followed by this name or command."""
     return f"[`{name}`](#{(kind + name).lower().replace('.', '').replace(' ', '-')})"
@@ -91,13 +95,13 @@ def commands_page() -> Iterator[str]:
     uses = Counter(row for command in commands.values() for row in parameter_rows(command))
     common = [row for row, count in uses.items() if count >= COMMON_USES_MIN]
     yield "These arguments and options mean the same in each command whose usage line has them:"
-    yield table(PARAMETER_HEADER, *common)
+    yield parameter_list(common)
     for title, command in commands.items():
         yield from command_section(title, command, common, parameter_rows(commands["grid join"]))
 
 
 def parameter_rows(command: Any) -> dict[Row, Any]:
-    """Return a command's visible parameters, by their rows in its table."""
+    """Return a command's visible parameters, by their rows in its list."""
     hints = typing.get_type_hints(inspect.unwrap(command.callback))
     shown = (parameter for parameter in command.params if not parameter.hidden)
     return {(f"`{spelling(each)}`", meaning(each, hints.get(each.name))): each for each in shown}
@@ -106,9 +110,9 @@ def parameter_rows(command: Any) -> dict[Row, Any]:
 def command_section(
     title: str, command: Any, common: Container[Row], of_join: Container[Row]
 ) -> Iterator[str]:
-    """Yield the usage line, the help and the table of parameters of one command.
+    """Yield the usage line, the help and the list of parameters of one command.
 
-    The table leaves out the `common` rows, which the usage line names. A command that takes a
+    The list leaves out the `common` rows, which the usage line names. A command that takes a
     machine's settings only names those whose rows are among the rows `of_join`.
     """
     parameters = parameter_rows(command)
@@ -126,7 +130,7 @@ def command_section(
         yield from wrapped(f"These options are as for {link('grid join')}: {names}.")
         rows = [row for row in rows if row not in of_join]
     if rows:
-        yield table(PARAMETER_HEADER, *rows)
+        yield parameter_list(rows)
     # The introduction links to the exit statuses.
     if not (command.epilog or "").startswith("Exit status:"):
         yield from wrapped(command.epilog or "")
