@@ -7,13 +7,16 @@ code depend on Python's compiler, so `test_rolling_upgrade.py` compares those in
 
 import pickle
 import pkgutil
+import subprocess
+import sys
 
 import pytest
 
 import grid
+from grid.api.pickling import lazy_imports
 from tests.program import ROOT
 from tests.upgrade import pickle_names, snapshot
-from tests.upgrade.releases import probe
+from tests.upgrade.releases import COMMITS, V0_12_0, in_history, probe
 
 pytestmark = pytest.mark.slow
 
@@ -46,3 +49,23 @@ def test_names_are_found_in_a_pickle_within_a_pickle():
         "grid.api.errors:GridError",
         "grid.api.errors:TaskError",
     }
+
+
+def module_names(paths):
+    parts = (path.removesuffix(".py") for path in paths if path.endswith(".py"))
+    return {part.removesuffix("/__init__").replace("/", ".") for part in parts}
+
+
+@pytest.mark.skipif(not in_history(V0_12_0), reason="this checkout lacks git's history")
+def test_function_imports_the_same_modules_of_ours_as_in_0_12_0(monkeypatch):
+    """If this fails, add the new module to `grid/api/pickling/newer_modules.py`."""
+    folders = "grid/api", "grid/data", "grid/ipc", "grid/platform", "grid/worker/child"
+    listing = ["git", "ls-tree", "-r", "--name-only", COMMITS[V0_12_0], *folders]
+    released = module_names(subprocess.check_output(listing, cwd=ROOT, text=True).split())
+    files = (path for folder in folders for path in (ROOT / folder).rglob("*.py"))
+    present = module_names(str(path.relative_to(ROOT)) for path in files)
+    monkeypatch.setattr(sys, "lazy_modules", present, raising=False)
+    mentioned = {name.rpartition(".")[2] for name in present}
+    statements = lazy_imports.submodules([grid], mentioned)
+    imported = {statement.removeprefix("import ") for statement in statements}
+    assert imported & present == released & present

@@ -30,6 +30,7 @@ These files handle particular kinds of objects:
 - `foreign.py` pickles the libraries, functions and types of ctypes.
 - `function_state.py` builds a function's pickled state, with the globals that it may look up.
 - `lazy_imports.py` pickles and inspects lazy imports without carrying them out.
+- `newer_modules.py` keeps the modules of later releases out of a function's pickle.
 - `own_variables.py` leaves out the globals that `grid.setup` has assigned in every process.
 - `paths.py` keeps machine-specific paths and secrets out of pickles.
 - `reducers.py` covers objects of the standard library that pickle rejects.

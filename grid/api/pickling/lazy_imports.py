@@ -21,6 +21,8 @@ import types
 from collections.abc import Container, Iterable
 from typing import Any
 
+from grid.api.pickling.newer_modules import is_newer
+
 LazyImport: Any = getattr(types, "LazyImportType", None)
 """The type of the placeholders, or None before Python 3.15."""
 
@@ -88,5 +90,5 @@ def submodules(values: Iterable[Any], names: set[str]) -> list[Statement]:
     return sorted(
         Statement(f"import {name}")
         for name in module_names
-        if name.startswith(prefixes) and name.rpartition(".")[2] in names
+        if name.startswith(prefixes) and name.rpartition(".")[2] in names and not is_newer(name)
     )

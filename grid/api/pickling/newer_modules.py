@@ -1,0 +1,54 @@
+"""Lists the grid's own modules that a function's pickle must not name.
+
+From Python 3.15 on, a pickle imports each loaded submodule whose last name the function mentions
+(see `lazy_imports.submodules`). A task that uses `grid` and reads `model.stored` would thus gain
+the import of `grid.api.analysis.stored` in the release that added that module. It would then count
+as another function after an upgrade, and start again without its checkpoint.
+
+Every module that 0.12.0 lacked, and that a user's process can load, therefore belongs here.
+`tests/upgrade/test_pickles.py` checks that.
+"""
+
+NEWER_MODULES = frozenset(
+    {
+        "grid.api.analysis.stored",
+        "grid.api.as_is.short_calls",
+        "grid.api.commands.resumable",
+        "grid.api.folders.parent_search",
+        "grid.api.folders.unsent_list",
+        "grid.api.pickling.cloudpickle_private",
+        "grid.api.pickling.newer_modules",
+        "grid.api.pickling.tensor_devices",
+        "grid.api.settings.addresses",
+        "grid.api.settings.advice",
+        "grid.api.settings.captured_objects",
+        "grid.api.settings.change_groups",
+        "grid.api.settings.checksums",
+        "grid.api.settings.copies",
+        "grid.api.settings.diffs",
+        "grid.api.settings.imported_modules",
+        "grid.api.settings.legacy_history",
+        "grid.api.settings.module_capture",
+        "grid.api.settings.object_graph",
+        "grid.api.settings.past_views",
+        "grid.api.settings.pinned",
+        "grid.api.settings.reach",
+        "grid.api.settings.update_format",
+        "grid.api.settings.updates",
+        "grid.api.settings.watched_values",
+        "grid.ipc.advice",
+        "grid.ipc.gpu_memory",
+        "grid.ipc.progress",
+        "grid.ipc.sweeps",
+        "grid.ipc.thread_variables",
+        "grid.platform.gpu_trial",
+        "grid.platform.holding",
+        "grid.worker.child.early_imports",
+        "grid.worker.child.missing_packages",
+    }
+)
+
+
+def is_newer(name: str) -> bool:
+    """Return True if this module, or the package that holds it, is listed."""
+    return name in NEWER_MODULES or name.rpartition(".")[0] in NEWER_MODULES
