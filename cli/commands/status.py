@@ -50,7 +50,7 @@ def status(
             if job_id and not json:
                 from cli.submitting.reruns import offer
 
-                offer(home, client, job_id)
+                offer(home, client, job_id, may_have_retry=True)
             return
         from cli.display.keys import closed_by_q
 

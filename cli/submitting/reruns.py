@@ -18,7 +18,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cli.display.console import console
+from cli.display.jobs import retries_by_job
 from cli.display.text import short
+from cli.options import job_rows
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, ControlError
 from grid.protocol import features
@@ -93,11 +95,19 @@ def _offers(home: Home) -> dict[str, Offer]:
         return {}
 
 
-def offer(home: Home, client: Client, job: str) -> None:
+def _retry_of(client: Client, job: str) -> str:
+    """Return the id of a job that retries or reuses this one, or "" if none is known."""
+    with suppress(ControlError):
+        return retries_by_job(job_rows(client.call("jobs"))).get(job, "")
+    return ""
+
+
+def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) -> None:
     """Print the commands that run a failed or cancelled job again without its finished tasks.
 
     Nothing is printed for any other job. The line that sends edited files is known only on the
-    machine that has submitted the job.
+    machine that has submitted the job. With `may_have_retry`, the grid's jobs are searched first,
+    and an existing retry is named in place of the commands.
     """
     try:
         description = client.ask(Description, "show", job=job)
@@ -106,6 +116,9 @@ def offer(home: Home, client: Client, job: str) -> None:
     stages = description.stages
     is_cancelled = description.state == "cancelled"
     if not (is_cancelled or description.state == "failed"):
+        return
+    if may_have_retry and (retry := short(_retry_of(client, job))):
+        console.say(f"It was retried as {retry}. See: grid status {retry}")
         return
     is_resumable = features.RESUMABLE in description.needs
     has_items = features.COMMANDS in description.needs and any(stage.total > 1 for stage in stages)

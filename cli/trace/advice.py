@@ -291,6 +291,8 @@ def _has_finished_comparable(job: _Job, row: TaskRun) -> bool:
     In a stage of several tasks, another task of that stage must have finished. A task that is alone
     in its stage is compared with the tasks of any function.
     """
+    if sum(stage.total for stage in job.trace.job.stages) == 1:
+        return False
     # The counts of finished tasks include this task if it is done. Comparing a count with `is_done`
     # (0 or 1) therefore asks whether any other task has finished.
     is_done = row.state == kinds.DONE

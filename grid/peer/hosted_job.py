@@ -142,13 +142,13 @@ class HostedJob:
         event = Event.SCRIPT_STARTED if is_running else queueing.noted_event(self.spec, self.notes)
         self.life.advance(event)
 
-    def pending_dependencies(self) -> list[Step]:
-        """Return the first few jobs of `--after` for which this one still waits."""
+    def pending_dependencies(self, most: int | None = DEPENDENCIES_SHOWN_MAX) -> list[Step]:
+        """Return the first `most` jobs of `--after` for which this one still waits, or all."""
         dependencies = self.waits_for if self.life.phase is Phase.AWAITING_DEPENDENCIES else []
         pending = (
             dependency for dependency in dependencies if not self._has_ended(JobId(dependency.job))
         )
-        return list(islice(pending, DEPENDENCIES_SHOWN_MAX))
+        return list(islice(pending, most))
 
     @property
     def dormant_row(self) -> JobRow | None:

@@ -143,9 +143,11 @@ def _next_commands(job: Description, rows: list[TaskRun]) -> Iterator[tuple[str,
     # A stack has only frames of Python, which say nothing about a command.
     if job.state == "running" and features.COMMANDS not in job.needs:
         yield "see where it is now", f"grid stack {id_}"
-    for row in rows:
+    # A resumable program's output goes only to the job's log.
+    for row in () if features.RESUMABLE in job.needs else rows:
         yield f"output of task {task_name(row)}", f"grid logs {id_} --task {task_name(row)}"
-    if any(stage.failed for stage in job.stages):
+    has_several_tasks = sum(stage.total for stage in job.stages) > 1
+    if has_several_tasks and any(stage.failed for stage in job.stages):
         yield "list failed tasks", f"grid tasks {id_} --failed"
     if job.state in LIVE_STATES:
         yield "follow it", f"grid logs -f {id_}"

@@ -7,11 +7,11 @@ that stores the job's log can compute them without reopening the group.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Reason
-from grid.ipc.phrases import plural
+from grid.ipc.phrases import plural, series
 from grid.protocol import queueing
 from grid.protocol.lifecycle import Phase
 from grid.scheduler.obstacles import in_words
@@ -21,6 +21,9 @@ if TYPE_CHECKING:
     from grid.peer.job_registry import JobRegistry
     from grid.scheduler.obstacles import Machines
 
+DEPENDENCY_LINES_MAX: Final = 3
+"""More jobs of `--after`, as of a sweep, share one reason, which names this many."""
+
 
 def why_queued(held: HostedJob, jobs: JobRegistry, machines: Machines) -> list[Reason]:
     """Return the reasons why a job has not started.
@@ -29,10 +32,10 @@ def why_queued(held: HostedJob, jobs: JobRegistry, machines: Machines) -> list[R
     slots on such a machine.
     """
     if held.life.phase is Phase.AWAITING_DEPENDENCIES:
-        texts = [
-            f"the job waits for {dependency.label} to end"
-            for dependency in held.pending_dependencies()
-        ]
+        labels = [dependency.label for dependency in held.pending_dependencies(most=None)]
+        if len(labels) > DEPENDENCY_LINES_MAX:
+            labels = [series(labels, DEPENDENCY_LINES_MAX)]
+        texts = [f"the job waits for {label} to end" for label in labels]
         return [Reason("dependency", text) for text in texts]
     needs = queueing.needs_of(held.spec)
     needs_text = in_words(needs)

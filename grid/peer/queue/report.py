@@ -13,6 +13,7 @@ placement and are large enough. `script_on` is the value of `--script-on`, or ""
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -22,6 +23,7 @@ from msgspec.structs import replace
 from dht.core.identity import PeerId, short_id
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import plural, series, warning_note
+from grid.peer.hosted_job import DEPENDENCIES_SHOWN_MAX, HostedJob
 from grid.peer.queue.placement import Placer
 from grid.protocol import queueing
 from grid.protocol.job import (
@@ -38,7 +40,6 @@ from grid.protocol.lifecycle import BEGUN, Phase
 from grid.scheduler.obstacles import in_words
 
 if TYPE_CHECKING:
-    from grid.peer.hosted_job import HostedJob
     from grid.peer.jobs.queries import JobQueries
 
 START_S: Final = 5.0
@@ -87,8 +88,10 @@ def _status(held: HostedJob, placer: Placer) -> str:
         return awaited
     match held.life.phase:
         case Phase.AWAITING_DEPENDENCIES:
-            dependencies = held.pending_dependencies() or held.spec.after
-            return f"waits for {series(dependency.name for dependency in dependencies)}"
+            dependencies = held.pending_dependencies(most=None) or held.spec.after
+            counts = Counter(dependency.name for dependency in dependencies)
+            names = (f"{n} jobs named {name}" if n > 1 else name for name, n in counts.items())
+            return f"waits for {series(names, DEPENDENCIES_SHOWN_MAX)}"
         case Phase.QUEUED:
             ahead = placer.candidates.jobs.count_ahead(held)
             return f"is queued behind {plural(ahead, 'job')}" if ahead else "is queued, and is next"

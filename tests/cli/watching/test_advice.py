@@ -37,6 +37,11 @@ def test_one_slow_task_is_named_with_its_arguments_and_machine(job):
     assert said(job) == Advice("slow_task", text, id_of("b"), (0, 30))
 
 
+def test_only_task_is_not_slow_even_if_it_has_failed(job):
+    job.task("b", (0, 0), 0, 40, trace.RAISED)
+    assert advice(job.trace()) is None
+
+
 def test_actor_is_not_a_slow_task(job):
     job.map([0.5] * 30)
     job.task("b", (1, 0), 0, 45, trace.RUNNING, function="actor Counter")

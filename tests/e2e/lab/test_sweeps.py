@@ -43,6 +43,18 @@ def test_pattern_merges_a_sweep_with_a_retried_run(grid: Grid, tmp_path: Path) -
     assert "--after 'fit*'" in done.err
 
 
+def test_job_that_waits_for_a_sweep_counts_all_its_jobs_in_one_line(grid: Grid) -> None:
+    (peer,) = lab(grid, 1)
+    assert peer("pause").status == 0
+    for number in range(10):
+        queue(peer, "--name", "fit", "--", "echo", str(number))
+    merge = peer("submit", "-d", "--name", "merge", "--after", "fit*", "--", "true")
+    assert "waits for 10 jobs named fit" in merge.err
+    status = peer("status", "merge").out
+    assert status.count("the job waits for") == 1
+    assert "and 7 more to end" in status
+
+
 @pytest.mark.clocks("failures")
 def test_machine_that_leaves_takes_neither_a_start_time_nor_a_job_along(grid: Grid) -> None:
     first, second = lab(grid, 2)

@@ -243,7 +243,15 @@ def test_reuse_continues_with_new_arguments_and_keeps_the_users_edits(grid):
     desk.script("rows", "data.txt")
     job = queue(desk, "--resumable", desk.script(EDITS_ITS_INPUTS), "fail")
     assert "--reuse" in desk("wait", job).err
+    status = desk("status", job)
+    assert f"grid retry {job[:8]}" in status.err
+    assert "--task" not in status.out
+    assert "one task took" not in status.out
+    assert f"grid logs {job[:8]}" in desk("logs", job, "--task", "0:0").err
     assert "bad+ fail\nrows+ fail" in desk("retry", job).out
+    status = desk("status", job)
+    assert "It was retried as" in status.err
+    assert "grid retry" not in status.err
     desk.script("good", "settings.txt")
     assert "Add --resumable" in said(desk("submit", "--reuse", job, "job.py", "pass"))
     done = desk("submit", "--resumable", "--reuse", job, "job.py", "pass")
