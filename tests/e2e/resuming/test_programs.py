@@ -42,6 +42,8 @@ def test_real_program_survives_ten_interruptions(grid, tmp_path, script):
 @pytest.mark.full
 @pytest.mark.skipif(not shutil.which("gmx"), reason="GROMACS is not on PATH")
 def test_gromacs_survives_ten_interruptions(grid, tmp_path):
+    # conda-forge's `gmx` starts a program from a folder beside `bin`, which the sandbox hides.
+    grid.options += ["--share", str(Path(shutil.which("gmx")).resolve().parents[1])]
     command = ["bash", "gromacs.sh", GROMACS_STEPS]
     result = Ordeal(grid, tmp_path, command, "mdrun").run(seed="gromacs", count=10)
     assert result == uninterrupted(tmp_path / "plain", command)
