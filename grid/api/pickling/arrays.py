@@ -97,7 +97,7 @@ class Arrays:
         elif kind.__name__.endswith("BlockManager") and kind.__module__.startswith("pandas."):
             self._frames.append(value)
         elif kind.__name__ == "Tensor":
-            return tensor_devices.reduce_unusual(value)
+            return tensor_devices.reduce_unusual(value) or reduce_slice(value)
         return reduce_slice(value)
 
     def _place_of(self, array: Any) -> _Place | None:
