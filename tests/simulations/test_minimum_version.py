@@ -155,6 +155,11 @@ class Story(test_takeover.Story):
     def keepers(self):
         return {host.name for host in self.hosts if host.up and self.keeps(host)}
 
+    async def needs(self, host):
+        """Return the job's features as a host shows them, except that of the tests' own Python."""
+        shown = (await self.ask(host, "show"))["needs"]
+        return [name for name in shown if name != features.PYTHON_315]
+
     async def submit(self, needs=(), **options):
         archive, told = self.folder / "job.tar", {}
         world._pack(archive, f'["{JOB.program}", {JOB.tasks}, {JOB.mean_s}]'.encode())
@@ -227,7 +232,7 @@ def test_a_new_job_stays_off_the_machines_below_the_minimum_version(play):
         assert story.keepers() == story.having("t")
         await story.ends_well(old)
         assert story.ran["slow"] == story.having("t")
-        assert (await story.ask(old, "show"))["needs"] == [features.OUTPUTS]
+        assert await story.needs(old) == [features.OUTPUTS]
 
     play(plot, "toft")
 
@@ -246,7 +251,7 @@ def test_a_need_in_the_spec_keeps_other_machines_out_from_the_start(play):
     async def plot(story, laptop, this, new):
         told = await story.submit([FEATURE])
         assert told["copies"] == [new.name]
-        assert (await story.ask(this, "show"))["needs"] == [FEATURE]
+        assert await story.needs(this) == [FEATURE]
         reasons = (await story.ask(this, "explain"))["reasons"]
         (text,) = [each["text"] for each in reasons if each["code"] == "no-feature"]
         assert all(word in text for word in (this.name, FEATURE, "update"))
