@@ -93,7 +93,7 @@ def main() -> None:
         for sample in "liver", "lung", "skin", "bone":
             script = desk.script("import time; time.sleep(600)", "align.py")
             desk("submit", "-d", "--tag", "ssd", script, f"{sample}.fastq")
-        with Window([*PROGRAM, "top"], desk.environment(), (120, 30)) as view:
+        with Window([*PROGRAM, "top"], desk.environment(), (140, 30)) as view:
             attic.kill()
             watch(view, WATCH_S)
             save(browser, view, "dark", Path(__file__).with_name("top.png"))
