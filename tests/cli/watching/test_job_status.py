@@ -31,7 +31,7 @@ class Peer(contextlib.nullcontext):
         super().__init__()
         self.answers = answers
 
-    def call(self, method: str, job: str, reach: bool = False) -> Any:
+    def call(self, method: str, **params: object) -> Any:
         return plain(self.answers[method])
 
     def ask(self, kind: type, method: str, job: str) -> Any:
@@ -51,7 +51,7 @@ def status(
                 raise ControlError("unknown-method", "this machine's peer has no method 'trace'")
             return found
 
-        peer = Peer(show=found.job, explain=Explanation([*reasons]))
+        peer = Peer(show=found.job, explain=Explanation([*reasons]), jobs=[])
         monkeypatch.setattr(command, "open_client", lambda: (Home(tmp_path), peer))
         monkeypatch.setattr(command, "resolve_job", lambda *_: found.job.id)
         monkeypatch.setattr(TraceReader, "read", read)
