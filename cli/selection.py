@@ -53,7 +53,8 @@ def select(command: str, words: Repeated, every: bool, states: Repeated) -> Iter
         if state not in STATES:
             raise UsageError(f"{state!r} is not a job's state", f"use one of: {', '.join(STATES)}")
     every = every or bool(wanted_states)
-    if not (words or every):
+    is_default = not (words or every)
+    if is_default:
         if command not in OUTCOME_COMMANDS:
             raise UsageError("missing argument 'JOB...'", f"see: grid {command} --help")
         words = ["last"]
@@ -61,6 +62,8 @@ def select(command: str, words: Repeated, every: bool, states: Repeated) -> Iter
     with selection.client:
         selection.find(words or [], every, wanted_states)
         if command in ("wait", "result") and not wanted_states:
+            if is_default:
+                selection.find_sweep_of_last()
             for warning in selection.sweep_warnings(selection.jobs):
                 console.warn(warning)
         yield selection
@@ -225,6 +228,23 @@ class Selection:
             if self.rows[job].state in UNSUCCESSFUL:
                 unsuccessful.add(job)
 
+    def find_sweep_of_last(self) -> None:
+        """Fill in `names` for a command line without a job, which has selected the last one.
+
+        After a loop of submissions, `grid wait` is easily taken to wait for all, as in a shell.
+        But a user who tries arguments one after another means only the last job. Its namesakes
+        have then all ended before it was submitted.
+        """
+        try:
+            rows = {row.id: row for row in options.job_rows(self.client.call("jobs"))}
+        except ControlError:
+            return
+        if (last := rows.get(self.jobs[0])) is None:
+            return
+        rest = rest_of_sweep(last, rows.values())
+        if any(_ends_after(rows[job], last.submitted_s) for job in rest):
+            self.names[last.name] = rest
+
     def sweep_warnings(self, chosen: Collection[str]) -> Iterator[str]:
         """Yield a warning for each plain name whose sweep has jobs that are not `chosen`."""
         import glob
@@ -237,7 +257,7 @@ class Selection:
                 else:
                     advice = f"type: grid {self._command} --all {shlex.quote(name)}"
                 yield (
-                    f"{name} means only the newest job of that name, and not the "
+                    f"only the newest job named {name} is selected, and not the "
                     f"{plural(count, 'other job')} of its sweep. For all of yours, {advice}"
                 )
 
@@ -316,6 +336,10 @@ class Selection:
         if short(job) not in problem.message:
             problem.message = f"{self.label(job)}: {problem.message}"
         console.fail(problem)
+
+
+def _ends_after(row: JobRow, moment_s: float) -> bool:
+    return row.state in LIVE or (row.ended_s or 0.0) > moment_s
 
 
 def _has_wildcard(word: str) -> bool:

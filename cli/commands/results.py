@@ -289,7 +289,8 @@ def _result(selection: Selection, into: Path | None, now: bool, json: bool, job_
         if not files:
             console.note("The job left no files.")
     if not json:
-        _offer_rerun(selection.home, client, job_id, outcome)
+        # A search for many jobs has already left out the retried ones.
+        _offer_rerun(selection.home, client, job_id, outcome, may_have_retry=not selection.is_many)
     return status
 
 
@@ -316,12 +317,14 @@ def _download_if_running(client: Client, job: str, into: Path, folder: str | Uns
 # ---- reporting how a job ended ----
 
 
-def _offer_rerun(home: Home, client: Client, job: str, outcome: Ending) -> None:
-    """If the job has not succeeded, print the commands that run it again."""
+def _offer_rerun(
+    home: Home, client: Client, job: str, outcome: Ending, may_have_retry: bool = True
+) -> None:
+    """If the job has not succeeded, print the commands that run it again, or name its retry."""
     if status_of_outcome(outcome):
         from cli.submitting.reruns import offer
 
-        offer(home, client, job)
+        offer(home, client, job, may_have_retry)
 
 
 def _point_to_stderr(job: str, outcome: Ending) -> None:

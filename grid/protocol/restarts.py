@@ -93,7 +93,7 @@ def summary(restarts: Restarts) -> str:
     which = ". In the latest," if restarts.count > 1 else ":"
     return (
         f"the job has had {plural(restarts.count, 'restart')}{cost}{which} "
-        f"{last.what} started again because {_cause(last)}"
+        f"{last.what} was interrupted because {_cause(last)}"
     )
 
 

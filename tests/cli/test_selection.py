@@ -22,7 +22,7 @@ class ListedPeer(Client):
         self.rows: dict[str, Any] = {}
         self.calls = 0
 
-    def add(self, name: str, state: str = "finished", owner: str = "me", **more: str) -> str:
+    def add(self, name: str, state: str = "finished", owner: str = "me", **more: Any) -> str:
         number = len(self.rows)
         job = f"{number:08x}" * 8
         row = {"id": job, "name": name, "state": state, "owner": owner, "submitted_s": number}
@@ -36,6 +36,8 @@ class ListedPeer(Client):
         self.calls += 1
         if method == "show":
             return self.rows[params["job"]]
+        if method == "jobs":
+            return [*self.rows.values()]
         for row in reversed(self.rows.values()):
             if params["prefix"] in (row["name"], row["id"]):
                 return row
@@ -118,4 +120,21 @@ def test_plain_name_warns_of_the_rest_of_its_sweep(
     assert "not the 1 other job of its sweep" in capfd.readouterr().err
     found("wait", "fit", *jobs)
     found("wait", "fit", every=True)
+    assert not capfd.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["wait", "result"])
+@pytest.mark.parametrize(
+    ("state", "ended_s", "warns"),
+    [("running", None, True), ("failed", 5.0, True), ("finished", 0.5, False)],
+)
+def test_command_without_a_job_warns_of_a_sweep_but_not_of_earlier_trials(
+    peer, monkeypatch, capfd, command, state, ended_s, warns
+):
+    peer.add("fit", state, arguments="1", ended_s=ended_s)
+    last = peer.add("fit", arguments="2")
+    monkeypatch.setattr(options, "open_client", lambda: (SimpleNamespace(last_job=last), peer))
+    assert found(command) == [last]
+    assert (f"grid {command} --all fit" in capfd.readouterr().err) == warns
+    assert found(command, "last") == [last]
     assert not capfd.readouterr().err

@@ -47,7 +47,7 @@ from grid.peer.archive.archive import REMOVED
 from grid.peer.hosted_job import HostedJob
 from grid.peer.job_registry import KnownJob
 from grid.peer.jobs.job_rows import JobRows
-from grid.peer.jobs.queue_reasons import why_queued
+from grid.peer.jobs.queue_reasons import may_start_anyway, why_queued
 from grid.peer.jobs.row_reasons import RowReasons
 from grid.peer.takeover.orderly_stop import running_script
 from grid.peer.takeover.replicated_run import ReplicatedRun
@@ -284,7 +284,9 @@ class JobAnswers:
 
     async def _why_queued(self, hosted: HostedJob, for_progress: bool) -> list[Reason]:
         if awaited := self.awaited(hosted):
-            text = f"the job {awaited}. To run it anyway, type: grid start {short_id(hosted.job)}"
+            text = f"the job {awaited}"
+            if may_start_anyway(hosted.spec):
+                text += f". To run it anyway, type: grid start {short_id(hosted.job)}"
             return [Reason("absent-machine", text)]
         return why_queued(hosted, self.jobs, await self.machines(hosted, for_progress))
 

@@ -24,6 +24,7 @@ from dht.core.identity import PeerId, short_id
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import plural, series, warning_note
 from grid.peer.hosted_job import DEPENDENCIES_SHOWN_MAX, HostedJob
+from grid.peer.jobs.queue_reasons import may_start_anyway
 from grid.peer.queue.placement import Placer
 from grid.protocol import queueing
 from grid.protocol.job import (
@@ -72,7 +73,8 @@ async def report(held: HostedJob, script_on: str, placer: Placer, queries: JobQu
             await held.output.updated.park()
     notes = _placement_notes(placer, held, script_on)
     if placer.awaited(held):
-        notes.append(f"to run it anyway, type: grid start {short_id(held.job)}")
+        if may_start_anyway(held.spec):
+            notes.append(f"to run it anyway, type: grid start {short_id(held.job)}")
     elif held.life.phase in (Phase.AWAITING_MACHINE, Phase.INTERRUPTED):
         with trio.move_on_after(START_S), suppress(ControlError):
             explanation, _ = await queries.ask(held.job, "explain", {})

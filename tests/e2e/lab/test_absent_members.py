@@ -61,6 +61,18 @@ def test_job_names_the_resting_machine_and_slurm_script_is_accepted_while_it_is_
     assert desk("wait", first, second).status == 0
 
 
+def test_start_is_offered_only_to_a_job_that_it_can_help(grid):
+    desk, gpu = gpu_lab(grid)
+    for peer in desk, gpu:
+        assert peer("pause").status == 0
+    plain = desk("submit", "-d", "--name", "plain", "--", "true")
+    queue(desk, "--name", "training", "--gpus", "1", "--", "true")
+    for name in "plain", "training":
+        waits_for(desk, name, "which has rested since")
+    assert "grid start" not in plain.err + desk("status", "plain").out
+    assert "grid start" in " ".join(desk("status", "training").out.split())
+
+
 def test_command_names_the_machine_that_has_left_while_it_ran(grid):
     desk, gpu = gpu_lab(grid)
     job = queue(desk, "--gpus", "1", "--", "sleep", "1000")

@@ -29,6 +29,8 @@ def test_pattern_merges_a_sweep_with_a_retried_run(grid: Grid, tmp_path: Path) -
     new = retry.out.split()[0][:8]
     assert f"grid result {new} -o fit-{new}" in retry.err
     assert peer("result", "merge").out == "1\n2\n3\n" * 2
+    for command in "wait", "result", "logs":
+        assert f"It was retried as {new}" in peer(command, fits[1]).err
     assert f"fit-{new}" in peer("logs", "merge").err
 
     # A download of the failed run would be merged as a fourth result.
@@ -48,6 +50,7 @@ def test_job_that_waits_for_a_sweep_counts_all_its_jobs_in_one_line(grid: Grid) 
     assert peer("pause").status == 0
     for number in range(10):
         queue(peer, "--name", "fit", "--", "echo", str(number))
+    assert "9 other jobs of its sweep" in peer("wait", "--timeout", "1s").err
     merge = peer("submit", "-d", "--name", "merge", "--after", "fit*", "--", "true")
     assert "waits for 10 jobs named fit" in merge.err
     status = peer("status", "merge").out
