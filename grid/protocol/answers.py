@@ -71,6 +71,10 @@ class Poll(Struct):
     by: Leadership = ""
     """The leader and its epoch, if the leader itself answers."""
     outcome: Ending | UnsetType = UNSET
+    notices: list[tuple[Count, Count]] | UnsetType = UNSET
+    """The lengths of stdout and stderr after each of the grid's notices, for a peer that fills a
+    gap in its own copy.
+    """
 
 
 class TaskLog(Struct):

@@ -18,7 +18,7 @@ import contextlib
 import json
 import os
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
@@ -235,12 +235,18 @@ class JobOutput:
         """Store bytes at position `at` of stdout (`fd` 1) or stderr (`fd` 2). Raises OSError."""
         is_new_notice = fd == 2 and at == self.stderr.length and b"\ngrid: " in b"\n" + data
         self.log(fd).write_at(at, data)
-        if is_new_notice and len(self._notices) < NOTICES_MAX:
-            self._notices.append((self.stdout.length, self.stderr.length))
-            # If this fails, the notice only loses its place after a restart.
-            with contextlib.suppress(OSError):
-                self.stderr.path.with_name(NOTICES).write_text(json.dumps(self._notices))
+        if is_new_notice:
+            self.place_notices([(self.stdout.length, self.stderr.length)])
         self.updated.unpark_all()
+
+    def place_notices(self, places: Iterable[tuple[int, int]]) -> None:
+        """Record the lengths that stdout and stderr had after some of the grid's notices."""
+        notices = sorted({*self._notices, *places})[:NOTICES_MAX]
+        if notices != self._notices:
+            self._notices[:] = notices
+            # If this fails, the notices only lose their places after a restart.
+            with contextlib.suppress(OSError):
+                self.stderr.path.with_name(NOTICES).write_text(json.dumps(notices))
 
     @cached_property
     def _notices(self) -> list[tuple[int, int]]:
@@ -357,4 +363,7 @@ class JobOutput:
             print_next=next_print,
             final=state in FINAL and has_all_out and has_all_err and has_all_prints,
         )
+        # Only a peer that fills its gaps sets "held".
+        if params.get("held") and self._notices:
+            answer.notices = self._notices
         return answer, out + err + b"".join(data for *_, data in prints)

@@ -159,5 +159,6 @@ class OutputGaps:
                     return False
                 if body and (answer.history or "") == history.hex():
                     self.write(output, fd, at, body)
+                    output.place_notices(answer.notices or ())
                     return True
         return False
