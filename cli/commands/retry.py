@@ -303,7 +303,7 @@ class _Pipeline:
         if not to_retry:
             raise UsageError(
                 f"{_label(root)} is {root.state}, and no job has failed because of it",
-                "there is nothing to retry. To find a job that has failed: grid jobs",
+                "there is nothing to retry. To list the failed jobs: grid jobs --state failed",
             )
         return [*to_retry.values()]
 

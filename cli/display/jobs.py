@@ -300,10 +300,12 @@ def where(job: JobRow, name_or_id: str, width: int = 0, retry: str = "") -> str:
     place = _place(job, name_or_id, width)
     if not remarks:
         return place
+    remarks_text = f"({', '.join(remarks)})"
     # A colon is followed by a reason, or by a command that users copy. The remarks are part of
-    # neither, but on a narrow screen they would push these out of sight.
-    head, colon, tail = place.partition(": ") if width >= WIDE or not width else (place, "", "")
-    return f"{head} ({', '.join(remarks)}){colon}{tail}"
+    # neither, so they go first. On a narrow screen, they would push these out of sight.
+    if ": " in place and (width >= WIDE or not width):
+        return f"{remarks_text} {place}"
+    return f"{place} {remarks_text}"
 
 
 def _place(job: JobRow, name_or_id: str, width: int) -> str:
@@ -315,7 +317,7 @@ def _place(job: JobRow, name_or_id: str, width: int) -> str:
     """
     state = job.state
     files = job.files
-    machines = ", ".join(job.machines or ())
+    machines = ", ".join(job.running_on or job.machines or ())
     if state in LIVE_STATES and job.waits_for:
         return f"waits for {', '.join(map(clean, job.waits_for))}"
     if state in LIVE_STATES and job.wait_reason:

@@ -162,7 +162,8 @@ def summary(job: JobRow) -> str:
 
 
 def _words(job: JobRow) -> str:
-    names = job.name, job.arguments, job.id[:8], job.owner_label, *(job.machines or ())
+    machines = *(job.running_on or ()), *(job.machines or ())
+    names = job.name, job.arguments, job.id[:8], job.owner_label, *machines
     return " ".join(filter(None, (*names, state_word(job), job.state)))
 
 

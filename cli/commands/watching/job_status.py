@@ -152,8 +152,10 @@ def _next_commands(job: Description, rows: list[TaskRun]) -> Iterator[tuple[str,
     if job.state in LIVE_STATES:
         yield "follow it", f"grid logs -f {id_}"
         return
-    # A traceback is on the job's stderr, which `grid result` doesn't print.
-    if job.state == "failed":
+    # A traceback is on the job's stderr, which `grid result` doesn't print. A job that has failed
+    # because of a dependency has never started, and has none.
+    is_stopped_by_dependency = job.after and job.error and not job.started_s
+    if job.state == "failed" and not is_stopped_by_dependency:
         yield "see its errors", f"grid logs {id_}"
     if job.files:
         yield f"get {plural(job.files, 'file')}", download_command(job.name, job.id)

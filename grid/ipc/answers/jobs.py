@@ -328,6 +328,8 @@ class JobRow(Struct, kw_only=True):
     """The time at which the job first left the queue, if it has started and that is known."""
     held: Held | Unprinted = UNSET
     """The resources that the job holds, if any. Only the rows of a "pulse" have this key."""
+    running_on: list[Name] | UnsetType = UNSET
+    """The names of up to eight machines that have a job's unfinished commands."""
 
 
 def running_s(job: Description | JobRow, now_s: float) -> float | None:

@@ -19,8 +19,10 @@ from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.phrases import plural
 from grid.peer.hosted_job import HostedJob
 from grid.protocol import queueing
+from grid.protocol.job import JobKind, kind_of
 from grid.protocol.lifecycle import Phase
 from grid.scheduler.obstacles import NOTHING, Machines, in_words
+from grid.scheduler.summary import ROW_PEERS_MAX
 from grid.scheduler.waiting import LACKS, RUNNING, explain
 
 if TYPE_CHECKING:
@@ -54,7 +56,8 @@ class RowReasons:
     async def add(self, rows: dict[JobId, JobRow]) -> None:
         """Replace each waiting job's row in `rows` by a copy with its reason and queue position.
 
-        The original rows are not modified, because they may be cached.
+        A job whose commands run gets their machines instead. The original rows are not modified,
+        because they may be cached.
         """
         queue_positions = queueing.places(
             (queueing.rank_of(hosted.spec), hosted.spec.owner, hosted.job)
@@ -68,6 +71,22 @@ class RowReasons:
                 text = text[:NAME_CHARS_MAX]
                 place = queue_positions.get(job, UNSET)
                 rows[job] = replace(row, wait_reason=text, is_stuck=is_stuck, place=place)
+            elif running_on := self._running_on(job):
+                rows[job] = replace(row, running_on=running_on)
+
+    def _running_on(self, job: JobId) -> list[str]:
+        """Return the names of the machines that have the commands of a job that this peer leads.
+
+        A row's `machines` begin with the leader, which keeps the job even while it is paused. For a
+        script that is right, because the script runs there.
+        """
+        run = self.jobs.running(job)
+        if not (run and run.scheduler and run.place) or kind_of(run.spec) is not JobKind.COMMANDS:
+            return []
+        claims = run.scheduler.claims
+        peers = [self.jobs.me] if run.place.runner.assigned_tasks else []
+        peers += filter(claims.total, claims.holders())
+        return [self.jobs.names([peer]) for peer in peers[:ROW_PEERS_MAX]]
 
     async def _reason(self, job: JobId, row: JobRow, until_s: float) -> tuple[str, bool]:
         """Return why a job waits, or "" if it doesn't, and whether it is stuck."""

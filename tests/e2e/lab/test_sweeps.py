@@ -23,6 +23,8 @@ def test_pattern_merges_a_sweep_with_a_retried_run(grid: Grid, tmp_path: Path) -
     early = peer("submit", "-d", "--name", "merge", "--after", "fit*", "--", "sh", "-c", MERGE)
     assert all(f"fit-{job[:8]}/" in early.err for job in fits)
     assert peer("wait", "merge").status == 125
+    assert "see its errors" not in peer("status", "merge").out
+    assert "see its errors" in peer("status", fits[1]).out
 
     gate.touch()
     retry = peer("retry", "-d", *variable, fits[1])

@@ -1,5 +1,6 @@
 """A program with --resumable continues from the files that it has left."""
 
+import json
 import re
 import signal
 import textwrap
@@ -142,6 +143,42 @@ def test_failure_after_a_torn_save_tries_the_quiet_snapshot_once(grid, story, st
     assert story.events == ["0", "5"]
     log = said(laptop("logs", job))
     assert (log.count("resumes on"), log.count("may be torn")) == (2, 1)
+
+
+def test_list_names_only_the_machine_that_has_taken_over_from_a_paused_one(grid, story):
+    laptop, first, second = desks(grid)
+    attempt = 'save("model", "1"); note("begun"); wait_for("never")'
+    story.begin(laptop, [attempt, attempt])
+    story.reaches("begun")
+    assert first("pause").status == second("resume").status == 0
+    story.reaches("begun", 2)
+    for peer in laptop, first, second:
+        until(lambda peer=peer: re.search(r"  two \(restarted", peer("jobs").out), "two is listed")
+
+
+def test_laptop_that_was_off_shows_the_resumption_between_the_attempts(grid, story):
+    laptop, first, second = desks(grid)
+    before = 'print("first", flush=True); save("model", "1"); wait_for("never")'
+    job = story.begin(laptop, [before, 'wait_for("go"); print("second")'])
+    until(lambda: laptop("logs", job).out == "first\n", "the log has the output so far")
+    laptop.kill()
+    assert first("pause").status == second("resume").status == 0
+    until(lambda: "resumes on" in second("logs", job).err, "the program has resumed")
+    story.allow("go")
+    assert second("wait", job).status == 0
+    # Once no machine has the job's log, the laptop must fetch the two streams separately.
+    for peer in first, second:
+        until(lambda peer=peer: any((peer.home / "jobs").glob(f"{job}*/end")), "it is archived")
+        peer.stop()
+        peer.start()
+    laptop.start()
+    (folder,) = (laptop.home / "jobs").glob(f"{job}*")
+    stdout = folder / "stdout"
+    until(lambda: stdout.exists() and "second" in stdout.read_text(), "the laptop has stdout")
+    until(lambda: not (folder / "stderr.missing").exists(), "the laptop has stderr")
+    pieces = laptop("logs", "--json", job).out.splitlines()
+    log = "".join(json.loads(piece)["text"] for piece in pieces)
+    assert log.index("first") < log.index("resumes on") < log.index("second")
 
 
 def test_handler_that_deletes_the_checkpoint_is_told(grid, story):

@@ -117,7 +117,7 @@ def _origin(record: Progress, snapshot: Snapshot | None, loss: str) -> str:
     if record.newest is not None and snapshot != record.newest:
         loss = f"no machine that has {_named(record.newest)} can be reached"
     elif record.has_fallen_back:
-        loss = "it has failed soon after it began with later files, whose save may be torn"
+        loss = "it failed soon after resuming from a later snapshot, which may be torn"
     if snapshot is None:
         return f"the submitted files, because {loss or 'no snapshot has a file that it saved'}"
     text = f"{_named(snapshot)}, because {loss}" if loss else _named(snapshot)
