@@ -443,7 +443,9 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
         )
     job.print_notes()
     if is_interactive and job.detach:
-        console.say(f"  follow it    grid logs -f {short(id_)}")
+        # A short job may have ended while the command waited for its copies.
+        if accepted.state not in ("finished", "failed", "cancelled"):
+            console.say(f"  follow it    grid logs -f {short(id_)}")
         say_how_to_fetch(job.called, id_, in_place=job.in_place)
 
 

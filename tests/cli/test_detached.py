@@ -67,6 +67,19 @@ def test_a_job_that_has_failed_already_is_not_called_done(
     assert capfd.readouterr() == (f"{JOB}\n", f"job.py has failed ({JOB[:8]}): no room\n")
 
 
+@pytest.mark.parametrize(
+    ("state", "can_be_followed"), [("pending", True), ("running", True), ("finished", False)]
+)
+def test_only_a_job_that_has_not_ended_is_offered_for_following(
+    capfd, monkeypatch, job, home, state, can_be_followed
+):
+    monkeypatch.setattr("cli.commands.submit.is_terminal", lambda stream: True)
+    assert detached(job, home, iter([("accepted", {"job": JOB, "state": state}, b"")])) == 0
+    said = capfd.readouterr().err
+    assert ("grid logs -f" in said) == can_be_followed
+    assert f"grid result {JOB[:8]}" in said
+
+
 def test_interrupt_before_the_job_is_durable_says_that_it_was_accepted(
     capfd: pytest.CaptureFixture[str], job: Job, home: Any
 ) -> None:
