@@ -21,7 +21,7 @@ from cli.display.console import console
 from cli.display.jobs import retries_by_job
 from cli.display.text import short
 from cli.options import job_rows
-from grid.ipc.answers.jobs import Description
+from grid.ipc.answers.jobs import Description, JobRow
 from grid.ipc.control_client import Client, ControlError
 from grid.protocol import features
 from grid.storage.disk import write_file
@@ -95,11 +95,17 @@ def _offers(home: Home) -> dict[str, Offer]:
         return {}
 
 
-def _retry_of(client: Client, job: str) -> str:
-    """Return the id of a job that retries or reuses this one, or "" if none is known."""
-    with suppress(ControlError):
-        return retries_by_job(job_rows(client.call("jobs"))).get(job, "")
-    return ""
+def _newest_retry(client: Client, job: str) -> JobRow | None:
+    """Return the last of the jobs that have retried or reused this one in turn, if there is one."""
+    try:
+        rows = job_rows(client.call("jobs"))
+    except ControlError:
+        return None
+    retries = retries_by_job(rows)
+    newest = job
+    while newest in retries:
+        newest = retries.pop(newest)
+    return next((row for row in rows if row.id == newest and newest != job), None)
 
 
 def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) -> None:
@@ -107,7 +113,7 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
 
     Nothing is printed for any other job. The line that sends edited files is known only on the
     machine that has submitted the job. With `may_have_retry`, the grid's jobs are searched first,
-    and an existing retry is named in place of the commands.
+    and an existing retry is named instead. If that has not succeeded either, its commands follow.
     """
     try:
         description = client.ask(Description, "show", job=job)
@@ -117,8 +123,11 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
     is_cancelled = description.state == "cancelled"
     if not (is_cancelled or description.state == "failed"):
         return
-    if may_have_retry and (retry := short(_retry_of(client, job))):
-        console.say(f"It was retried as {retry}. See: grid status {retry}")
+    if may_have_retry and (retry := _newest_retry(client, job)):
+        retry_id = short(retry.id)
+        outcome = ", without success" if retry.state in ("failed", "cancelled") else ""
+        console.say(f"It was retried as {retry_id}{outcome}. See: grid status {retry_id}")
+        offer(home, client, retry.id)
         return
     is_resumable = features.RESUMABLE in description.needs
     has_items = features.COMMANDS in description.needs and any(stage.total > 1 for stage in stages)

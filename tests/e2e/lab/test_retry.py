@@ -139,6 +139,16 @@ def test_mended_script_is_sent_with_reuse_and_retry_goes_on_from_it(
     runs(peer("result", "merge"), "10 1 \nmended\n10 3 \n")
 
 
+def test_job_whose_retries_have_failed_offers_the_commands_of_the_newest(peer, fault):
+    work, _ = pipeline(peer)
+    for _ in range(2):
+        newest = peer("retry", work).out.split()[0][:8]
+    said = peer("wait", work).err
+    assert f"It was retried as {newest}, without success" in said
+    assert f"grid retry {newest}" in said
+    assert f"--reuse {work[:8]}" not in said
+
+
 def test_in_place_only_the_missing_and_the_changed_items_run(peer: Peer, tmp_path: Path) -> None:
     for name, text in {"a": "good", "b": "bad", "c": "good"}.items():
         peer.script(text, f"{name}.in")

@@ -288,7 +288,7 @@ def test_reuse_continues_with_new_arguments_and_keeps_the_users_edits(grid):
     assert "bad+ fail\nrows+ fail" in desk("retry", job).out
     status = desk("status", job)
     assert "It was retried as" in status.err
-    assert "grid retry" not in status.err
+    assert f"grid retry {job[:8]}" not in status.err
     desk.script("good", "settings.txt")
     assert "Add --resumable" in said(desk("submit", "--reuse", job, "job.py", "pass"))
     done = desk("submit", "--resumable", "--reuse", job, "job.py", "pass")
