@@ -28,6 +28,11 @@ DEPTH_MAX: Final = 128
 """The limit on the nesting of open folders. Each level takes two file descriptors and a stack
 frame.
 """
+REMOVAL_PASSES_MAX: Final = 4
+"""The limit on the attempts to remove a tree. A thread that is just beginning an `announced_walk`
+may create its marker in a folder that was already listed for removal, and that folder then stays.
+Few walks run at once, and each can spoil only one attempt.
+"""
 FOLDER_FLAGS: Final = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 """The flags that open a folder for reading, and fail if its name is a symbolic link."""
 
@@ -122,9 +127,12 @@ def remove(path: Path) -> None:
     replace.
     """
     with suppress(OSError), opened(path.parent, "") as top:
-        pending = [path.name]
-        while pending:
-            _remove(top, pending.pop(), DEPTH_MAX, top, pending)
+        for _ in range(REMOVAL_PASSES_MAX):
+            pending = [path.name]
+            while pending:
+                _remove(top, pending.pop(), DEPTH_MAX, top, pending)
+            if not os.path.lexists(path):
+                return
 
 
 def _remove(folder: int, name: str, levels: int, top: int, pending: list[str]) -> None:

@@ -15,6 +15,7 @@ import pytest
 from cli import download
 from cli.errors import Failure
 from grid.ipc.answers.following import File
+from grid.platform.notifications import COUNTING
 from grid.protocol.errors import RefusedError
 from grid.scheduler.output import output_files
 from grid.storage import payload, trees
@@ -215,3 +216,24 @@ def test_files_come_home_plain(home: Path) -> None:
         download.fetch_in_place(*offered(contents), home / "job.py", [])
     assert all((home / name).lstat().st_mode & ~0o777 == stat.S_IFREG for name in modes)
     assert (home / "up").resolve() == home
+
+
+def test_walk_that_begins_during_the_removal_leaves_no_folder_behind(tmp_path, monkeypatch):
+    workspace = tmp_path / "workspace"
+    (workspace / "work").mkdir(parents=True)
+    (workspace / "work/result").touch()
+    listdir = os.listdir
+    walks = []
+
+    def list_and_begin_a_walk(folder):
+        names = listdir(folder)
+        if "result" in names:
+            with trees.announced_walk(workspace, COUNTING):
+                walks.append((workspace / "work" / COUNTING).exists())
+        return names
+
+    with monkeypatch.context() as patches:
+        patches.setattr(os, "listdir", list_and_begin_a_walk)
+        trees.remove(workspace)
+    assert walks == [True]
+    assert not workspace.exists()
