@@ -48,6 +48,7 @@ from cli.interrupts import termination_raises
 from cli.options import resolve_job
 from cli.parameters import options_of
 from cli.records import Submitted
+from cli.selection import ENDED
 from cli.submitting import command_jobs, dependencies, folders, reruns
 from cli.submitting import reuse as reusing
 from cli.submitting.command_jobs import BatchOutputStream
@@ -444,7 +445,7 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
     job.print_notes()
     if is_interactive and job.detach:
         # A short job may have ended while the command waited for its copies.
-        if accepted.state not in ("finished", "failed", "cancelled"):
+        if accepted.state not in ENDED:
             console.say(f"  follow it    grid logs -f {short(id_)}")
         say_how_to_fetch(job.called, id_, in_place=job.in_place)
 

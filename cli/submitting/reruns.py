@@ -21,6 +21,7 @@ from cli.display.console import console
 from cli.display.jobs import retries_by_job
 from cli.display.text import short
 from cli.options import job_rows
+from cli.selection import UNSUCCESSFUL
 from grid.ipc.answers.jobs import Description, JobRow
 from grid.ipc.control_client import Client, ControlError
 from grid.protocol import features
@@ -125,7 +126,7 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
         return
     if may_have_retry and (retry := _newest_retry(client, job)):
         retry_id = short(retry.id)
-        outcome = ", without success" if retry.state in ("failed", "cancelled") else ""
+        outcome = ", without success" if retry.state in UNSUCCESSFUL else ""
         console.say(f"It was retried as {retry_id}{outcome}. See: grid status {retry_id}")
         offer(home, client, retry.id)
         return
