@@ -383,6 +383,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """True if the job's commands continue from their files (see `grid.api.commands.resumable`)."""
     counts_work: bool = False
     """True if the peer answers `CountWork`, and the job may run short calls outside of tasks."""
+    grace_s: float = 30.0
+    """The job's time between SIGTERM and SIGKILL, which `grid submit --grace` may lengthen."""
 
 
 class Function(ToChild, tag=2, frozen=True):
