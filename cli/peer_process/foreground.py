@@ -29,7 +29,7 @@ from dht.supervision import contained
 from grid.ipc.answers.status import News, Ready, Status
 from grid.ipc.control_client import Client, ControlError, typed
 from grid.peer.home import NEVER, Home, JoinOptions
-from grid.platform import capacity, descriptors
+from grid.platform import capacity, descriptors, shutdown
 from grid.storage import trees
 
 YOUNG_OBJECTS_MAX = 7_000
@@ -38,8 +38,6 @@ records live as long as the job. Frequent collections would therefore free none 
 only stall the peer.
 """
 POLL_INTERVAL_S = 1.0
-STOP_PROGRAMS_S = 40.0
-"""The time for the peer's programs to end, of which they have 30 s to save their state."""
 DEPART_S = 28.0
 """The time that a borrowed machine has to leave after SIGTERM. Slurm kills it after 30 s."""
 FOOTER = "Add a machine: grid invite     Stop this peer: Ctrl-C (jobs continue elsewhere)"
@@ -210,21 +208,51 @@ async def _run(
 async def _stop_on_signal(scope: trio.CancelScope, home: Home, options: JoinOptions) -> None:
     """Cancel `scope` on the first signal, so that the peer shuts down cleanly.
 
-    The running programs first get time to save their state. On SIGTERM, a borrowed machine
-    (`--until`) also gets time to hand its work and files over. The previous signal handlers are
-    restored after the first signal, so a second signal interrupts the shutdown.
+    The running programs first get time to save their state, and their last snapshots are copied
+    for as long as that makes progress. A system that shuts down kills the peer when its own limit
+    is up. On SIGTERM, a borrowed machine (`--until`) also gets time to hand its work and files
+    over.
     """
-    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
-        number = await anext(signals)
+    number = await _first_signal()
     if number == signal.SIGTERM and options.until_s:
         with suppress(ControlError), trio.move_on_after(DEPART_S):
             await _ask(home, "depart")
             # The peer stops by itself after the handover, and `_run` then cancels this task.
             await trio.sleep_forever()
     else:
-        with suppress(ControlError), trio.move_on_after(STOP_PROGRAMS_S):
+        with suppress(ControlError):
             await _ask(home, "stop_programs")
     scope.cancel()
+
+
+async def _first_signal() -> int:
+    """Wait for SIGINT, SIGTERM or SIGHUP, and return its number.
+
+    A later Ctrl-C raises KeyboardInterrupt. The other two signals have no further effect, because a
+    shutdown sends both.
+    """
+    token = trio.lowlevel.current_trio_token()
+    numbers: list[int] = []
+    arrived = trio.Event()
+
+    # Unlike trio's receiver, a handler runs before the peer can hear of any other process's end.
+    def handle(number: int, _: object) -> None:
+        shutdown.has_begun |= number in shutdown.SIGNALS
+        if not numbers:
+            numbers.append(number)
+            signal.signal(signal.SIGINT, earlier[signal.SIGINT])
+            token.run_sync_soon(arrived.set)
+
+    earlier = {each: signal.getsignal(each) for each in (signal.SIGINT, *shutdown.SIGNALS)}
+    for number in earlier:
+        signal.signal(number, handle)
+    try:
+        await arrived.wait()
+    finally:
+        # The peer may be stopping for another reason, such as a restart within this process.
+        for number, handler in earlier.items() if not numbers else ():
+            signal.signal(number, handler)
+    return numbers[0]
 
 
 async def _ask(home: Home, method: str) -> object:

@@ -5,17 +5,14 @@ worker therefore takes *snapshots* of the changes in the program's folder. It sa
 which names the snapshots and the program's output, as the checkpoint of the program's task. The
 job's leader reads that record too, because it has the record's blobs copied and deleted.
 
-The problem. Nothing tells the grid whether a snapshot is usable. The program may have been halfway
-through a save, or may have deleted its files at SIGTERM. Only the next attempt finds out.
+Nothing tells the grid whether a snapshot is usable, so a record has several. In
+`grid.api.commands.resumable`, `retention.py` decides which are kept, and `trial.py` which of them
+an attempt gets. Both refer to a snapshot by its `worked_s`, which they call its *key*.
 
-The approach. A snapshot is *quiet* if no save seemed to be under way. It begins a new *generation*
-unless its files have merely grown since the snapshot before, as logs do. Beside the newest
-snapshot, the record keeps a quiet one of an earlier generation, which has the program's previous
-save. After an interruption, that one is the *fallback* for an attempt that fails early.
-
-For example, a program saves at 10:00 and 10:05, and writes a log all the time. At 10:07 the newest
-snapshot is seconds old, and the spare is the last quiet one from before 10:05. Each has one version
-of the saved state, and they share the blobs of the log.
+Machines with release 0.13.0 take part in the same jobs. Their leader deletes each blob that is in
+none of the snapshots `newest`, `spare`, `safe` and `fallbacks`, so no other field may name one.
+Their worker drops the fields after `Snapshot.job` and `Progress.warning`, so each of those needs a
+default that is safe.
 """
 
 from __future__ import annotations
@@ -59,13 +56,41 @@ class Snapshot(msgspec.Struct, array_like=True, frozen=True):
     files: int
     size: int
     generation: int
+    """This exceeds the number of the snapshot before if the program may have saved in between."""
     is_quiet: bool
+    """True if no save seemed to be under way."""
     machine: str
     taken_s: Annotated[float, msgspec.Meta(ge=0, le=1e11)]
     """The Unix time of the instant."""
     worked_s: float
     """The running time that has led to these files. It orders snapshots without any clock."""
     job: str = ""
+    details: list[Piece] = []
+    """Each piece has further facts about the files in the same piece of `listing`."""
+    open_files: list[str] = []
+    """The names of the files that were open for writing, but not for appending."""
+    intact_key: float | None = None
+    """If a file was only partly rewritten, the key of a snapshot that has its previous version,
+    and lacks no other change than the growth of logs.
+    """
+    was_disturbed: bool = False
+    """True if the signal to stop has interrupted a call that the grid had paused."""
+
+
+class Search(msgspec.Struct, array_like=True):
+    """The state of the search for a snapshot from which the program can start."""
+
+    failures: int = 0
+    """The number of attempts that have failed with the program's newest files."""
+    failed_after_s: float = 0.0
+    """The running time of the attempts that have failed."""
+    tried: list[float] = []
+    """The keys of the snapshots with which they have failed."""
+    return_key: float | None = None
+    """While older snapshots are being tried, the key of the one to return to if they all fail."""
+    last_key: float = 0.0
+    """The highest key at the time when the first older snapshot was tried."""
+    is_exhausted: bool = False
 
 
 class Progress(msgspec.Struct, array_like=True):
@@ -82,24 +107,41 @@ class Progress(msgspec.Struct, array_like=True):
     opens: list[tuple[str, str, int]] = []
     """The log of how the program has opened its files, which tells appends from overwrites."""
     newest: Snapshot | None = None
+    """The snapshot that the latest attempt has taken last, or else the one that it started from."""
     spare: Snapshot | None = None
-    """The last quiet snapshot before `newest`, if possible of an earlier generation."""
+    """The last quiet snapshot before `newest`, if possible of an earlier generation. If the latest
+    attempt has none, this is the one that it started from.
+    """
     safe: Snapshot | None = None
     """The last snapshot that two machines have. It may be `newest`."""
     fallbacks: list[Snapshot] = []
-    """The spares from before the first and the latest interruption that no attempt has survived
-    for long. The first is kept because the attempts since may all have had the same torn save.
-    """
+    """All other snapshots that are kept, oldest first."""
     has_fallen_back: bool = False
-    """True from the failure of an attempt until the start of the one that tries a fallback."""
+    """True from a failure for which a snapshot may be to blame until the next attempt's start."""
     has_succeeded: bool = False
     warning: str = ""
     """The reason why the program gets no snapshots at present, for the job's status."""
+    pinned: list[float] = []
+    """The keys of the spares from before the first and the latest interruption that no attempt has
+    survived for long. The first is kept because all attempts since may have had one torn save.
+    """
+    still_periods: dict[float, tuple[float, float]] = {}
+    """By key, the running times between which the folder had a quiet snapshot's generation."""
+    search: Search | None = None
+    has_given_up: bool = False
+    """True if the latest attempt has chosen to exit with an error, and so has used up a retry."""
+    unsaved_path: str = ""
+    """A file outside of the folder to which the program seems to save its state, if any."""
 
     def snapshots(self) -> list[Snapshot]:
-        """Return the kept snapshots, newest first. One may be listed twice."""
+        """Return each kept snapshot once, from the latest to the earliest."""
         kept = filter(None, (self.newest, self.safe, self.spare, *self.fallbacks))
-        return sorted(kept, key=lambda snapshot: snapshot.worked_s, reverse=True)
+        by_key = {snapshot.worked_s: snapshot for snapshot in kept}
+        return [by_key[key] for key in sorted(by_key, reverse=True)]
+
+    def find(self, key: float | None) -> Snapshot | None:
+        """Return the snapshot with this key, if it is still kept."""
+        return next((each for each in self.snapshots() if each.worked_s == key), None)
 
     def output_blobs(self) -> dict[bytes, int]:
         """Return the sizes of the blobs that the output needs."""
@@ -111,34 +153,6 @@ class Progress(msgspec.Struct, array_like=True):
         for snapshot in self.snapshots():
             blobs |= snapshot.blobs
         return blobs
-
-    def add(self, snapshot: Snapshot) -> None:
-        """Make `snapshot` the newest, and drop those that are no longer worth keeping."""
-        last = self.newest
-        if last is not None and last.is_quiet:
-            has_earlier_save = self.spare is not None and self.spare.generation < last.generation
-            if last.generation < snapshot.generation or not has_earlier_save:
-                self.spare = last
-        self.newest = snapshot
-
-    def resume_from(self, snapshot: Snapshot | None) -> None:
-        """Begin an attempt from one of the kept snapshots or from none, and drop all later ones."""
-        worked_s = snapshot.worked_s if snapshot else 0.0
-        earlier = [
-            each for each in (*self.fallbacks, self.spare) if each and each.worked_s < worked_s
-        ]
-        self.fallbacks = earlier[:1] + earlier[1:][-1:]
-        if self.safe and self.safe.worked_s > worked_s:
-            self.safe = None
-        self.newest = snapshot
-        self.spare = None
-        self.has_fallen_back = self.has_succeeded = False
-        self.warning = ""
-
-    def fall_back(self) -> None:
-        """Have the next attempt start from the latest fallback, which is tried only this once."""
-        self.resume_from(self.fallbacks[-1])
-        self.has_fallen_back = True
 
 
 encode: Final = msgpack.Encoder().encode

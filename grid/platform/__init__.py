@@ -31,8 +31,10 @@ without them. The callers are users' processes, the command line and the peer.
 - `progress.py` waits for a start that is slow, but not stuck.
 - `proxies.py` reads the variables that name this machine's proxies and certificates.
 - `resources.py` measures memory use, and lists the ports in use.
+- `shutdown.py` lets a peer and its jobs outlast the signals of a machine's shutdown.
 - `signals.py` keeps signals from interrupting a process's own paused calls.
 - `sockets.py` has helpers for Unix sockets.
+- `termination.py` sends a program SIGTERM, but spares the processes that it needs to save.
 
 Users' processes import this package, so it depends only on the standard library. The exceptions are
 `nvidia.py`, `priority.py` and `resources.py`, which only the grid's own processes use.

@@ -20,7 +20,7 @@ from io import FileIO
 # grid patches `os.listdir` or a script mocks it.
 from os import close, listdir
 from os import open as os_open
-from typing import Final
+from typing import BinaryIO, Final
 
 from grid.platform.features import HAS_PROC, O_PATH, c_function, optional
 from grid.platform.signals import open_raw
@@ -192,3 +192,17 @@ def writers(prefix: str) -> dict[int, str]:
 def names_descriptor(path: str) -> bool:
     """Return whether `path` names a file descriptor, and so means nothing to another process."""
     return os.path.dirname(path) in ("/dev/fd", _DESCRIPTORS)
+
+
+def is_hole(file: BinaryIO, size: int) -> bool:
+    """Return True if the file's next `size` bytes are known to lie in a hole."""
+    if (seek_data := optional(os, "SEEK_DATA")) is None:
+        return False
+    start = file.tell()
+    try:
+        return file.seek(start, seek_data) >= start + size
+    except OSError as error:
+        # ENXIO means that no data follows.
+        return error.errno == errno.ENXIO
+    finally:
+        file.seek(start)

@@ -41,9 +41,14 @@ def _of_threads(pid: int, name: str) -> list[bytes]:
     return [read_kernel_file(f"{threads}/{thread}/{name}") for thread in _entries(threads)]
 
 
+def children(pid: int) -> list[int]:
+    """Return the children of all of a process's threads."""
+    return [*map(int, b" ".join(_of_threads(pid, "children")).split())]
+
+
 def _descendants(pid: int) -> Iterator[int]:
     """Yield each descendant before its children, which are looked up only afterwards."""
-    for child in map(int, b" ".join(_of_threads(pid, "children")).split()):
+    for child in children(pid):
         yield child
         yield from _descendants(child)
 

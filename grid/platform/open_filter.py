@@ -80,6 +80,8 @@ EXCUSE_FLAG: Final = os.O_NONBLOCK
 """With this further flag, the call makes the fork server forget all interruptions."""
 is_holding = False
 """True while this process has stopped its programs (see `holding.py`), which may yet be excused."""
+_tolerates = False
+"""True between `tolerate_interruptions` and `end_tolerance`."""
 
 # These are instruction codes of classic BPF, the language of seccomp filters.
 _LOAD, _EQUAL, _AT_LEAST, _ANY_BIT, _RETURN = 0x20, 0x15, 0x35, 0x45, 0x06
@@ -220,20 +222,41 @@ def was_interrupted() -> bool:
     that the fork server has refused because it needs a plain copy of the folder counts too.
     """
     global _was_interrupted
+    _was_interrupted |= _ask_server() and not (is_holding or _tolerates)
+    return _was_interrupted
+
+
+def _ask_server(more_flags: int = 0) -> bool:
+    """Return True if the fork server knows of an interruption."""
     if signals.has_filter:
         with signals.delayed():
             try:
-                os_open("", CHECK_FLAGS)
+                os_open("", CHECK_FLAGS | more_flags)
             except OSError as error:
-                _was_interrupted |= error.errno == errno.ECANCELED and not is_holding
-    return _was_interrupted
+                return error.errno == errno.ECANCELED
+    return False
 
 
 def excuse_interruptions() -> None:
     """Have the fork server forget the interruptions so far, which have done no harm."""
-    if signals.has_filter:
-        with signals.delayed(), contextlib.suppress(OSError):
-            os_open("", CHECK_FLAGS | EXCUSE_FLAG)
+    if not _tolerates:
+        _ask_server(EXCUSE_FLAG)
+
+
+def tolerate_interruptions() -> None:
+    """Keep `was_interrupted` from reporting those that it has not reported yet."""
+    global _tolerates
+    _tolerates = True
+
+
+def end_tolerance(*, excuses: bool) -> bool:
+    """Return True if interruptions were tolerated. Unless it `excuses` them, they count again."""
+    global _tolerates
+    has_tolerated = _tolerates and _ask_server()
+    if has_tolerated and excuses:
+        _ask_server(EXCUSE_FLAG)
+    _tolerates = False
+    return has_tolerated
 
 
 def disconnect() -> None:

@@ -27,7 +27,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
-from grid.platform import capacity
+from grid.platform import capacity, shutdown
 from grid.protocol import features, queueing
 from grid.protocol.errors import PeerError
 from grid.protocol.job import (
@@ -368,8 +368,9 @@ class Execution:
         self.nursery.start_soon(hints.watch_time)
         driver_error = await self._serve(script, place, scheduler)
         self.served.set()
-        if script.is_stopped:
-            # Whoever has stopped the script goes on to end the job or the leadership.
+        if script.is_stopped or shutdown.has_begun:
+            # Whoever has stopped the script goes on to end the job or the leadership. At a
+            # shutdown, the system has signalled the script, and the peer is about to exit.
             await trio.sleep_forever()
         if how := killed(driver, self._services.name):
             return await self._restart_killed_script(how)

@@ -54,6 +54,7 @@ RECORD_BYTES_MAX: Final = 16 << 20
 COPY_S: Final = 10.0
 """A record that has no copy after this long is logged anyway. Its own machine still has it."""
 SWEEP_S: Final = 2.0
+UNSAVED_KEY: Final = "state outside the folder"
 ALONE: Final = "no other machine is connected"
 
 
@@ -199,6 +200,8 @@ class ProgramCheckpoints(Extension):
             await self._scheduler.recorder.flushed()
             self._delete(old_blobs.keys() - program.blobs().keys(), program)
             self._changed.unpark_all()
+            if record.unsaved_path:
+                self._scheduler.recorder.tell(UNSAVED_KEY, _unsaved_warning(record.unsaved_path))
         uncopied_bytes = self._uncopied_bytes(program.record.newest, peer)
         warning = ALONE if self._copies.is_alone(ref.id) else ""
         return replace(answer, blob=ref.id, size=uncopied_bytes, warning=warning)
@@ -318,6 +321,14 @@ class ProgramCheckpoints(Extension):
         if warning:
             return False, 0.0, f"{text}: {warning}"
         return True, safe.taken_s if safe else 0.0, text
+
+
+def _unsaved_warning(path: str) -> str:
+    return (
+        f"warning: the program keeps writing {path[:LINE_CHARS_MAX]!r}, which is outside its "
+        "working folder, and so in no snapshot. If that is its checkpoint, an interruption starts "
+        "the program over: have it save to a relative path"
+    )
 
 
 def _age(snapshot: Snapshot) -> str:

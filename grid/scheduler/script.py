@@ -59,7 +59,7 @@ class Script:
         """Send the script's processes SIGTERM, and kill those that are left after `grace_s`."""
         if not self.is_stopped:
             self.is_stopped = True
-            self.driver.terminate()
+            self.driver.terminate(grace_s)
         with trio.move_on_after(grace_s):
             await self.driver.exited.wait()
         self.driver.kill("stopped")

@@ -178,7 +178,7 @@ class SimChild:
             self.why = self.why or reason
             self.die(-9)
 
-    def terminate(self) -> None:
+    def terminate(self, grace_s: float = 0.0) -> None:
         """Exit with 0 at SIGTERM, as Lightning does. That status must not count as a result."""
         self.why = self.why or "stopped"
         self.die(0)

@@ -27,6 +27,7 @@ from typing import Any, Final, cast
 import trio
 from blake3 import blake3
 
+from grid.api.commands.resumable import retention, trial
 from grid.api.commands.resumable.saver import STALLED_S
 from grid.ipc import progress, wire
 from grid.ipc.control_client import ControlError
@@ -159,7 +160,7 @@ class _Worker(children._Worker):
         attempt, record = await self._begin()
         start = await self._reachable(record)
         self.is_restoring = False
-        hours = int(start.worked_s) if start else 0
+        hours = start.generation if start else 0
         scene.trace.add("resumes", host.name, attempt, hours)
         scene.count("attempts")
         if hours < scene.safe_hours:
@@ -167,15 +168,17 @@ class _Worker(children._Worker):
             if scene.is_calm and not scene.has_branched:
                 scene.violation(f"attempt {attempt} starts at hour {hours} of {scene.safe_hours}")
             scene.safe_hours = hours
-        record.resume_from(start)
+        worked_s = trial.Trial(record, start).began_s
         shared: dict[bytes, int] = {}
         while hours < HOURS and not self.is_stopped:
             await self.child.work(HOUR_S)
             hours += 1
+            worked_s += HOUR_S
             with suppress(TaskFailedError, OSError):
                 shared = shared or await self._store(record.salt + b"log of %d" % attempt)
                 blobs = shared | await self._store(record.salt + b"hour %d" % hours)
-                record.add(Snapshot([], blobs, 2, 0, hours, True, host.name, 0.0, hours))  # noqa: FBT003
+                snapshot = Snapshot([], blobs, 2, 0, hours, True, host.name, 0.0, worked_s)  # noqa: FBT003
+                retention.add(record, snapshot)
                 await self._save(record, attempt)
         record.has_succeeded = not self.is_stopped
         deadline_s = trio.current_time() + STALLED_S
@@ -208,7 +211,7 @@ class _Worker(children._Worker):
 
     async def _reachable(self, record: Progress) -> Snapshot | None:
         for _ in range(SEARCHES_MAX if record.snapshots() else 0):
-            for snapshot in record.snapshots():
+            for snapshot in trial.choices(record):
                 with suppress(TaskFailedError, OSError):
                     for blob, size in snapshot.blobs.items():
                         path = await self.session.ask(
@@ -216,7 +219,7 @@ class _Worker(children._Worker):
                         )
                         if blake3(await trio.Path(path).read_bytes()).digest() != blob:
                             self.world.violation(
-                                f"the snapshot of hour {snapshot.worked_s} is torn"
+                                f"the snapshot of hour {snapshot.generation} is torn"
                             )
                     return snapshot
             await trio.sleep(1)
@@ -239,8 +242,8 @@ class _Worker(children._Worker):
         if was_replaced and not scene.has_branched:
             scene.violation(f"attempt {attempt} saves after attempt {scene.latest_attempt} began")
         if record.newest is not None and not uncopied_bytes:
-            record.safe = record.newest
-            scene.safe_hours = int(record.newest.worked_s)
+            retention.mark_safe(record)
+            scene.safe_hours = record.newest.generation
         return not uncopied_bytes
 
 

@@ -4,10 +4,13 @@
 - The command stays in the worker's process group, so it is killed whenever the worker is.
 - No process that the command has started outlives it. Such a process could otherwise write into the
   folder of the worker's next task.
-- At its time limit, the command and its descendants get SIGTERM, so that they can save their state.
-  A command that has been told that its time is up has timed out, whatever its own exit status.
+- At its time limit, the command and its descendants get SIGTERM, so that they can save their state
+  (see `grid.platform.termination`). A command that has been told that its time is up has timed out,
+  whatever its own exit status.
 - The same happens when the peer orders a stop (`wire.Stop`). What the command does after that
   signal is never its result.
+- When the machine shuts down, the command gets its signal from the system, and may end before the
+  peer's order has come. It counts as stopped all the same (see `grid.platform.shutdown`).
 - The process is started with `posix_spawn`. `subprocess` takes longer than a small program does,
   and its patches would make the worker check all its settings after each command.
 """
@@ -22,7 +25,7 @@ import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
 from io import FileIO
-from typing import IO, Any, Final, NamedTuple
+from typing import IO, Any, Final, NamedTuple, Protocol
 
 from grid.api import patches
 from grid.api.folders import changes, tmp_hooks
@@ -30,8 +33,9 @@ from grid.api.folders import folder as folders
 from grid.api.scratch import scratch
 from grid.api.session.current import current
 from grid.ipc import patterns, wire
-from grid.platform import processes
+from grid.platform import holding, processes, shutdown
 from grid.platform.pipes import READ_BYTES, Pipes
+from grid.platform.termination import Termination
 
 MEMORY_BYTES_MAX: Final = 1 << 20
 """A stream is kept in memory up to this size, and in a scratch file beyond it. Only the part in
@@ -49,9 +53,11 @@ LINGER_S: Final = 2.0
 """The time that other processes get to close the streams after the command has exited. For example,
 the `tee` in `exec > >(tee log)` ends slightly later than its script.
 """
-KILL_AFTER_S: Final = 30.0
-"""The time between SIGTERM and SIGKILL at the time limit. This is Slurm's default, and must be less
-than `stage.TIMEOUT_GRACE_S`.
+SHUTDOWN_LAG_S: Final = 0.1
+"""A shutdown's signal may reach a command this much sooner than its worker."""
+SHUTDOWN_ORDER_S: Final = 10.0
+"""The time between a shutdown's signal and the peer's order to stop. If none comes by then, the
+signal had another cause.
 """
 NOTICE_DELAY_S_MAX: Final = 10.0
 """A notice that is due at the command's start waits for this long, or for half of the time limit.
@@ -63,6 +69,8 @@ TIMED_OUT: Final = 124
 """These exit statuses have the same meanings as in a shell and in timeout(1)."""
 SIGILL_STATUS: Final = 128 + signal.SIGILL
 """The status of a command that has died of SIGILL, and of a shell that passes that on."""
+SIGNALLED_STATUSES: Final = -signal.SIGTERM, -signal.SIGHUP
+"""The raw statuses of a process that has died of a shutdown's signal."""
 FILES_LOOK_S: Final = 60.0
 """The interval at which a long command's folder is checked for files, until it has some."""
 STOPPED: Final = "stopped before its end"
@@ -108,6 +116,19 @@ class Attempt(NamedTuple):
     """False if the job's script prints the output as it comes, so that live copies would repeat
     it.
     """
+    before_signal: Callable[[], None]
+    """This is called before the command is told to stop, and again before it is killed."""
+    statuses: list[int]
+    """This gets the exit status of the command, and of each process that has outlived its parent.
+    A signal gives a negative one.
+    """
+
+
+class Steps(Protocol):
+    """Finds the running steps of a Slurm script."""
+
+    def __call__(self, *, takes_sigterm: bool = False) -> list[int]:
+        """Return their process groups. With `takes_sigterm`, srun no longer passes that on."""
 
 
 class _Child:
@@ -120,12 +141,15 @@ class _Child:
         self.pid = os.posix_spawnp(argv[0], argv, env, file_actions=actions, setsigdef=defaults)
         self.status: int | None = None
         """The exit status once the process has been reaped. A signal gives a negative one."""
+        self.statuses: list[int] = []
+        """The same for all processes that have been reaped."""
 
     def reap(self) -> bool:
         """Reap all children that have ended, and return True if the command itself has."""
         # The argument is a hook for cleaning up after each child, which is not needed here.
         while ended := processes.reap(lambda _: None):
             pid, status = ended
+            self.statuses.append(status)
             if pid == self.pid:
                 self.status = status
         return self.status is not None
@@ -146,16 +170,23 @@ class _Child:
 class _Limit:
     """Sends a command the signals that belong to its time limit.
 
-    The `notice`, if any, is sent once, some time before the limit. SIGTERM follows at the limit.
-    `steps` returns the process groups of the command's running Slurm steps.
+    The `notice`, if any, is sent once, some time before the limit. SIGTERM follows at the limit, or
+    when the peer orders a stop. `steps` is None unless the command is a Slurm script.
     """
 
     def __init__(
-        self, pid: int, timeout_s: float, notice: Notice | None, steps: Callable[[], list[int]]
+        self,
+        timeout_s: float,
+        notice: Notice | None,
+        steps: Steps | None,
+        before_signal: Callable[[], None],
     ) -> None:
-        self._pid = pid
         self._notice = notice
         self._steps = steps
+        self.before_signal = before_signal
+        self._termination: Termination | None = None
+        self._signalled_s = -math.inf
+        """The time at which this worker has last got one of a shutdown's signals."""
         self._timeout_s = timeout_s or math.inf
         self._notice_s = self._timeout_s - notice.ahead_s if notice else math.inf
         if self._notice_s <= 0:
@@ -164,13 +195,25 @@ class _Limit:
         self.why = ""
         """The reason why the command has timed out, or "" if it has had no signal."""
 
-    def apply(self, age_s: float) -> None:
+    def on_signal(self, *_: object) -> None:
+        """Handle one of a shutdown's signals, which may also come from the command's `kill 0`."""
+        self._signalled_s = time.monotonic()
+        if self._is_shutdown():
+            self.before_signal()
+
+    def _is_shutdown(self) -> bool:
+        """Return True if the system has just signalled this worker, and so the command too."""
+        is_recent = time.monotonic() < self._signalled_s + SHUTDOWN_ORDER_S
+        return is_recent and shutdown.may_have_reached(os.getppid())
+
+    def apply(self, pid: int, age_s: float) -> None:
         """Send the signals that are due to a command which has run for this long."""
-        if self._notice and age_s >= self._notice_s:
+        if self._notice and self._steps and age_s >= self._notice_s:
             name, _, is_for_script = self._notice
             self._notice = None
             # A negative target is a process group. Each Slurm step (a run of srun) has its own.
-            for target in [self._pid] if is_for_script else [-group for group in self._steps()]:
+            for target in [pid] if is_for_script else [-group for group in self._steps()]:
+                self.before_signal()
                 with contextlib.suppress(OSError, KeyError):
                     os.kill(target, int(name) if name.isdecimal() else signal.Signals[f"SIG{name}"])
                     self.why = f"ended after the signal for its time limit of {self._timeout_s:g} s"
@@ -180,13 +223,54 @@ class _Limit:
             self.why = (
                 STOPPED if is_ordered else f"stopped at its time limit of {self._timeout_s:g} s"
             )
-            # Each srun passes the signal on to its step, which must not get it twice.
-            steps = self._steps()
-            for group in [
-                group for group in processes.groups_of([os.getpid()]) if group not in steps
-            ]:
-                with contextlib.suppress(OSError):
-                    os.killpg(group, signal.SIGTERM)
+            # Many programs take a second SIGTERM as the order to end without saving.
+            if not self._is_shutdown():
+                self.before_signal()
+                self._terminate(pid, is_ordered)
+
+    def _terminate(self, pid: int, is_ordered: bool) -> None:
+        if self._steps is None or is_ordered:
+            if self._steps is not None:
+                self._steps(takes_sigterm=True)
+            self._termination = Termination(holding.children(os.getpid()) or [pid], self.grace_s)
+            return
+        # At its own time limit, Slurm signals every process at once. Each srun passes the signal on
+        # to its step, which must not get it twice.
+        steps = self._steps()
+        for group in [group for group in processes.groups_of([os.getpid()]) if group not in steps]:
+            with contextlib.suppress(OSError):
+                os.killpg(group, signal.SIGTERM)
+
+    @property
+    def grace_s(self) -> float:
+        """The time between SIGTERM and SIGKILL."""
+        session = current()
+        return (session.stop_order or session.setup).grace_s
+
+    def follow_up(self) -> None:
+        """Signal the processes that the command no longer needs in order to save its state."""
+        if self._termination is not None:
+            self._termination.advance(holding.children(os.getpid()))
+
+    def note_end(self, is_suspect: bool) -> None:
+        """Count a command that has ended without our signal as stopped, if a shutdown has begun.
+
+        For a command that `is_suspect`, allow for the signal reaching this worker a moment later.
+        """
+        if is_suspect:
+            time.sleep(SHUTDOWN_LAG_S)
+        while self._is_shutdown():
+            if current().stop_order is not None:
+                self.is_reached, self.why = True, STOPPED
+                return
+            time.sleep(SHUTDOWN_LAG_S)
+
+    def close(self) -> None:
+        """Release what the signalling has held. The command's processes must be gone."""
+        # This object stays the handler of the signals, and must no longer touch the attempt.
+        self.before_signal = lambda: None
+        if self._termination is not None:
+            self._termination.close()
 
 
 class _Capture:
@@ -240,7 +324,7 @@ def execute(
     timeout_s: float,
     logs: Sequence[IO[bytes] | None] = (None, None),
     notice: Notice | None = None,
-    steps: Callable[[], list[int]] = lambda: [],
+    steps: Steps | None = None,
     env: Mapping[Any, Any] = os.environb,
     folder: str = "",
     attempt: Attempt | None = None,
@@ -248,9 +332,8 @@ def execute(
     """Run a command to its end, with the file at the path `stdin` as its input.
 
     The command is stopped after `timeout_s`, unless that is 0. The two `logs` get copies of its
-    stdout and its stderr while it runs, and may be the same file. `steps` returns the process
-    groups of its running Slurm steps. It starts in `folder`, if that is given. Raises OSError if
-    its output can't be stored.
+    stdout and its stderr while it runs, and may be the same file. `steps` is given for a Slurm
+    script. It starts in `folder`, if that is given. Raises OSError if its output can't be stored.
     """
     if current().stop_order is not None:
         return Ended(128 + signal.SIGTERM, STOPPED)
@@ -258,10 +341,12 @@ def execute(
         # Output in Python's buffer would be lost with the machine.
         env = {"PYTHONUNBUFFERED": "1", **env, "GRID_ATTEMPT": str(attempt.number)}
     processes.adopt_orphans()
-    # Scripts often stop their children with `kill 0`, which signals the worker too. A handler is
-    # used because the command would inherit SIG_IGN. We bypass the grid's patch of `signal`, which
-    # would have the handlers restored after each task: this worker runs only commands.
-    patches.original("_signal.signal")(signal.SIGTERM, lambda *_: None)
+    limit = _Limit(timeout_s, notice, steps, attempt.before_signal if attempt else lambda: None)
+    # The worker must survive a shutdown's signals, and a script's `kill 0`. A handler is used
+    # because the command would inherit SIG_IGN. We bypass the grid's patch of `signal`, which would
+    # have the handlers restored after each task: this worker runs only commands.
+    for number in sorted(shutdown.SIGNALS):
+        patches.original("_signal.signal")(number, limit.on_signal)
     # Workers share /tmp, so record that the absolute paths in the command belong to this task.
     tmp_hooks.hold_paths_in(argv)
     with contextlib.ExitStack() as stack:
@@ -275,12 +360,14 @@ def execute(
         except OSError as error:
             status = NOT_FOUND if error.errno == errno.ENOENT else NOT_RUNNABLE
             return Ended(status, f"{argv[0]} can't be started: {error.strerror}")
+        stack.callback(limit.close)
         stack.callback(process.kill_all)
         copies = attempt.streams if attempt else (None, None)
         out = _Capture(1, stack, logs[0], copies[0])
         err = _Capture(2, stack, logs[1], copies[1])
-        limit = _Limit(process.pid, timeout_s, notice, steps)
         _read(process, pipes, [out, err], limit, attempt is None or attempt.is_live)
+        if attempt is not None:
+            attempt.statuses.extend(process.statuses)
         status, why = process.status or 0, limit.why
         if why == STOPPED:
             status = 128 + signal.SIGTERM
@@ -308,7 +395,7 @@ def _read(
 
     The command's exit and the closing of its pipes are separate events, so there are three cases:
 
-    - It has had SIGTERM. It and its descendants get `KILL_AFTER_S` to end.
+    - It has had SIGTERM. It and its descendants get the grace period to end.
     - It has exited in time. Descendants that hold the pipes get `LINGER_S` to close them.
     - It has closed the pipes but still runs. We wait for its exit instead of for output.
 
@@ -327,12 +414,15 @@ def _read(
         if age_s > LIVE_AFTER_S and is_live:
             for capture in captures:
                 capture.show()
+        was_running = process.status is None
         has_ended = process.reap()
         if not has_ended:
-            limit.apply(age_s)
+            limit.apply(process.pid, age_s)
+        elif was_running and not limit.is_reached:
+            limit.note_end(session.setup.is_resumable or process.status in SIGNALLED_STATUSES)
         if limit.is_reached:
-            order = session.stop_order
-            age_limit_s = min(age_limit_s, age_s + (order.grace_s if order else KILL_AFTER_S))
+            age_limit_s = min(age_limit_s, age_s + limit.grace_s)
+            limit.follow_up()
             # A shell without a trap ends at once, while its programs may still be saving.
             if has_ended and not (pipes.open or processes.children(os.getpid())):
                 return
@@ -347,3 +437,5 @@ def _read(
             continue
         for stream, data in pipes.read(LOOK_S):
             captures[stream].add(data)
+    if limit.is_reached:
+        limit.before_signal()

@@ -43,6 +43,8 @@ NEWER_MODULES = frozenset(
         "grid.ipc.thread_variables",
         "grid.platform.gpu_trial",
         "grid.platform.holding",
+        "grid.platform.shutdown",
+        "grid.platform.termination",
         "grid.worker.child.early_imports",
         "grid.worker.child.missing_packages",
     }

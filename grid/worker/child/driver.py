@@ -37,6 +37,7 @@ from grid.api.stages import ordered_wait
 from grid.ipc import wire
 from grid.ipc.channel import Channel
 from grid.platform import open_filter
+from grid.platform import shutdown as machine_shutdown
 from grid.worker.child import import_path, stacks
 from grid.worker.child.prints import errors_of
 from grid.worker.child.seeding import Seeder
@@ -46,6 +47,9 @@ from grid.worker.child.start import start_child
 def main(sock: socket.socket) -> int:
     """Run the script, and return its exit status or let its SystemExit propagate."""
     channel, setup = start_child(sock)
+    if setup.kind is wire.JobKind.COMMANDS:
+        # A batch job's script is the grid's own, and reports on commands that outlast the signals.
+        signal.pthread_sigmask(signal.SIG_BLOCK, machine_shutdown.SIGNALS)
     _renew_streams()
     # Make `concurrent.futures.wait` and `as_completed` repeat their order if the script is rerun.
     ordered_wait.install()

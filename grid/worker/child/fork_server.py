@@ -16,6 +16,7 @@ starts in the time of a fork and shares the fork server's memory. The peer's sid
 - When the peer closes the control socket, all children are killed. On Linux, that includes
   orphans that have left their group. If the fork server itself is killed, the kernel or the peer
   kills the children.
+- It blocks the signals of a machine's shutdown (see `grid.platform.shutdown`). Its children don't.
 - The peer may set a deadline at which all children are killed, even if the peer is frozen by then.
   A job with `--in-place` needs this, because it must stop when its folder lease expires.
 - The fork server also watches which files its children open (see `grid.platform.open_monitor`). A
@@ -40,9 +41,10 @@ from typing import NoReturn
 
 from grid.ipc import frames
 from grid.ipc.wire import RESERVED_BYTES
-from grid.platform import descriptors, files, open_filter, processes
+from grid.platform import descriptors, files, open_filter, processes, shutdown
 from grid.platform.host import BOOT_CLOCK
 from grid.platform.open_monitor import OpenMonitor
+from grid.platform.termination import Termination
 from grid.worker.child import orders as control
 from grid.worker.child import stacks
 
@@ -56,9 +58,9 @@ API_MODULES = (
     "folders.sandbox_hooks",
 )
 """The modules of `grid.api` that scripts, tasks and commands are likely to import."""
-EXPIRY_LOOK_MS = 100
-"""The interval at which the deadline of an `Expire` order is checked. One long timeout would not
-do, because it doesn't count the time during which the machine is suspended.
+LOOK_MS = 100
+"""The interval at which a `Termination` advances, and the deadline of an `Expire` order is checked.
+One long timeout would not count the time during which the machine is suspended.
 """
 
 
@@ -121,6 +123,10 @@ class ForkServerLoop:
         """The exits of children, by pid, while their descendants are being killed."""
         self._terminated: set[int] = set()
         """The numbers of the children whose descendants may outlive them, to save their state."""
+        self._terminations: dict[int, Termination] = {}
+        """The signalling of those children that a `Terminate` order has named, by pid."""
+        self._advance_at_s = 0.0
+        self._knows_of_shutdown = False
         self._expires_s = math.inf
         """The time on `BOOT_CLOCK` at which all children are killed. `Expire` sets it."""
         self._poll = select.poll()
@@ -147,7 +153,10 @@ class ForkServerLoop:
         poll.register(wake_read, select.POLLIN)
         self._report(control.Hello())
         while time.clock_gettime(BOOT_CLOCK) < self._expires_s:
-            for fd, events in poll.poll(EXPIRY_LOOK_MS if self._expires_s < math.inf else None):
+            if self._terminations:
+                self._advance_terminations()
+            must_look = self._terminations or self._expires_s < math.inf
+            for fd, events in poll.poll(LOOK_MS if must_look else None):
                 if self._opens.handle(fd, events):
                     continue
                 if fd == wake_read.fileno():
@@ -212,9 +221,10 @@ class ForkServerLoop:
             self._expires_s = order.time_s
             return None
         if isinstance(order, control.Terminate):
-            self._terminate(order.child)
+            self._terminate(order)
             return None
         if isinstance(order, control.Kill):
+            self._note_shutdown()
             self._terminated.discard(order.child)
             if self._unreported:
                 self._kill_descendants()
@@ -252,19 +262,40 @@ class ForkServerLoop:
             self._report(control.Forked(order.child, pid))
         return None
 
-    def _terminate(self, child: int) -> None:
-        if (pid := self._pids.get(child)) is None:
+    def _note_shutdown(self) -> None:
+        """Treat the children as terminated once the system has signalled all processes."""
+        if not self._knows_of_shutdown and shutdown.is_pending():
+            self._knows_of_shutdown = True
+            if processes.children(self.pid):
+                self._terminated.update(self._pids)
+
+    def _terminate(self, order: control.Terminate) -> None:
+        self._note_shutdown()
+        if (pid := self._pids.get(order.child)) is None or order.child in self._terminated:
             return
-        own_children = processes.children(self.pid)
-        orphans = [each for each in own_children if processes.mark_of(each) == pid]
         # Without a list of processes, survivors could not be found again.
-        if own_children:
-            self._terminated.add(child)
-        for group in processes.groups_of([pid, *orphans]):
-            with contextlib.suppress(OSError):
-                os.killpg(group, signal.SIGTERM)
+        if processes.children(self.pid):
+            self._terminated.add(order.child)
+        self._terminations[pid] = Termination([pid, *self._orphans_of(pid)], order.grace_s)
+
+    def _advance_terminations(self) -> None:
+        if time.monotonic() < self._advance_at_s:
+            return
+        self._advance_at_s = time.monotonic() + LOOK_MS / 1000
+        for pid, termination in list(self._terminations.items()):
+            if pid in self._children:
+                termination.advance([pid, *self._orphans_of(pid)])
+            elif pid in self._unreported:
+                termination.advance(self._orphans_of(pid))
+            else:
+                self._terminations.pop(pid).close()
+
+    def _orphans_of(self, pid: int) -> list[int]:
+        adopted = [each for each in processes.children(self.pid) if each != pid]
+        return [each for each in adopted if processes.mark_of(each) == pid]
 
     def _reap(self) -> None:
+        self._note_shutdown()
         # `reap` first calls `_kill_group` with the pid of the process that has exited.
         while ended := processes.reap(self._kill_group):
             pid, status = ended
@@ -323,6 +354,7 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, shutdown.SIGNALS)
     child_fds = _arrange_descriptors(fds)
     # A peer of an earlier release may still be running after an upgrade. It sends no stack file.
     if "stack" in child_fds:

@@ -75,6 +75,8 @@ class Terminate(wire.Message, tag=6, frozen=True):
     """
 
     child: int
+    grace_s: float = 30.0
+    """The time until `Kill` follows."""
 
 
 class Hello(wire.Message, tag=20, frozen=True):

@@ -23,7 +23,7 @@ from pathlib import Path
 import trio
 
 from grid.ipc import frames, wire
-from grid.platform import processes, progress, resources
+from grid.platform import processes, progress, resources, shutdown
 from grid.platform.memory import anonymous_file
 from grid.protocol.errors import PeerError
 from grid.worker.child import orders
@@ -152,6 +152,7 @@ class ForkServer:
                 argv, fds, sandbox_info = starting.enter_context(
                     sandbox_spec.command(argv, environment)
                 )
+            starting.enter_context(shutdown.blocked())
             process = subprocess.Popen(
                 argv,
                 env=environment.start_variables(),
@@ -303,6 +304,10 @@ class ForkServer:
             self._kills_due_s.setdefault(number, trio.current_time() + KILL_S_MAX)
             self._report_wait.cancel()
         self.send(orders.Kill(number))
+
+    def terminate(self, number: int, grace_s: float) -> None:
+        """Order the fork server to send SIGTERM to a child and its descendants."""
+        self.send(orders.Terminate(number, grace_s))
 
     def send(self, order: orders.Kill | orders.Terminate | orders.Filled | orders.Expire) -> None:
         """Send an order that has no answer."""

@@ -578,7 +578,7 @@ class JobProcesses:
             child.machine = setup.name
             child.cuda_devices = [*filter(None, setup.pinned.get(nvidia.VISIBLE, "").split(","))]
             child.share_bytes = share_bytes
-            terminate = functools.partial(server.send, orders.Terminate(number))
+            terminate = functools.partial(server.terminate, number)
             child.on_fork(pid, functools.partial(server.kill, number), terminate)
             # Drop the closed ones, so that the list doesn't grow with every worker that ever ran.
             self._children_to_close = [

@@ -19,7 +19,7 @@ import trio
 
 from grid.ipc.phrases import format_limit, format_size
 from grid.ipc.wire import RESERVED_BYTES, DumpStack, LimitMemory
-from grid.platform import processes, resources
+from grid.platform import processes, resources, shutdown
 from grid.platform.host import FATAL_SIGNAL
 from grid.protocol.reports.stacks import Thread
 from grid.worker.child.stacks import DUMP_SIGNAL
@@ -79,8 +79,8 @@ class Child(ChildChannel):
         self._stack_lock = trio.Lock()
         self._kill: Callable[[], None] = lambda: None
         """A function that kills the process. `on_fork` assigns it once the process exists."""
-        self.terminate: Callable[[], None] = lambda: None
-        """A function that sends SIGTERM to the process and its descendants."""
+        self.terminate: Callable[[float], None] = lambda grace_s: None
+        """A function that sends SIGTERM to the process and its descendants, given their grace."""
 
     def rss_bytes(self) -> int:
         """Measure the resident memory of the process and its descendants, without mapped files."""
@@ -208,7 +208,9 @@ class Child(ChildChannel):
         if self.stack_file is not None:
             self.stack_file.close()
 
-    def on_fork(self, pid: int, kill: Callable[[], None], terminate: Callable[[], None]) -> None:
+    def on_fork(
+        self, pid: int, kill: Callable[[], None], terminate: Callable[[float], None]
+    ) -> None:
         """Record the new process's id, and the functions that end it. Called by the pool."""
         self.pid = pid
         self._kill = kill
@@ -217,5 +219,7 @@ class Child(ChildChannel):
     def on_exit(self, status: int | None) -> None:
         """Record that the process has exited. Called by the pool."""
         self.status = status
+        if shutdown.has_begun:
+            self.why = self.why or "dropped"
         self._release_cell()
         self.exited.set()

@@ -3,8 +3,13 @@
 1. The worker restores what the earlier attempts have left (`start.py`).
 2. While the program runs, a thread takes snapshots and saves its output (`saver.py`).
 3. Unless the program has succeeded, a last snapshot follows its exit, and the attempt ends only
-   when that has its copy. A program that has failed soon after it resumed runs again from a
-   fallback instead (see `grid.ipc.progress`).
+   when that has its copy. A program that has failed soon after its files were restored may run
+   again without using a retry (`trial.py`).
+
+A signal may interrupt a call that the grid has paused, and the worker then normally exits in order
+to discard what its task has computed (see `grid.api.session.interruptions`). The grid's own signal
+to stop would thus discard the save that it asks for. From that signal on, an interruption is
+therefore only noted in the last snapshot, and the next attempt's line tells the user.
 """
 
 from __future__ import annotations
@@ -22,6 +27,7 @@ from grid.api.commands.resumable.place import lasting_path
 from grid.api.folders import changes, folder
 from grid.api.session.current import current
 from grid.ipc import wire
+from grid.platform import open_filter
 
 BLAMELESS_STATUSES: Final = process.TIMED_OUT, process.SIGILL_STATUS, 128 + signal.SIGKILL
 """These failures come from the clock, the processor or another process. No save is to blame."""
@@ -32,8 +38,8 @@ def execute(
 ) -> process.Ended:
     """Have `run` run the program, and return its outcome with the output of all its attempts.
 
-    The worker exits instead if the program must run again from a fallback, or is stopped before
-    its start. Raises GridError or OSError if the snapshot can't be written to the folder.
+    The worker exits instead if the program must run again without using a retry, or is stopped
+    before its start. Raises GridError or OSError if the snapshot can't be written to the folder.
     """
     session = current()
     with contextlib.ExitStack() as stack:
@@ -44,20 +50,27 @@ def execute(
             saver, number, line = start.begin(root, command if has_items else [])
         streams = [stack.enter_context(open(path, "ab", 0)) for path in saver.output_paths]
         streams[1].write(line)
+
+        def before_signal() -> None:
+            saver.note_signal()
+            open_filter.tolerate_interruptions()
+
+        attempt = process.Attempt(number, streams, line, has_items, before_signal, [])
         has_ended = threading.Event()
         thread = threading.Thread(target=saver.run, args=[has_ended], name="grid-snapshots")
         thread.start()
         try:
-            ended = run(attempt=process.Attempt(number, streams, line, has_items))
+            ended = run(attempt=attempt)
         finally:
             has_ended.set()
             thread.join()
+        was_disturbed = open_filter.end_tolerance(excuses=bool(ended.status))
         record = saver.record
-        has_failed = ended.status and not ended.is_unfinished
-        if has_failed and record.fallbacks and ended.status not in BLAMELESS_STATUSES:
-            record.fall_back()
-        elif ended.status:
-            saver.take_last_snapshot()
+        if ended.status:
+            was_killed = all(status < 0 for status in attempt.statuses)
+            saver.take_last_snapshot(was_killed=was_killed, was_disturbed=was_disturbed)
+            if not (ended.is_unfinished or ended.status in BLAMELESS_STATUSES or saver.fail()):
+                record.has_given_up = not ended.why
         record.has_succeeded = not ended.status
         saver.finish()
     if record.has_fallen_back:

@@ -21,30 +21,26 @@ from __future__ import annotations
 import os
 import stat
 import time
-import zlib
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Mapping
 from contextlib import nullcontext, suppress
 from os import scandir  # This skips the grid's hook, which would take the scans for the program's.
 from typing import Final, NamedTuple, TypeAlias
 
-from grid import msgpack
+from grid.api.commands.resumable import listing
+from grid.api.commands.resumable.listing import TICK_S, Detail, Entry, Item
 from grid.api.commands.resumable.pieces import Pieces
 from grid.api.folders import changes
-from grid.ipc.progress import Piece, Snapshot, blobs_of
+from grid.ipc.progress import Snapshot, blobs_of
 from grid.platform import holding
 
-TICK_S: Final = 0.011
-"""Two writes within one tick of the kernel's clock may give a file the same time. A file is
-therefore read only when the tick of its last write is over.
-"""
 FREE_ROUNDS: Final = 10
 """This many rounds are tried before the program is held."""
 CPU_FACTOR: Final = 2
 """The peer spends about as much processor time on storing a round as the worker on reading it."""
-GROUP_FILES: Final = 32
-"""The listing is cut into pieces with this many files on average. The borders depend only on the
-names, so a change to one file changes one piece.
-"""
+OPEN_FILES_MAX: Final = 64
+"""A snapshot names this many of the files that were open. The record has all those names."""
+REWRITE_S_MAX: Final = 300.0
+"""A file that has been open and shorter than before for longer than this is probably a log."""
 
 
 class State(NamedTuple):
@@ -58,21 +54,16 @@ class State(NamedTuple):
     """This is 0 for a file with several names. Other workers add names to large inputs."""
 
 
-class Entry(NamedTuple):
-    """A changed file, link or folder. A link's content is its target."""
+class _Contents(NamedTuple):
+    """The changes that one snapshot has."""
 
-    name: str
-    mode: int = 0
-    """The `st_mode`, or 0 if the name was removed."""
-    mtime_ns: int = 0
-    pieces: list[Piece] = []
-    origin: tuple[int, int] | None = None
-    """The size and the time of the submitted file that this one has replaced, if any."""
+    entries: dict[str, Entry]
+    open_files: list[str]
+    worked_s: float
 
 
 Changes: TypeAlias = dict[str, State | None]
 """The state of each name that differs from the submitted files, or None if it was removed."""
-_DECODER: Final = msgpack.Decoder[list[Entry]](list[Entry])
 
 
 def scan(root: str) -> dict[str, State]:
@@ -97,6 +88,11 @@ def scan(root: str) -> dict[str, State]:
     return states
 
 
+def overwritten(writers: Mapping[str, int]) -> list[str]:
+    """Return those of `holding.writers` that are not open for appending."""
+    return sorted(name for name, flags in writers.items() if not flags & os.O_APPEND)
+
+
 class ProgramFolder:
     """The folder `root`, which must have the submitted files when this object is made."""
 
@@ -112,9 +108,15 @@ class ProgramFolder:
         """
         self._pieces = pieces
         self._submitted = scan(root)
-        self._entries: dict[str, Entry] = {}
-        """The listing of the latest snapshot."""
-        self._read: dict[str, tuple[State | None, Entry]] = {}
+        self.open_files: list[str] = []
+        """The files that were being overwritten at the instant of the latest `copy`."""
+        self.is_unsettled = False
+        """True if a save seemed to be under way at that instant."""
+        self._latest = self._intact = _Contents({}, [], 0.0)
+        """The contents of the latest snapshot, and of the latest one without an `intact_key`."""
+        self._rewrites_since_s: float | None = None
+        """The running time of the first snapshot after `_intact`."""
+        self._read: dict[str, tuple[State | None, Item]] = {}
         """The version of each changed file that was read last, in whichever round."""
 
     def changes(self) -> Changes:
@@ -144,7 +146,9 @@ class ProgramFolder:
             with holding.held() if must_hold else nullcontext():
                 found = self.changes()
                 was_quiet = is_quiet(found)
-                unobservable = self._unobservable(found)
+                writers = holding.writers(self.root)
+                self.open_files = [name for name in overwritten(writers) if found.get(name)]
+                unobservable = self._unobservable(found, writers)
                 is_wanted = was_quiet or not tries_left
                 is_copied = is_wanted and self._copy_round(found, unobservable if must_hold else ())
             cpu_s = CPU_FACTOR * (time.thread_time() - began_cpu_s)
@@ -153,11 +157,11 @@ class ProgramFolder:
                 return was_quiet
         raise OSError("the program's files keep changing, and it can't be held still")
 
-    def _unobservable(self, found: Changes) -> list[str]:
+    def _unobservable(self, found: Changes, writers: Mapping[str, int]) -> list[str]:
         """Return the names of the files whose content may change while their metadata doesn't."""
         in_place = [
             name
-            for name, flags in holding.writers(self.root).items()
+            for name, flags in writers.items()
             if flags & (os.O_RDWR | os.O_APPEND) == os.O_RDWR
             if found.get(name) != self.copied.get(name)
         ]
@@ -165,69 +169,104 @@ class ProgramFolder:
 
     def _copy_round(self, found: Changes, unobservable: Container[str]) -> bool:
         """Read the files of a scan, and return True if the folder has not changed meanwhile."""
+        # A file is read only when the tick of its last write is over.
         time.sleep(TICK_S)
         self._read = {name: read for name, read in self._read.items() if name in found}
         for name, state in found.items():
             read = self._read.get(name)
-            is_current = read and read[0] == state and self._pieces.are_stored(read[1].pieces)
+            is_current = read and read[0] == state and self._pieces.are_stored(read[1].entry.pieces)
             if not is_current or name in unobservable:
                 try:
-                    self._read[name] = state, self._entry(name, state)
+                    self._read[name] = state, self._item(name, state)
                 except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
                     return False
         return self.changes() == found
 
-    def _entry(self, name: str, state: State | None) -> Entry:
+    def _item(self, name: str, state: State | None) -> Item:
         if state is None:
-            return Entry(name, origin=self._origin(name))
+            return Item(Entry(name, origin=self._origin(name)), Detail())
         path = f"{self.root}/{name}"
         pieces = []
         if stat.S_ISLNK(state.mode):
             pieces = [self._pieces.store(os.fsencode(changes.target_of(path, self.root)))]
         elif stat.S_ISREG(state.mode):
-            earlier = self._entries.get(name, Entry(name)).pieces
+            earlier = self._latest.entries.get(name, Entry(name)).pieces
             pieces = self._pieces.store_file(path, state.size, earlier)
-        return Entry(name, state.mode, state.mtime_ns, pieces, self._origin(name))
+        entry = Entry(name, state.mode, state.mtime_ns, pieces, self._origin(name))
+        return Item(entry, Detail.of(path))
 
     def _origin(self, name: str) -> tuple[int, int] | None:
         state = self._submitted.get(name)
         return (state.size, state.mtime_ns) if state and stat.S_ISREG(state.mode) else None
 
     def snapshot(
-        self, last: Snapshot | None, machine: str, worked_s: float, is_quiet: bool
+        self,
+        last: Snapshot | None,
+        machine: str,
+        worked_s: float,
+        is_quiet: bool,
+        *,
+        may_be_closed: bool = False,
     ) -> Snapshot | None:
-        """Return the snapshot that `copy` has made, or None if it equals the `last` one."""
-        entries = {name: self._read[name][1] for name in sorted(self._read)}
-        groups: list[list[Entry]] = [[]]
-        for name, entry in entries.items():
-            groups[-1].append(entry)
-            if zlib.crc32(os.fsencode(name)) % GROUP_FILES == 0:
-                groups.append([])
-        encode = msgpack.Encoder().encode
-        listing = [
-            self._pieces.store(encode(group), inline_bytes_max=0) for group in groups if group
-        ]
-        earlier, self._entries = self._entries, entries
-        self.copied = {name: state for name, (state, _) in self._read.items()}
-        if entries == earlier:
+        """Return the snapshot that `copy` has made, or None if it adds nothing to the `last` one.
+
+        `may_be_closed` says that the program may have completed the `open_files` before it ended.
+        """
+        items = [self._read[name][1] for name in sorted(self._read)]
+        entries = {entry.name: entry for entry, _ in items}
+        earlier = self._latest
+        contents = _Contents(entries, self.open_files, worked_s)
+        intact_key = None if may_be_closed else self._intact_key(contents)
+        copied = {name: state for name, (state, _) in self._read.items()}
+        # The latest snapshot may have come after a save's last write, but before its end was known.
+        has_settled = (is_quiet and self.is_unsettled) or (
+            self._rewrites_since_s is not None and intact_key is None
+        )
+        self.is_unsettled = not is_quiet
+        if entries == earlier.entries and not has_settled:
+            self.copied = copied
             return None
-        has_only_grown = entries.keys() == earlier.keys() and all(
-            entries[name].pieces[: len(entry.pieces)] == entry.pieces
-            for name, entry in earlier.items()
+        entry_pieces, detail_pieces = listing.store(items, self._pieces)
+        self.copied, self._latest = copied, contents
+        if intact_key is None:
+            self._intact, self._rewrites_since_s = contents, None
+        elif self._rewrites_since_s is None:
+            self._rewrites_since_s = worked_s
+        # A file that stays open is a log, a database, or one save that is still under way.
+        is_same_save = contents.open_files == earlier.open_files and _has_only_grown(
+            earlier, contents, contents.open_files
         )
         generation = last.generation if last else 0
         pieces = [piece for entry in entries.values() for piece in entry.pieces]
         return Snapshot(
-            listing,
-            blobs_of(listing + pieces),
+            entry_pieces,
+            blobs_of(entry_pieces + detail_pieces + pieces),
             sum(not stat.S_ISDIR(entry.mode) for entry in entries.values()),
             sum(piece.size for piece in pieces),
-            generation if has_only_grown else generation + 1,
+            generation if is_same_save else generation + 1,
             is_quiet,
             machine,
             time.time(),
             worked_s,
+            details=detail_pieces,
+            open_files=contents.open_files[:OPEN_FILES_MAX],
+            intact_key=intact_key,
         )
+
+    def _intact_key(self, contents: _Contents) -> float | None:
+        """Return the `Snapshot.intact_key` of a snapshot with these contents."""
+        intact = self._intact
+        rewritten = [
+            name
+            for name in contents.open_files
+            if name in intact.entries and name not in intact.open_files
+            if contents.entries[name].size < intact.entries[name].size
+        ]
+        since_s = self._rewrites_since_s or contents.worked_s
+        is_recent = contents.worked_s < since_s + REWRITE_S_MAX
+        if rewritten and is_recent and _has_only_grown(intact, contents, rewritten):
+            return intact.worked_s
+        return None
 
     def restore(self, snapshot: Snapshot, *, keeps_edits: bool = False) -> list[str]:
         """Apply a snapshot's changes to the submitted files.
@@ -235,33 +274,30 @@ class ProgramFolder:
         With `keeps_edits`, the snapshot is an earlier job's. A file that the user has edited since
         that job then stays as it is. Return the names of such files.
         """
-        groups = map(_DECODER.decode, map(self._pieces.read, snapshot.listing))
-        self._entries = {entry.name: entry for group in groups for entry in group}
+        items = {item.entry.name: item for item in listing.read(snapshot, self._pieces)}
         edited = [
             name
-            for name, entry in self._entries.items()
+            for name, (entry, _) in items.items()
             if keeps_edits and entry.origin and self._origin(name) not in (None, entry.origin)
         ]
         for name in edited:
-            del self._entries[name]
-        # Removals come first, because a link may take the place of a removed file's folder.
-        entries = sorted(self._entries.values(), key=lambda entry: entry.mode != 0)
-        for name, mode, _, pieces, _ in entries:
-            path = changes.path_of(self.root, name)
-            if stat.S_ISDIR(mode):
-                changes.make(self.root, changes.Change(name, changes.FOLDER, stat.S_IRWXU))
-                continue
-            changes.remove(path)
-            if stat.S_ISLNK(mode):
-                os.symlink(self._pieces.read(pieces[0]), path)
-            elif mode:
-                self._pieces.write_file(path, pieces)
-        # A folder gets its time and its permissions only once its contents are complete.
-        for name, mode, mtime_ns, _, _ in reversed(entries):
-            if mode and not stat.S_ISLNK(mode):
-                os.utime(f"{self.root}/{name}", ns=(mtime_ns, mtime_ns))
-                os.chmod(f"{self.root}/{name}", stat.S_IMODE(mode))
+            del items[name]
+        listing.write(self.root, [*items.values()], self._pieces)
+        entries = {name: entry for name, (entry, _) in items.items()}
+        self._latest = self._intact = _Contents(entries, snapshot.open_files, snapshot.worked_s)
         self.copied = self.changes()
-        self._read = {name: (self.copied.get(name), entry) for name, entry in self._entries.items()}
+        for name, entry in entries.items():
+            # The details must be comparable with those of files that this machine writes.
+            detail = Detail.of(f"{self.root}/{name}") if entry.mode else Detail()
+            self._read[name] = self.copied.get(name), Item(entry, detail)
         time.sleep(TICK_S)
         return edited
+
+
+def _has_only_grown(earlier: _Contents, later: _Contents, ignored: Container[str]) -> bool:
+    """Return True if both have the same names, and each file begins with its earlier content."""
+    return later.entries.keys() == earlier.entries.keys() and all(
+        later.entries[name].pieces[: len(entry.pieces)] == entry.pieces
+        for name, entry in earlier.entries.items()
+        if name not in ignored
+    )

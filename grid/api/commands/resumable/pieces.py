@@ -8,14 +8,16 @@ earlier pieces, so only its new part is a new piece.
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Container
 from functools import partial
-from typing import Final
+from typing import BinaryIO, Final
 
 from grid.api.channel import requests
 from grid.api.errors import GridError
 from grid.ipc import wire
 from grid.ipc.progress import SALT_BYTES, Piece
+from grid.platform.files import is_hole
 
 PIECE_BYTES_MAX: Final = 8 << 20
 INLINE_BYTES_MAX: Final = 16 << 10
@@ -24,6 +26,8 @@ SHORT_PIECES_MAX: Final = 32
 """Once a file ends in this many short pieces, they are joined. A log would otherwise have one for
 every snapshot.
 """
+BLOCK_BYTES: Final = 4096
+"""A sparse file is restored with a hole for each block of this size that has only zeros."""
 
 
 def hand_over(parts: list[bytes], is_piece: bool) -> wire.Reply:
@@ -43,6 +47,8 @@ class Pieces:
         self.salt = salt
         self._blobs: dict[bytes, bytes] = {}
         """The name of each blob that is known to be stored, by the digest of its piece."""
+        self._zeros: dict[int, Piece] = {}
+        """The pieces that stand for the holes in the file that is being stored, by size."""
 
     def store(self, data: bytes, inline_bytes_max: int = INLINE_BYTES_MAX) -> Piece:
         """Return the piece with these bytes, and store it unless it is stored already."""
@@ -64,12 +70,22 @@ class Pieces:
         """
         kept = _kept_borders(earlier, size)
         offset = sum(piece.size for piece in kept)
+        starts = range(offset, size, PIECE_BYTES_MAX)
+        self._zeros.clear()
         with open(path, "rb") as file:
             if not only_grows:
-                kept = [self.store(file.read(piece.size)) for piece in kept]
+                kept = [self._store_next(file, piece.size) for piece in kept]
             file.seek(offset)
-            starts = range(offset, size, PIECE_BYTES_MAX)
-            return kept + [self.store(file.read(min(PIECE_BYTES_MAX, size - at))) for at in starts]
+            return kept + [self._store_next(file, min(PIECE_BYTES_MAX, size - at)) for at in starts]
+
+    def _store_next(self, file: BinaryIO, size: int) -> Piece:
+        """Store the next bytes of a file. A hole is not read, because it may have a terabyte."""
+        if size <= INLINE_BYTES_MAX or not is_hole(file, size):
+            return self.store(file.read(size))
+        file.seek(size, os.SEEK_CUR)
+        if size not in self._zeros:
+            self._zeros[size] = self.store(bytes(size))
+        return self._zeros[size]
 
     def read(self, piece: Piece) -> bytes:
         """Return the bytes of a piece, which are downloaded if necessary."""
@@ -85,6 +101,23 @@ class Pieces:
         """Write a file that consists of these pieces."""
         with open(path, "wb") as file:
             file.writelines(map(self.read, pieces))
+
+    def write_sparse_file(self, path: str, pieces: list[Piece]) -> None:
+        """Do what `write_file` does, but leave holes in place of zeros."""
+        empty_piece = None
+        with open(path, "wb") as file:
+            offset = 0
+            for piece in pieces:
+                data = b"" if piece == empty_piece else self.read(piece)
+                if data.count(0) == len(data):
+                    empty_piece, data = piece, b""
+                for start in range(0, len(data), BLOCK_BYTES):
+                    block = data[start : start + BLOCK_BYTES]
+                    if block.count(0) < len(block):
+                        file.seek(offset + start)
+                        file.write(block)
+                offset += piece.size
+            file.truncate(offset)
 
     def are_stored(self, pieces: list[Piece]) -> bool:
         """Return True if none of these pieces has been forgotten."""

@@ -15,14 +15,17 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from msgspec.structs import replace
 
-from grid.api.commands.resumable.folder import Changes, ProgramFolder
+from grid.api.commands.resumable import retention
+from grid.api.commands.resumable.folder import Changes, ProgramFolder, overwritten
+from grid.api.commands.resumable.outside_state import OutsideState
 from grid.api.commands.resumable.pieces import Pieces, hand_over
 from grid.api.commands.resumable.timing import Timing
+from grid.api.commands.resumable.trial import Trial
 from grid.api.errors import GridError
 from grid.api.folders import opens
 from grid.api.scratch import scratch
@@ -30,7 +33,7 @@ from grid.api.session import interruptions
 from grid.api.session.current import current
 from grid.ipc import progress, wire
 from grid.ipc.progress import Progress, Snapshot
-from grid.platform import open_log, signals
+from grid.platform import holding, open_log, signals
 
 SAVE_S: Final = 2.0
 RECORD_BYTES_PER_S: Final = 50e3
@@ -48,8 +51,12 @@ STALLED_S: Final = 20.0
 """The copy of a snapshot is not waited for once it has made no progress for this long."""
 OPENS_MAX: Final = 256
 """The record has this many opens. For further files, the merge can't tell an append."""
-PROBATION_S: Final = 600.0
-"""A program that has run for this long has evidently been able to use its snapshot."""
+DYING_S: Final = 0.25
+"""A program that writes to a file later than this after a signal is evidently completing it."""
+NO_ROOM: Final = "no room"
+"""The peer's refusal of a piece has these words if a disk or `--scratch` is full."""
+OUTSIDE_LOOK_S: Final = 2.0
+"""The shortest interval between looks at what the program writes outside its folder."""
 
 
 class Saver:
@@ -64,8 +71,13 @@ class Saver:
         self.pieces.write_file(self.output_paths[0], record.out)
         self.pieces.write_file(self.output_paths[1], record.err)
         self._folder = ProgramFolder(root, self.pieces) if root else None
-        self._worked_before_s = 0.0
-        self._began_s = self._save_at_s = self._look_at_s = 0.0
+        self._trial: Trial
+        self._open_files: list[str] = []
+        """The files that the program was overwriting at the latest look, or at the first signal."""
+        self._open_at_kill: list[str] = []
+        self._signalled_s: float | None = None
+        """The Unix time at which the program was told to stop."""
+        self._began_s = self._ended_s = self._save_at_s = self._look_at_s = 0.0
         self._uncopied_bytes = 0.0
         """The part of the newest snapshot that is on its way to a second machine."""
         self._copy_began_s = self._copy_advanced_s = 0.0
@@ -73,11 +85,11 @@ class Saver:
     def resume_from(self, snapshot: Snapshot | None) -> list[str]:
         """Put one of the record's snapshots into the folder, as `ProgramFolder.restore` does."""
         edited = []
-        self.record.resume_from(snapshot)
+        self._trial = Trial(self.record, snapshot)
+        self.record.warning = ""
         if snapshot is not None and self._folder is not None:
             edited = self._folder.restore(snapshot, keeps_edits=snapshot.job != self.record.job)
             opens.repeat(map(open_log.Entry._make, self.record.opens))
-            self._worked_before_s = snapshot.worked_s
         self._began_s = time.monotonic()
         return edited
 
@@ -85,19 +97,72 @@ class Saver:
         """Take snapshots and save the record, until the event is set."""
         signals.refuse()
         timing = Timing(self._folder) if self._folder is not None else None
+        outside = OutsideState(self._session.setup)
+        writers_at_s = outside_at_s = 0.0
         while not has_ended.wait(LOOK_S):
             now_s = time.monotonic()
-            if now_s > self._began_s + PROBATION_S:
-                self.record.fallbacks = []
+            self._trial.review(now_s - self._began_s)
             if now_s >= self._save_at_s:
                 self.save()
-            elif timing is not None and now_s >= self._look_at_s and not self._is_copying():
+            elif timing is None:
+                continue
+            elif now_s >= writers_at_s:
+                self._look_at_writers()
+                writers_at_s = _next_look_s(now_s, IDLE_LOOK_S)
+            elif now_s >= outside_at_s and not self.record.unsaved_path:
+                open_paths = [f"/{name}" for name in holding.writers("")]
+                self.record.unsaved_path = outside.look(open_paths)
+                outside_at_s = _next_look_s(now_s, OUTSIDE_LOOK_S)
+            elif now_s >= self._look_at_s and not self._is_copying():
                 self._look(timing)
+        self._ended_s = time.monotonic()
 
-    def take_last_snapshot(self) -> None:
-        """Take a snapshot of what the program has left. Its end may have cut a save short."""
+    def _look_at_writers(self) -> None:
+        """Remember which files the program is overwriting, because a crash would close them."""
+        names = self._overwritten()
+        if self._signalled_s is None:
+            self._open_files = names
+
+    def note_signal(self) -> None:
+        """Do the same just before the program is signalled. Any thread may call this."""
+        if self._signalled_s is None:
+            self._signalled_s = time.time()
+            self._open_files = self._overwritten()
+        else:
+            self._open_at_kill = self._overwritten()
+
+    def _overwritten(self) -> list[str]:
+        return overwritten(holding.writers(self._folder.root)) if self._folder is not None else []
+
+    def take_last_snapshot(self, *, was_killed: bool, was_disturbed: bool) -> None:
+        """Take a snapshot of what the program has left. Its end may have cut a save short.
+
+        `was_killed` says that the program has had no chance to complete the files that it was
+        writing. For `was_disturbed`, see `Snapshot`.
+        """
+        if (folder := self._folder) is None:
+            return
         with self._noting_errors():
-            self._take_snapshot(lambda changes: False, tries=1)
+            folder.copy(lambda changes: False, tries=1)
+            folder.open_files = self._open_at_end(folder.changes())
+            # Without a signal, the open files are those of a look up to a second before the end.
+            may_be_closed = not was_killed or self._signalled_s is None
+            if snapshot := self._snapshot(folder, is_quiet=False, may_be_closed=may_be_closed):
+                self._add(replace(snapshot, was_disturbed=was_disturbed))
+
+    def _open_at_end(self, found: Changes) -> list[str]:
+        """Return the files that the program has left open. It may complete some after a signal."""
+        until_ns = 1e9 * ((self._signalled_s or math.inf) + DYING_S)
+        return sorted(
+            name
+            for name in {*self._open_files, *self._open_at_kill}
+            if (state := found.get(name))
+            if name in self._open_at_kill or state.mtime_ns < until_ns
+        )
+
+    def fail(self) -> bool:
+        """Return True if the program, which has failed, is to run again without using a retry."""
+        return self._trial.fail(self._ended_s - self._began_s)
 
     def finish(self) -> None:
         """Save the record, and wait for the snapshot's copy unless the program has succeeded."""
@@ -115,7 +180,7 @@ class Saver:
             is_due = timing.is_due()
             spent_s = time.monotonic() - began_s
             if is_due:
-                spent_s += self._take_snapshot(timing.is_quiet)
+                spent_s += self._take_snapshot(timing)
                 timing.waits_since_s = None
             else:
                 pause_s = LOOK_S if timing.waits_since_s else IDLE_LOOK_S
@@ -129,22 +194,30 @@ class Saver:
             yield
         except (GridError, OSError) as error:
             self.record.warning = f"{self._session.setup.name} can take no snapshot: {error}"
-            now_s = time.monotonic()
-            self._look_at_s = now_s + max(PAUSE_S, COST_FACTOR * (now_s - began_s))
+            self._look_at_s = _next_look_s(began_s, PAUSE_S)
+            if isinstance(error, GridError) and NO_ROOM in str(error):
+                retention.make_room(self.record)
 
-    def _take_snapshot(self, is_quiet: Callable[[Changes], bool], tries: int = TRIES) -> float:
+    def _take_snapshot(self, timing: Timing) -> float:
         """Add a snapshot to the record if the folder has changed, and return the time spent."""
-        if self._folder is None:
-            return 0.0
-        was_quiet = self._folder.copy(is_quiet, tries)
-        worked_s = self._worked_before_s + time.monotonic() - self._began_s
-        setup = self._session.setup
-        last = self.record.newest
-        if snapshot := self._folder.snapshot(last, setup.name, worked_s, was_quiet):
-            self.record.add(replace(snapshot, job=setup.job))
-            self._expect_copy()
+        folder = timing.folder
+        was_quiet = folder.copy(timing.is_quiet, TRIES)
+        if snapshot := self._snapshot(folder, is_quiet=was_quiet):
+            self._add(snapshot)
+        return folder.spent_s
+
+    def _snapshot(
+        self, folder: ProgramFolder, *, is_quiet: bool, may_be_closed: bool = False
+    ) -> Snapshot | None:
+        worked_s = self._trial.began_s + time.monotonic() - self._began_s
+        last, machine = self.record.newest, self._session.setup.name
+        snapshot = folder.snapshot(last, machine, worked_s, is_quiet, may_be_closed=may_be_closed)
         self.record.warning = ""
-        return self._folder.spent_s
+        return snapshot
+
+    def _add(self, snapshot: Snapshot) -> None:
+        retention.add(self.record, replace(snapshot, job=self._session.setup.job))
+        self._expect_copy()
 
     def _expect_copy(self) -> None:
         self._uncopied_bytes = math.inf
@@ -178,8 +251,14 @@ class Saver:
         now_s = time.monotonic()
         uncopied_bytes = int(reply.text)
         if not uncopied_bytes:
-            self.record.safe = self.record.newest
+            retention.mark_safe(self.record)
         if uncopied_bytes < self._uncopied_bytes and not reply.warning:
             self._copy_advanced_s = now_s
             self._look_at_s = max(self._look_at_s, 2 * now_s - self._copy_began_s)
         self._uncopied_bytes = 0 if reply.warning else uncopied_bytes
+
+
+def _next_look_s(began_s: float, pause_s: float) -> float:
+    """Return the time of the next look, given that of the one which has just ended."""
+    now_s = time.monotonic()
+    return now_s + max(pause_s, COST_FACTOR * (now_s - began_s))

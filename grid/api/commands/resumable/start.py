@@ -1,4 +1,6 @@
-"""Restores what a resumable program's earlier attempts have left, and says where it resumes.
+"""Restores what a resumable program's earlier attempts have left, and says so in its log.
+
+The line speaks only of files. Whether the program goes on from them is its own business.
 
 Asking for the program's `Progress` makes this attempt the only one that may save it. If the peer
 orders a stop meanwhile, the worker exits, and the record stays as it was.
@@ -13,6 +15,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
 
+from grid.api.commands.resumable import trial
 from grid.api.commands.resumable.saver import SAVE_S, Saver
 from grid.api.errors import GridError
 from grid.api.folders import changes
@@ -40,21 +43,30 @@ def begin(root: str, command: list[str]) -> tuple[Saver, int, bytes]:
     if reply.path:
         record = progress.decode(changes.read(reply.path))
         current().requests.unlink(reply.path)
-        if record.command != command or (record.has_succeeded and record.job != setup.job):
+        if record.command != command:
             record, loss = Progress(), "the reused job had another command in its place"
+        elif record.has_succeeded and record.job != setup.job:
+            record, loss = Progress(), "the program has succeeded in the reused job"
     is_from_earlier_job = record.job != setup.job
+    if is_from_earlier_job:
+        trial.take_over(record)
+        record.unsaved_path = ""
     record.job, record.command = setup.job, command
     if not (record.salt and _can_fetch(record.output_blobs())):
         # A new salt also tells the job's script that the output begins anew.
         record.salt, record.out, record.err = os.urandom(SALT_BYTES), [], []
     saver = Saver(record, root)
     snapshot = _reachable_snapshot(saver)
-    origin = _origin(record, snapshot, loss) if root else "the files that it has left"
+    sentences = [f"grid: the program starts again on {setup.name}"]
+    if root:
+        sentences += _origin(record, snapshot, loss)
+    else:
+        sentences.append("Its folder has the files that it has left")
     if edited := saver.resume_from(snapshot):
-        origin += f", but with your edited {first_few(edited, NAMES_MAX)}"
+        sentences.append(f"It starts with your edited {first_few(edited, NAMES_MAX)}")
     if is_from_earlier_job and (record.out or record.err):
-        origin += ". This log also has the earlier job's output"
-    line = f"grid: the program resumes on {setup.name} from {origin}\n"
+        sentences.append("This log also has the earlier job's output")
+    line = ". ".join(sentences) + "\n"
     # A progress bar leaves its line open.
     if record.err and not saver.pieces.read(record.err[-1]).endswith(b"\n"):
         line = f"\n{line}"
@@ -92,9 +104,11 @@ def _can_fetch(blobs: Mapping[bytes, int]) -> bool:
 
 
 def _reachable_snapshot(saver: Saver) -> Snapshot | None:
-    """Download the newest snapshot that can be had, and return it."""
-    if not (snapshots := saver.record.snapshots()):
-        return None
+    """Download the best snapshot that can be had, and return it."""
+    snapshots = trial.choices(saver.record)
+    # Without a newest one, an earlier attempt has already waited in vain for any that are kept.
+    if saver.record.newest is None:
+        return next((each for each in snapshots if _can_fetch(each.blobs)), None)
     search_s = min(max(snapshots[0].worked_s, SEARCH_S_MIN), SEARCH_S_MAX)
     deadline_s = time.monotonic() + search_s
     while time.monotonic() < deadline_s:
@@ -110,27 +124,50 @@ def _reachable_snapshot(saver: Saver) -> Snapshot | None:
     return None
 
 
-def _origin(record: Progress, snapshot: Snapshot | None, loss: str) -> str:
-    """Say from which files the attempt starts. `loss` is the reason why it has no record, if
-    any.
+def _origin(record: Progress, snapshot: Snapshot | None, loss: str) -> list[str]:
+    """Return the sentences that say with which files the attempt starts.
+
+    `loss` is the reason why it has no record, if any.
     """
-    if record.newest is not None and snapshot != record.newest:
-        loss = f"no machine that has {_named(record.newest)} can be reached"
-    elif record.has_fallen_back:
-        loss = "it failed soon after resuming from a later snapshot, which may be torn"
+    reason = _reason(record, snapshot) or loss
     if snapshot is None:
-        return f"the submitted files, because {loss or 'no snapshot has a file that it saved'}"
-    text = f"{_named(snapshot)}, because {loss}" if loss else _named(snapshot)
+        reason = reason or "no snapshot has a file that it saved"
+        return [f"It starts from the submitted files, because {reason}"]
+    restored = f"Its files were restored from {_named(snapshot)}"
+    sentences = [f"{restored}, because {reason}" if reason else restored]
+    if snapshot.open_files:
+        names = first_few(snapshot.open_files, NAMES_MAX)
+        sentences.append(f"Still open for writing then, and so perhaps incomplete: {names}")
+    if snapshot.was_disturbed:
+        sentences.append(
+            "The signal to stop interrupted the program while it was opening a file. Python "
+            "repeats such a call, but if another language ignores the error, a write may be missing"
+        )
     before = record.spare
     if before is None or snapshot.files >= before.files:
-        return text
+        return sentences
     if 2 * snapshot.files <= before.files or 2 * snapshot.size < before.size:
-        text += (
-            f". Warning: that snapshot lacks most files of the one before. It has "
+        sentences.append(
+            f"Warning: that snapshot lacks most files of the one before. It has "
             f"{_extent(snapshot)} instead of {_extent(before)}. If the program deletes its "
             "checkpoints when it is stopped, make it keep them"
         )
-    return text
+    return sentences
+
+
+def _reason(record: Progress, snapshot: Snapshot | None) -> str:
+    """Return why the attempt starts from this snapshot, or "" if that needs no explanation."""
+    newest = record.newest
+    if newest is not None and snapshot is not None and snapshot.worked_s == newest.intact_key:
+        names = first_few(newest.open_files, NAMES_MAX)
+        return f"the program was in the middle of overwriting {names} in a later one"
+    if newest is not None and snapshot != newest:
+        return f"no machine that has {_named(newest)} can be reached"
+    if not record.has_fallen_back:
+        return ""
+    if record.search is not None and record.search.return_key is None:
+        return "it failed soon after its last start, which may have had a passing cause"
+    return "it failed soon after starting from a later snapshot, which may be torn"
 
 
 def _named(snapshot: Snapshot) -> str:

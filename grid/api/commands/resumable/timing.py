@@ -37,7 +37,7 @@ class Timing:
     def __init__(self, folder: ProgramFolder) -> None:
         self.waits_since_s: float | None = None
         """The time since which changes have been waiting for a snapshot, or None if none are."""
-        self._folder = folder
+        self.folder = folder
         self._opened_s: dict[str, float] = {}
         """The time since which each file has been seen open for writing, but not for appending."""
         self._sizes: dict[str, int] = {}
@@ -46,10 +46,13 @@ class Timing:
 
     def is_due(self) -> bool:
         """Look at the folder, and return True if a snapshot should be taken now."""
-        folder = self._folder
+        folder = self.folder
         found = folder.changes()
         is_quiet = self.is_quiet(found)
-        if found == folder.copied and found.keys().isdisjoint(holding.mapped(folder.root)):
+        has_closed = any(name not in self._opened_s for name in folder.open_files)
+        is_mapped = not found.keys().isdisjoint(holding.mapped(folder.root))
+        has_settled = has_closed or (is_quiet and folder.is_unsettled)
+        if found == folder.copied and not (has_settled or is_mapped):
             self.waits_since_s = None
             return False
         self.waits_since_s = self.waits_since_s or time.monotonic()
@@ -59,7 +62,7 @@ class Timing:
     def is_quiet(self, found: Changes) -> bool:
         """Return True if no save seems to be under way in a folder with these changes."""
         now_s = time.monotonic()
-        writers = holding.writers(self._folder.root)
+        writers = holding.writers(self.folder.root)
         sizes = {name: state.size for name, state in found.items() if state}
         self._opened_s = {
             name: self._opened_s.get(name, now_s)
@@ -74,7 +77,7 @@ class Timing:
             return False
         changed_ns = 0
         for name, state in found.items():
-            old = self._folder.copied.get(name)
+            old = self.folder.copied.get(name)
             has_grown = state and old and state.inode == old.inode and state.size > old.size
             if state and not has_grown and name not in writers:
                 changed_ns = max(changed_ns, state.ctime_ns)

@@ -66,9 +66,16 @@ def main(folder: str, *words: str) -> int:
         return 1
 
 
-def groups(folder: str) -> list[int]:
-    """Return the process groups of the running steps that share this folder."""
-    return [int(name) for name in os.listdir(f"{folder}/{GROUPS}")]
+def groups(folder: str, *, takes_sigterm: bool = False) -> list[int]:
+    """Return the process groups of the running steps that share this folder.
+
+    With `takes_sigterm`, the caller sends them that signal, and their sruns don't pass it on.
+    """
+    names = os.listdir(f"{folder}/{GROUPS}")
+    for name in names if takes_sigterm else ():
+        with contextlib.suppress(FileNotFoundError):
+            os.truncate(f"{folder}/{GROUPS}/{name}", 1)
+    return [int(name) for name in names]
 
 
 def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
@@ -132,6 +139,7 @@ def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
             tasks,
             labellers,
             group,
+            f"{folder}/{GROUPS}/{group}",
             signals,
             formats.seconds(time_match),
             kills_on_failure=kills_on_failure,
@@ -228,12 +236,16 @@ def _watch(
     tasks: list[subprocess.Popen[bytes]],
     labellers: list[Thread],
     group: int,
+    entry: str,
     signals: list[int],
     limit_s: float,
     *,
     kills_on_failure: bool,
 ) -> None:
-    """Send the group the signals that are due, until all tasks and their output have ended."""
+    """Send the group the signals that are due, until all tasks and their output have ended.
+
+    The group's file `entry` is empty unless the worker sends SIGTERM itself (see `groups`).
+    """
     deadline_s = time.monotonic() + (limit_s or math.inf)
     has_timed_out = has_sent_sigterm = False
     while True:
@@ -253,6 +265,7 @@ def _watch(
             number = signals.pop(0)
             # At the job's time limit, a script's trap often repeats the SIGTERM that srun has had.
             # Many programs take a second one as the order to end without saving.
+            has_sent_sigterm |= os.path.getsize(entry) > 0
             if number != signal.SIGTERM or not has_sent_sigterm:
                 with contextlib.suppress(OSError):
                     os.killpg(group, number)
