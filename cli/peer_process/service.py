@@ -43,9 +43,7 @@ ExecStart={command}
 Delegate=cpu memory pids
 CPUWeight=20
 IOWeight=20
-# Only the peer gets SIGTERM, so that it can stop its programs in order.
-KillMode=mixed
-Restart=on-failure
+{stopping}Restart=on-failure
 RestartSec=10
 RestartPreventExitStatus=3
 
@@ -59,6 +57,19 @@ before its jobs (see `grid.worker.sandbox.kernel`).
 The exit status 3 is `cli.errors.NO_PEER`. A peer exits with it if, for example, its machine is no
 longer a member, which a restart would not cure.
 """
+STOP_TIME = "15min"
+"""The time for a peer to stop, which covers the longest `--grace` and a snapshot's last copy."""
+STOPPING = {
+    "KillMode": "# Only the peer gets SIGTERM, so that it can stop its programs in order.\n"
+    "KillMode=mixed\n",
+    "Timeout(Stop)?Sec": f"TimeoutStopSec={STOP_TIME}\n",
+}
+"""The unit's lines for an orderly stop, each by a pattern of the keys that would replace it."""
+SHELL_LINES = re.compile(
+    r'(?m)^(?:Environment="(?:PATH|LD_LIBRARY_PATH|CUDA_VISIBLE_DEVICES|CUDA_DEVICE_ORDER)='
+    r"|EnvironmentFile=-.*/service\.env$).*\n"
+)
+"""Matches the unit's lines that pass on the variables of the shell that has installed it."""
 SETTINGS_FILE = "service.env"
 INDEX_VARIABLES = re.compile(
     r"UV_(?!PUBLISH_|RUN_|INTERNAL_)\w+|PIP_\w+|NETRC|SSL_CLIENT_CERT"
@@ -121,7 +132,11 @@ def unit_text(home: Home) -> str:
         "%", "%%"
     )
     return UNIT.format(
-        host=machine_id(), command=_command(home), environment=environment, settings=settings_glob
+        host=machine_id(),
+        command=_command(home),
+        environment=environment,
+        settings=settings_glob,
+        stopping="".join(STOPPING.values()),
     )
 
 
@@ -134,15 +149,29 @@ def adopt(home: Home) -> None:
     """Make the unit run this installation of peergrid from its next start, on this machine only.
 
     The units of earlier releases lack `ConditionHost`, so every machine that shares the home
-    directory would start them. Raises ControlError if systemd can't be reached.
+    directory would start them. They may also lack the lines of `STOPPING`. The user's edits stay,
+    also of those lines. Raises ControlError if systemd can't be reached.
     """
     unit = unit_path(home)
     line = f"ExecStart={_command(home)}"
     text = re.sub(r"(?m)^ExecStart=.*", lambda _: line, unit.read_text("utf-8"))
     if "\nConditionHost=" not in text:
         text = text.replace("[Unit]\n", f"[Unit]\nConditionHost={machine_id()}\n")
+    for keys, lines in STOPPING.items():
+        if not re.search(rf"(?m)^\s*{keys}\s*=", text):
+            text = text.replace("[Service]\n", f"[Service]\n{lines}", 1)
     unit.write_text(text, "utf-8")
     _systemctl("daemon-reload")
+
+
+def write_unit(home: Home) -> None:
+    """Write the unit, with this shell's variables. An existing one keeps the user's edits."""
+    unit, text = unit_path(home), unit_text(home)
+    if unit.exists() and "[Service]\n" in (old := unit.read_text("utf-8")):
+        variables = "".join(SHELL_LINES.findall(text))
+        text = SHELL_LINES.sub("", old).replace("[Service]\n", f"[Service]\n{variables}", 1)
+    unit.write_text(text, "utf-8")
+    adopt(home)
 
 
 def start_again(home: Home) -> Ready:
@@ -224,8 +253,7 @@ def install(home: Home, options: JoinOptions) -> Ready:
     # "lingering" enabled, which may need root.
     unit.parent.mkdir(parents=True, exist_ok=True)
     save_settings(home)
-    unit.write_text(unit_text(home), "utf-8")
-    _systemctl("daemon-reload")
+    write_unit(home)
     _systemctl("enable", "--now", unit.name)
     if not _run("loginctl", "enable-linger"):
         console.say(
