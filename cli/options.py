@@ -17,6 +17,7 @@ from grid.ipc.answers.following import Note
 from grid.ipc.answers.jobs import JobRow, Resolved
 from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.control_client import Client, ControlError, Stream, typed
+from grid.ipc.units import checked_grace, parse_duration
 from grid.peer.home import Home, JoinOptions
 
 Answer = TypeVar("Answer")
@@ -113,6 +114,14 @@ def unless_json(kind: type[Answer], answer: Any) -> Answer:
         console.record(answer)
         raise Exit
     return typed(kind, answer)
+
+
+def parse_grace(text: str | None) -> float | None:
+    """Return the seconds of `--grace`, if it was given. Raises ControlError if it is invalid."""
+    try:
+        return None if text is None else checked_grace(parse_duration(text))
+    except ValueError as error:
+        raise UsageError(f"--grace: {error}", "for example: --grace 2m") from None
 
 
 def show_notes(stream: Stream) -> None:

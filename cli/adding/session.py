@@ -28,14 +28,15 @@ from typing import Any, Final
 from cli.adding import bootstrap
 from cli.adding.bootstrap import MARK
 from grid.ipc.control_client import ControlError
+from grid.ipc.units import STOP_S_MAX
 
 CONNECT_S, CONNECT_ASKED_S = 20, 60
 """The time to connect to a host, without and with a user who can answer questions. The longer one
 leaves time to type the password of a jump host. The whole login may take three times as long.
 """
-SILENT_S: Final = 600.0
-"""The limit on one step of a host, such as handing over its part of grid://. `ssh` itself notices
-within a minute if the host has died.
+SILENT_S: Final = 600.0 + STOP_S_MAX
+"""The limit on one step of a host, such as stopping its programs and handing over its part of
+grid://. `ssh` itself notices within a minute if the host has died.
 """
 END_S: Final = 30.0
 """The time that a host has to tidy up after its last message."""

@@ -231,6 +231,7 @@ def as_arguments(options: JoinOptions) -> list[str]:
         "--storage": options.storage_bytes,
         "--relay-rate": options.relay_bytes_per_s,
         "--hours": options.hours,
+        "--grace": options.grace_s,
         "--invites": None if options.invites == ALWAYS else options.invites,
         "--until": options.until_s and datetime.fromtimestamp(options.until_s, UTC).isoformat(),
         "--keep": None if options.keep_s is None else f"{options.keep_s:f}s",

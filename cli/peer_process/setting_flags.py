@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from cli.options import parse_grace
 from cli.parameters import Flags, Repeated, option
 from cli.peer_process.join_options import (
     checked_address,
@@ -67,6 +68,11 @@ class SettingFlags(Flags, frozen=True):
     hours: str | None = _when(
         metavar="FROM-TO",
         help="Run tasks only at these local times, e.g. 19:00-07:00 (default: off).",
+    )
+    grace: str | None = _when(
+        metavar="TIME",
+        help="At a rest, or to get a GPU back, wait up to this long for a job with --grace "
+        "(default: 30s, at most 10m).",
     )
     until: str | None = _when(
         metavar="TIME",
@@ -163,6 +169,7 @@ class SettingFlags(Flags, frozen=True):
             when_idle=self.when_idle,
             yields_gpus=self.yields_gpus,
             hours=checked_hours(self.hours),
+            grace_s=parse_grace(self.grace),
             until_s=checked_until(self.until, is_service),
             discovery=self.discovery,
             allow_network=self.allow_network,

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from cli.errors import UsageError
-from cli.options import requirements_option
+from cli.options import parse_grace, requirements_option
 from cli.parameters import Flags, Repeated, argument, option
 from cli.submitting import notify
 from cli.submitting.reuse import check_options
@@ -122,6 +122,10 @@ class SubmitFlags(Flags, frozen=True):
     dry_run: bool = _items(help="Print the commands and the files of --as-is, and send nothing.")
     timeout: str | None = _limit(metavar="TIME", help="Stop the job after this long, e.g. 2h.")
     task_timeout: str | None = _limit(metavar="TIME", help="Stop a task after this long, e.g. 90s.")
+    grace: str | None = _limit(
+        metavar="TIME",
+        help="Give a program this long to save after SIGTERM, from 30s (the default) to 10m.",
+    )
     retries: int | None = _limit(
         metavar="N", min=0, max=1000, help="Retry a failed task up to N times."
     )
@@ -298,6 +302,7 @@ class SubmitFlags(Flags, frozen=True):
             "network": self.network or None,
             "timeout": parse_duration(self.timeout) if self.timeout else None,
             "task-timeout": parse_duration(self.task_timeout) if self.task_timeout else None,
+            "grace": parse_grace(self.grace),
             "retries": self.retries,
             "cpus": self.cpus,
             # A Slurm script's lines may set "cpus" later. As in Slurm, they limit no threads.

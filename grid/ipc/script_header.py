@@ -17,7 +17,14 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from grid.ipc.errors import PackError
-from grid.ipc.units import PRIORITY_MAX, checked_gpus, parse_duration, parse_size, too_little_memory
+from grid.ipc.units import (
+    PRIORITY_MAX,
+    checked_gpus,
+    checked_grace,
+    parse_duration,
+    parse_size,
+    too_little_memory,
+)
 
 BLOCK = re.compile(r"(?m)^# /// (?P<type>[a-zA-Z0-9-]+)$\s(?P<content>(^#(| .*)$\s)+)^# ///$")
 """The regular expression that PEP 723 gives for finding the header."""
@@ -47,6 +54,7 @@ OPTIONS: dict[str, Any] = {
     "alone-after": _SECONDS,
     "timeout": _SECONDS,
     "task-timeout": _SECONDS,
+    "grace": _SECONDS,
     "retries": Annotated[int, msgspec.Meta(ge=0, le=1000)],
     "seed": Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)],
     "cpus": Annotated[int, msgspec.Meta(ge=1, le=4096)],
@@ -180,6 +188,8 @@ def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
             value = parse_size(value)
         elif OPTIONS[key] is _SECONDS and isinstance(value, str):
             value = parse_duration(value)
+        if key == "grace":
+            checked_grace(value)
         if key == "gpu-memory" and (problem := too_little_memory(value, "it")):
             raise ValueError(problem)
         if key == "env" and isinstance(value, list):

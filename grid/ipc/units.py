@@ -22,6 +22,19 @@ GPUS_MAX = 64
 """The most GPUs that a machine may offer, or that a task may ask for."""
 PRIORITY_MAX = 1_000_000
 """The highest priority of a job. Its negative is the lowest."""
+STOP_S = 30.0
+"""A program that is stopped in order gets SIGKILL this long after SIGTERM, as in Slurm."""
+STOP_S_MAX = 600.0
+"""The most that `--grace` may make of `STOP_S`. Commands such as `grid leave` wait for so long."""
+
+
+def checked_grace(grace_s: float) -> float:
+    """Return `grace_s` if a program may get that long to save its state. Raises ValueError."""
+    if not STOP_S <= grace_s <= STOP_S_MAX:
+        raise ValueError(
+            f"{grace_s:g} s is not between {STOP_S:g} s and {STOP_S_MAX / 60:g} minutes"
+        )
+    return grace_s
 
 
 def checked_gpus(amount: float) -> float:

@@ -203,6 +203,8 @@ class JoinOptions(msgspec.Struct, frozen=True):
     """True if the peer runs tasks only while nobody uses the machine and it isn't on battery."""
     hours: str | None = None
     """The local times at which the peer runs tasks, such as "19:00-07:00", or "off"."""
+    grace_s: float | None = None
+    """The longest time that a program gets to save its state at a rest, or to give a GPU back."""
     until_s: float | None = None
     """The Unix time by which a borrowed machine must have left the grid."""
     trust: tuple[str, ...] = ()
@@ -250,6 +252,7 @@ SAVED = (
     "when_idle",
     "yields_gpus",
     "hours",
+    "grace_s",
     "metrics",
 )
 """The options that a home remembers, so that a plain `grid join` starts the same peer again."""

@@ -35,7 +35,7 @@ from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.usage.exchange import LedgerExchange
 from grid.protocol import restarts
 from grid.protocol.errors import NotLeadingError
-from grid.protocol.job import FINAL
+from grid.protocol.job import FINAL, grace_of
 from grid.protocol.limits import STOP_S
 from grid.worker.runner import stop_commands
 
@@ -117,7 +117,10 @@ class Leaving:
 
         async def tell_if_slow() -> None:
             await trio.sleep(QUIET_S)
-            await note(f"the running programs have up to {STOP_S:g} s to save their state")
+            asked_s = [runner.grace_s for runner in runners if runner.runs_commands and runner.busy]
+            asked_s += [grace_of(run.spec) for run in runs if run.script and run.script.is_stopped]
+            grace_s = max(asked_s, default=STOP_S)
+            await note(f"the running programs have up to {grace_s:g} s to save their state")
 
         async with trio.open_nursery() as telling:
             telling.start_soon(tell_if_slow)

@@ -166,6 +166,9 @@ NOTEBOOKS: Final = "notebooks"
 RESUMABLE: Final = "resumable"
 """The job's commands continue from snapshots of their files. See `grid.api.commands.resumable`."""
 
+GRACE: Final = "grace"
+"""The job's programs get more than 30 s between SIGTERM and SIGKILL. See `grid.worker.stopping`."""
+
 SUPPORTED: Final = (
     *(PREPARE, NEEDS, FORGET, FORMAT_1, PATHS, DESCRIBE, REST, USAGE, SUPPLY, TRACE, PACKS, HUBS),
     *(
@@ -186,6 +189,7 @@ SUPPORTED: Final = (
     ORDERLY,
     RESUMABLE,
     GPU_MEMORY,
+    GRACE,
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),
     *("libraries", "reuse", "setup", "slurm-signal", "sql-guards", "warnings", "wheels"),

@@ -21,6 +21,7 @@ from blake3 import blake3
 from dht.core.identity import Identity, PeerId, peer_id, verify
 from dht.core.membership import Certificate, Chain, Role
 from grid.ipc.units import PRIORITY_MAX as PRIORITY_MAX
+from grid.ipc.units import STOP_S, STOP_S_MAX
 from grid.ipc.wire import JobKind as JobKind
 from grid.protocol import codec, features
 from grid.protocol.branches import Branch
@@ -259,6 +260,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """True for `--cpus 0`. `options.cpus` is then 1, because it is what each task takes. A release
     that doesn't know this field reserves that one core for the script.
     """
+    grace_s: Annotated[float, msgspec.Meta(ge=0, le=STOP_S_MAX)] = 0.0
+    """The value of `--grace`, or 0 for the usual time. Read it only through `grace_of`."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:
@@ -292,6 +295,11 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
 def kind_of(spec: JobSpec) -> JobKind:
     """Return the kind that the job was given when it was submitted."""
     return spec.kind or _implied_kind(spec)
+
+
+def grace_of(spec: JobSpec) -> float:
+    """Return the time between SIGTERM and SIGKILL that the job's programs ask for."""
+    return max(spec.grace_s, STOP_S)
 
 
 def _implied_kind(spec: JobSpec) -> JobKind:

@@ -13,6 +13,8 @@ these terms:
 
 from typing import Final
 
+from grid.ipc.units import STOP_S as STOP_S
+
 # ---- time ----
 
 HEARTBEAT_S: Final = 0.5
@@ -212,5 +214,3 @@ LAST_SNAPSHOT_S: Final = 3600.0
 """A resumable program's worker may take this long for its last snapshot. It ends much sooner if
 the snapshot's copy makes no progress.
 """
-STOP_S: Final = 30.0
-"""A program that is stopped in order gets SIGKILL at most this long after SIGTERM, as in Slurm."""

@@ -98,6 +98,7 @@ class TaskRunner:
         party: Party,
         stores_results: Callable[[], bool] = lambda: False,
         is_resumable: bool = False,
+        grace_s: float = limits.STOP_S,
     ) -> None:
         """Create a runner with an empty queue and no workers.
 
@@ -136,6 +137,8 @@ class TaskRunner:
         self._stores_results = stores_results
         self.is_resumable = is_resumable
         """True in a job with `--resumable`, whose commands save a snapshot when they end."""
+        self.grace_s = grace_s
+        """The time between SIGTERM and SIGKILL that the job asks for its commands."""
         courier = ProgramCourier if is_resumable else CheckpointCourier
         self.checkpoints = courier(spool, nursery)
         """Carries the checkpoints that long tasks save, and from which they resume."""
@@ -732,8 +735,8 @@ class TaskRunner:
                 self._stop_command(worker, keeps_output)
 
     def _stop_command(self, worker: WorkerHandle, keeps_output: bool) -> None:
-        order = wire.Stop(keeps_output, stopping.grace_s(self.slots))
-        stopping.stop(worker, order, stopping.limit_s(order, self.is_resumable), self._nursery)
+        grace = stopping.Grace(self.slots, self.grace_s, worker.lease)
+        stopping.stop(worker, grace, self.is_resumable, keeps_output, self._nursery)
 
     def start_worker(self, order: wire.ImportEarly | None = None) -> None:
         """Start a worker without GPUs in the background, before any task needs it."""
@@ -819,7 +822,7 @@ async def stop_commands(runners: Iterable[TaskRunner], *, keeps_output: bool) ->
     for runner in batch_runners:
         runner.stop_commands(keeps_output=keeps_output)
     for runner in batch_runners:
-        limit_s = stopping.limit_s(wire.Stop(keeps_output=True), runner.is_resumable)
+        limit_s = stopping.limit_s(runner.grace_s, runner.is_resumable)
         for worker in [worker for worker in runner.workers if worker.bundles]:
             with trio.move_on_after(limit_s):
                 await worker.child.exited.wait()

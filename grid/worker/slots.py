@@ -50,6 +50,7 @@ import trio
 
 from grid.ipc import gpu_memory
 from grid.platform import capacity
+from grid.protocol.limits import STOP_S
 from grid.protocol.messages import Ranges, Steal
 from grid.protocol.resources import UNLIMITED_BYTES, Resources
 from grid.worker import recall
@@ -189,6 +190,8 @@ class Slots:
         """The time on trio's clock at which this machine ends its tasks and leaves the grid. It is
         finite only if the machine is borrowed for a limited time.
         """
+        self.grace_s = STOP_S
+        """The longest grace period at a rest, or if the owner takes a GPU back (`stopping.py`)."""
         self._lets_tasks_finish = False
         self._filling = False
         self._fill_again = False
@@ -234,6 +237,11 @@ class Slots:
     def working(self) -> int:
         """The number of slots that others can count on, which is 0 while the machine rests."""
         return 0 if self.rests_because else self.total
+
+    @property
+    def ends_tasks(self) -> bool:
+        """True if the machine rests, and doesn't let its running tasks finish."""
+        return bool(self.rests_because) and not self._lets_tasks_finish
 
     @property
     def threads(self) -> int:

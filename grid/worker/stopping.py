@@ -7,18 +7,26 @@ worker sends the signal, because only it knows whether the command had ended bef
 
 A stopped command keeps its slot, and counts as running here, until all its processes are gone. Its
 next attempt thus never runs beside it.
+
+A job chooses its grace period with `--grace`, but the machine's owner need not wait for that long.
+At a rest, or if the owner takes the program's GPU back, the machine's own setting limits what is
+left of the period. For example, a job with ten minutes is cancelled, and a minute later the machine
+is paused. The program is then killed 30 seconds after the pause.
 """
 
 from __future__ import annotations
 
+import math
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from grid.ipc import wire
-from grid.protocol.limits import LAST_SNAPSHOT_S, STOP_S
+from grid.protocol.limits import LAST_SNAPSHOT_S
 
 if TYPE_CHECKING:
+    from grid.worker.sharing.gpus import Lease
     from grid.worker.slots import Slots
     from grid.worker.worker_handle import WorkerHandle
 
@@ -29,31 +37,61 @@ is needed to hand the work over.
 DELIVERY_S: Final = 60.0
 """The time for a stopped command's output and files to reach the job's leader."""
 LOOK_S: Final = 0.05
-"""The interval between checks of whether a stopped command has ended."""
+"""The interval between checks of whether a stopped program has ended, or must end sooner."""
 
 
-def grace_s(slots: Slots) -> float:
-    """Return the time between SIGTERM and SIGKILL for a program that this machine stops now."""
-    return min(STOP_S, max(0.0, slots.closes_s - trio.current_time()) + DEPARTURE_S)
+@dataclass
+class Grace:
+    """The grace period of one program, whose job asks for `asked_s`. `lease` has its GPUs."""
+
+    slots: Slots
+    asked_s: float
+    lease: Lease | None
+    _ends_s: float = math.inf
+
+    def shorten(self) -> float | None:
+        """Return the time that is left if the period begins now or has shrunk, and else None."""
+        slots, now_s = self.slots, trio.current_time()
+        left_s = min(self.asked_s, max(0.0, slots.closes_s - now_s) + DEPARTURE_S)
+        if slots.ends_tasks or (self.lease and slots.gpus.wanted_back(self.lease)):
+            left_s = min(left_s, slots.grace_s)
+        # `closes_s` is converted from another clock, and jitters.
+        if now_s + left_s > self._ends_s - LOOK_S:
+            return None
+        self._ends_s = now_s + left_s
+        return left_s
 
 
-def limit_s(order: wire.Stop, is_resumable: bool) -> float:
-    """Return the time that a worker gets to carry out an order."""
+def limit_s(grace_s: float, is_resumable: bool, keeps_output: bool = True) -> float:
+    """Return the time that a worker gets to carry out a `wire.Stop`."""
     if is_resumable:
-        return order.grace_s + LAST_SNAPSHOT_S
-    return order.grace_s + (DELIVERY_S if order.keeps_output else 0)
+        return grace_s + LAST_SNAPSHOT_S
+    return grace_s + (DELIVERY_S if keeps_output else 0)
 
 
-def stop(worker: WorkerHandle, order: wire.Stop, limit_s: float, nursery: trio.Nursery) -> None:
-    """Begin to stop a worker's command, and kill the worker afterwards or in `limit_s`."""
+def stop(
+    worker: WorkerHandle,
+    grace: Grace,
+    is_resumable: bool,
+    keeps_output: bool,
+    nursery: trio.Nursery,
+) -> None:
+    """Begin to stop a worker's command, and kill the worker afterwards or after `limit_s`."""
+    limit = trio.CancelScope()
+
+    def order() -> None:
+        if (left_s := grace.shorten()) is not None:
+            worker.post(wire.Stop(keeps_output, left_s))
+            limit.deadline = trio.current_time() + limit_s(left_s, is_resumable, keeps_output)
 
     async def end() -> None:
-        with trio.move_on_after(limit_s):
-            while worker.bundles:  # noqa: ASYNC110
+        with limit:
+            while worker.bundles:
+                order()
                 await trio.sleep(LOOK_S)
         worker.end("dropped")
 
     # It gets no further task, and none is blamed for its exit.
     worker.gone = worker.retired = True
-    worker.post(order)
+    order()
     nursery.start_soon(end)

@@ -48,7 +48,7 @@ from grid.platform.stubs import Table, can_exist_in
 from grid.protocol import features
 from grid.protocol.env_encryption import decrypt_env
 from grid.protocol.errors import PeerError, RefusedError, in_one_line
-from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, kind_of
+from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, grace_of, kind_of
 from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.reports import trace
 from grid.storage import payload as payloads
@@ -372,6 +372,7 @@ class _Builder:
             foreign_ports=ports_of_other_programs,
             is_resumable=features.RESUMABLE in spec.needs,
             counts_work=has_plain_tasks(spec),
+            grace_s=grace_of(spec),
         )
 
     def _copy_bytes(self) -> int:
@@ -427,6 +428,7 @@ class _Builder:
             Party.of(self._job, spec),
             partial(_stores_results, services, spec),
             features.RESUMABLE in spec.needs,
+            grace_of(spec),
         )
         if earlier_workspace := services.open.get(self._job):
             # The leader's answers name a worker or a request, but not its workspace. The workspaces

@@ -81,6 +81,7 @@ SETTINGS = {
     "when-idle": Setting("when_idle", "no", _yes),
     "yield-gpus": Setting("yields_gpus", "yes", _yes),
     "hours": Setting("hours", "off"),
+    "grace": Setting("grace_s", "30s", _as_typed),
     "share": Setting("shares", "none", " ".join),
     "allow-network": Setting("allow_network", "no", _yes),
     "cores": Setting("cores", "all"),
@@ -237,7 +238,9 @@ def _restart_if_needed(
     saved = saved_options(home)
     if any(getattr(after, name) != getattr(saved, name) for name in fields):
         message = "the peer died while it was restarting, and runs with its earlier settings"
-        raise ControlError("peer-failed", message, "run this again")
+        # A peer also drops the settings that its release doesn't know.
+        hint = "run this again. If you have upgraded peergrid, add --restart"
+        raise ControlError("peer-failed", message, hint)
     # Print the notes and warnings of the peer that has just started.
     remark(ready)
     return True

@@ -41,10 +41,12 @@ from grid.api.session.current import current
 from grid.api.stages import feed
 from grid.api.stages.map_stage import Arrived, MapStage
 from grid.ipc import segment_format, wire
+from grid.ipc.units import STOP_S
 
 TIMEOUT_GRACE_S: Final = 60.0
 """A task stops its command at the time limit by itself, so that the output up to then is kept. The
 peer kills the task only this much later, which also leaves time to fetch the command's inputs.
+Whatever the job's `--grace` adds to the usual `STOP_S` comes on top.
 """
 RESUMABLE_GRACE_S: Final = 7200.0
 """The same for a resumable command, which also restores a snapshot and takes a last one."""
@@ -75,6 +77,7 @@ class CommandStage(MapStage):
         self._positions: deque[int] = deque()
         """The position in the plan of each result that `outcomes` is about to yield."""
         grace_s = RESUMABLE_GRACE_S if current().setup.is_resumable else TIMEOUT_GRACE_S
+        grace_s += current().setup.grace_s - STOP_S
         timeout_s = settings.timeout_s + grace_s if settings.timeout_s else None
         options = wire.Options(task_timeout_s=timeout_s, pure=False)
         run = partial(task.run, settings)

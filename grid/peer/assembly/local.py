@@ -75,6 +75,8 @@ class Local:
             options.tags or (),
             options.memory_bytes or capacity.memory_bytes(),
         )
+        if options.grace_s:
+            self.slots.grace_s = options.grace_s
         if options.memory_bytes:
             self.slots.pool.offer_bytes = options.memory_bytes
         self.board = board

@@ -508,6 +508,7 @@ class Commands:
 
     async def cancel(self, call: Call) -> Cancelled:
         """Cancel a job of this user. With "force", an admin can cancel any user's job."""
+        is_told = False
         while True:
             try:
                 force = bool(call.params.get("force"))
@@ -516,7 +517,9 @@ class Commands:
             except ControlError as error:
                 if error.code != STOPPING:
                     raise
-                await call.note(error.message)
+                if not is_told:
+                    await call.note(error.message)
+                is_told = True
 
     async def begin_cancel(self, call: Call) -> None:
         """Begin to cancel a job, so that its programs are stopped at the same time as others."""

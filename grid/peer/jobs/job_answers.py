@@ -55,7 +55,7 @@ from grid.peer.wiring import Wiring
 from grid.protocol import answers, codec, features, limits, listing
 from grid.protocol.answers import FinishedFiles, Poll, TaskLog
 from grid.protocol.errors import RefusedError
-from grid.protocol.job import CANCELLED, FINAL, RUNNING, JobId, JobSpec, Outcome
+from grid.protocol.job import CANCELLED, FINAL, RUNNING, JobId, JobSpec, Outcome, grace_of
 from grid.protocol.lifecycle import WAITING
 from grid.protocol.messages import Announcement, Answer, Ask, Question
 from grid.protocol.transcript import digest as digest_of
@@ -515,8 +515,9 @@ class JobAnswers:
                     await run.output.updated.park()
         hint = f"check the job's state with: grid show {short_id(run.job)}"
         if run.life.outcome is None and running_script(run):
+            grace_s = grace_of(run.spec)
             text = (
-                f"{run.spec.name} is being stopped, and has {limits.STOP_S:g} s to save its state"
+                f"{run.spec.name} is being stopped, and has up to {grace_s:g} s to save its state"
             )
             raise ControlError(STOPPING, text, hint)
         if run.life.outcome is None:

@@ -34,7 +34,7 @@ from dht.core.membership import Membership, Role
 from grid.ipc import gpu_memory, release, script_header
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import format_size
-from grid.ipc.units import checked_gpus, too_little_memory
+from grid.ipc.units import checked_gpus, checked_grace, too_little_memory
 from grid.peer.asking import for_each
 from grid.peer.members.profile import user
 from grid.peer.params import bad_request
@@ -361,7 +361,7 @@ class Submissions:
         store = self.store
         store.leave_free(limits.FREE_BYTES_MIN)
         options = submission.get("options") or {}
-        gpus, priority = _checked_demands(options)
+        gpus, priority, grace_s = _checked_demands(options)
         # 1. Collect the protocol features that a machine must have to take part in the job.
         needs = {
             features.MINIMUM_VERSION,
@@ -454,6 +454,7 @@ class Submissions:
             arguments=str(submission.get("arguments", "")),
             limits_threads=bool(options.get("limit-threads")),
             is_coreless=options.get("cpus") == 0,
+            grace_s=grace_s if features.GRACE in needs else 0.0,
         )
         return spec, blobs
 
@@ -478,16 +479,17 @@ def _wheels(submission: dict[str, Any]) -> list[Path]:
     return paths
 
 
-def _checked_demands(options: dict[str, Any]) -> tuple[float, int]:
-    """Return the job's GPUs per task and its priority. Raises ControlError if one is invalid."""
+def _checked_demands(options: dict[str, Any]) -> tuple[float, int, float]:
+    """Return the job's GPUs per task, its priority and its grace period. Raises ControlError."""
     gpus = options.get("gpus", 1 if options.get("gpu-memory") else 0)
     try:
         return (
             checked_gpus(msgspec.convert(gpus or 0, float)),
             msgspec.convert(options.get("priority") or 0, script_header.OPTIONS["priority"]),
+            checked_grace(msgspec.convert(options.get("grace", limits.STOP_S), float)),
         )
     except ValueError as error:
-        raise bad_request(f"the submission's gpus or priority is invalid: {error}") from None
+        raise bad_request(f"the submission's gpus, priority or grace is invalid: {error}") from None
 
 
 def job_options(options: dict[str, Any]) -> JobOptions:

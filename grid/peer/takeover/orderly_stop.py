@@ -16,7 +16,7 @@ from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.peer.asking import for_each, try_request
 from grid.protocol import features
-from grid.protocol.job import JobKind, kind_of
+from grid.protocol.job import JobKind, grace_of, kind_of
 from grid.protocol.messages import Nothing, StopCommands
 from grid.worker import stopping
 from grid.worker.processes.channel import ChildGone
@@ -44,7 +44,19 @@ async def stop_script(run: JobRun, services: Services) -> bool:
     script, served = running_script(run), run.execution.served
     if script is None or not script.is_independent:
         return False
-    await script.stop(stopping.grace_s(services.slots))
+    reservation = services.slots.reservations.by_job.get(run.job)
+    lease = reservation.lease if reservation else None
+    grace = stopping.Grace(services.slots, grace_of(run.spec), lease)
+
+    async def stop_within(left_s: float) -> None:
+        await script.stop(left_s)
+        nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        while not nursery.cancel_scope.cancel_called:
+            if (left_s := grace.shorten()) is not None:
+                nursery.start_soon(stop_within, left_s)
+            await trio.sleep(stopping.LOOK_S)
     with trio.move_on_after(LAST_OUTPUT_S):
         await served.wait()
     return True
@@ -63,7 +75,7 @@ async def stop_job(run: JobRun, services: Services, mesh: Mesh) -> None:
             runners = [place.runner for place in services.workspaces_of(run.job)]
             await stop_commands(runners, keeps_output=True)
         elif mesh.supports(peer, features.ORDERLY):
-            limit_s = stopping.limit_s(wire.Stop(keeps_output=True), scheduler.runner.is_resumable)
+            limit_s = stopping.limit_s(grace_of(run.spec), scheduler.runner.is_resumable)
             await try_request(mesh, peer, StopCommands(run.job), limit_s, Nothing)
 
     await for_each(stop_on, [*dict.fromkeys([services.me, *scheduler.claims.peers()])])
