@@ -25,6 +25,7 @@ from cli.display.console import console
 from cli.errors import FAILED, Exit
 from cli.options import JSON, saved_options
 from cli.parameters import option
+from cli.peer_process import shutdown
 from cli.records import Diagnosis
 from grid.ipc import release
 from grid.ipc.answers.machines import Check, Checks
@@ -220,11 +221,13 @@ def _peer(home: Home) -> Iterator[Check]:
             if difference := release.difference(client.peer_version()):
                 yield Check("update", None, *difference)
             yield from client.ask(Checks, "doctor").checks
+        yield from shutdown.checks(home, is_running=True)
     except NoPeer as error:
         yield Check("peer", None, error.message, error.hint)
         yield _ports(home)
         yield _sandbox()
         yield from _gpus(home)
+        yield from shutdown.checks(home, is_running=False)
     except ControlError as error:
         yield Check("peer", ok=False, text=error.message, hint=error.hint)
 

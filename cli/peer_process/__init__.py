@@ -7,6 +7,7 @@
 - `waiting.py` joins a grid while waiting for `grid admit`.
 - `spawn.py` starts a peer as a background process, as `--detach` does.
 - `service.py` installs a peer as a systemd service.
+- `shutdown.py` finds the time that systemd gives the peer at a shutdown.
 - `restart.py` restarts a running peer with new settings or new code.
 - `local.py` runs a temporary grid of several peers on this machine.
 - `migrating.py` upgrades a home to the current format.

@@ -35,6 +35,13 @@ def own_cgroup() -> Path | None:
     return CGROUPS / os.fsdecode(found[1]) if found else None
 
 
+def systemd_units(pid: int) -> list[str]:
+    """Return the services and scopes in whose cgroups a process runs, from the outermost on."""
+    cgroups = os.fsdecode(read_kernel_file(f"/proc/{pid}/cgroup"))
+    found = re.search(r"^\d+:(?:name=systemd)?:(/.+)$", cgroups, re.MULTILINE)
+    return re.findall(r"[^/]+\.(?:service|scope)\b", found[1]) if found else []
+
+
 def take_cgroup(folder: Path | None) -> Path | None:
     """Prepare this process's cgroup to have a child cgroup for each job, and return its folder.
 
