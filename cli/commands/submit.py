@@ -55,6 +55,7 @@ from cli.submitting.command_jobs import BatchOutputStream
 from cli.submitting.notify import notifying
 from cli.submitting.submit_options import SubmitFlags, check_local
 from grid.ipc.answers.following import Accepted, Copying, Note, PackageIndex, Result
+from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import (
     Client,
     ConnectionLost,
@@ -307,6 +308,8 @@ def _submit(job: Job, local_peers: int | None, notify: str | None) -> int:
 def _run(job: Job, home: Home, client: Client, staging: Path, on_accepted: OnAccepted) -> int:
     """Submit the job to this machine's peer. `on_accepted` gets its id before the user does."""
     reused_job_id = job.reuse is not None and resolve_job(home, client, job.reuse, own=True)
+    if reused_job_id and "resumable" in job.options:
+        reusing.warn_of_fresh_start(client.ask(Description, "show", job=reused_job_id), job.notes)
     if job.after:
         after = dependencies.resolve(home, client, job.after, job.in_place, job.notes)
         job = replace(job, options=job.options | {"after": after})

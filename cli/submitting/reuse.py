@@ -11,9 +11,12 @@ import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from cli.display.text import short
 from cli.errors import UsageError
+from grid.ipc.answers.jobs import Description
 from grid.ipc.phrases import warning_note
 from grid.packing.terms import Notes
+from grid.protocol import features
 
 if TYPE_CHECKING:
     from grid.packing.commands.command import Command
@@ -32,6 +35,18 @@ def check_options(reuse: str | None, kept: Sequence[str] | None, local: int | No
         raise UsageError(
             "a local grid has no earlier jobs, so --local can't be combined with --reuse",
             "leave out --local",
+        )
+
+
+def warn_of_fresh_start(earlier: Description, notes: Notes) -> None:
+    """Add a warning to `notes` if a resumable job reuses one that has left it no snapshots."""
+    if earlier.state == "finished" and features.RESUMABLE in earlier.needs:
+        job = short(earlier.id)
+        notes.append(
+            warning_note(
+                f"job {job} has finished, so a program that has to run starts afresh from the "
+                f"submitted files. To continue from that job's files, use --after {job} instead"
+            )
         )
 
 

@@ -100,7 +100,7 @@ def run(settings: plan.Settings, line: str) -> Result:
             # This import would take a third of the start of every other job's workers.
             from grid.api.commands import slurm
 
-            execute = partial(slurm.execute, call)
+            execute = partial(slurm.execute, call, retries=settings.retries)
         # A word with the prefix `SCRIPTS` stands for the submitted copy of a Slurm script.
         words = [fetch(word) if word.startswith(plan.SCRIPTS) else word for word in call.argv[1:]]
         execute = partial(execute, [program, *words], stdin, settings.timeout_s)

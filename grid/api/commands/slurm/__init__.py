@@ -18,6 +18,7 @@ from __future__ import annotations
 import builtins
 import contextlib
 import os
+import re
 import shlex
 import shutil
 import sys
@@ -30,6 +31,7 @@ from typing import IO, Any, Final, NamedTuple
 from grid.api.commands import plan, process
 from grid.api.commands.slurm.srun import formats, step
 from grid.api.commands.slurm.srun.formats import Variables
+from grid.api.folders import effects, outside_writes
 from grid.api.session.current import current
 from grid.platform import processes
 
@@ -44,9 +46,22 @@ SRUN: Final = (
 """The Python code that starts srun without importing grid."""
 NOT_FOUND_HANDLER: Final = """() {{
     if [ "$1" = srun ]; then shift; exec {srun} "$@"; fi
+    if [[ $1 = scontrol && " ${{*:2}} " =~ " requeue"(hold)?" " ]]; then : >{requeued}; fi
     echo "$0: line $BASH_LINENO: $1: command not found" >&2; return 127
 }}"""
 """The function that bash calls, in a new process, for a command that is not on PATH."""
+REQUEUED: Final = "requeued"
+"""The handler creates this file in the run's folder if the script calls `scontrol requeue`."""
+SCONTROL_FAILED: Final = re.compile(
+    r"scontrol\W?: (?:not found|No such file)|directory: 'scontrol'|job id specified for job"
+)
+"""Matches what sh, env, Python or a real Slurm say at a call of scontrol that bash can't note."""
+READ_BYTES_MAX: Final = 64 << 10
+"""Such calls are sought in this much of each output and of each source file."""
+REQUEUE_HINT: Final = (
+    "the script has called scontrol requeue, which doesn't work on the grid. To run it again from "
+    "the files that it has left, submit it with --resumable --retries N"
+)
 
 
 class Batch(NamedTuple):
@@ -72,6 +87,7 @@ def execute(
     stdin: str,
     timeout_s: float,
     attempt: process.Attempt | None = None,
+    retries: int = 0,
 ) -> process.Ended:
     """Run a command as `process.execute` does, and also write its output to Slurm's files."""
     batch = Batch(*call.slurm)
@@ -106,7 +122,37 @@ def execute(
         # `why` is set only if the command didn't exit by itself, as after a timeout.
         if ended.why:
             err.write(os.fsencode(f"grid: {ended.why}\n"))
+        has_failed = ended.status and not ended.is_unfinished
+        needs_hint = has_failed and not (retries and current().setup.is_resumable)
+        if needs_hint and (os.path.exists(f"{run_folder}/{REQUEUED}") or _requeues(argv, ended)):
+            # `warn` would queue it only once, and an attempt that is retried loses its notices.
+            outside_writes.current.unsent().notices.append(effects.Notice(REQUEUE_HINT))
         return ended
+
+
+def _requeues(argv: list[str], ended: process.Ended) -> bool:
+    """Return True if the output shows that a program other than bash has tried to requeue.
+
+    Their errors don't name the subcommand. The output, the script or a Python file that it names
+    must therefore mention a requeue, and have too few other calls to explain those errors.
+    """
+    output = "".join(
+        os.fsdecode(bytes(memoryview(data)[-READ_BYTES_MAX:])) for data in (ended.out, ended.err)
+    )
+    if not (failures := len(SCONTROL_FAILED.findall(output))):
+        return False
+    # The script comes first, or after its interpreter and that program's option.
+    code = "".join(map(_source, filter(os.path.isfile, argv[:3])))
+    code += "".join(map(_source, re.findall(r"[\w./-]+\.py\b", code)))
+    other_calls = re.findall(r"scontrol[ \"',]+(?!requeue)\w", code)
+    return "requeu" in (code + output).lower() and failures > len(other_calls)
+
+
+def _source(path: str) -> str:
+    """Return the start of a source file without its lines of comments, or "" if it is missing."""
+    with contextlib.suppress(OSError), open(path, errors="replace") as file:
+        return re.sub(r"(?m)^[ \t]*#.*", "", file.read(READ_BYTES_MAX))
+    return ""
 
 
 def install_tools(folder: str) -> Variables:
@@ -131,9 +177,9 @@ def install_tools(folder: str) -> Variables:
         # Otherwise, bash's handler for unknown commands starts it.
         if name != "srun" or shutil.which(name):
             env[f"BASH_FUNC_{name}%%"] = f'() {{ {shlex.quote(path)} "$@"; }}'
-        else:
-            handler = NOT_FOUND_HANDLER.format(srun=shlex.quote(path))
-            env["BASH_FUNC_command_not_found_handle%%"] = handler
+    env["BASH_FUNC_command_not_found_handle%%"] = NOT_FOUND_HANDLER.format(
+        srun=shlex.quote(f"{tools}/srun"), requeued=shlex.quote(f"{folder}/{REQUEUED}")
+    )
     return env
 
 
