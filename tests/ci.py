@@ -37,10 +37,10 @@ FIXED = (
     "tests/simulations/",
     "tests/e2e/machines/test_many_slots.py",
     "tests/platform/test_open_monitor.py",
-    "tests/upgrade/test_home_of_0_12_0.py",
+    "tests/upgrade/test_home_of_0_13_0.py",
     "tests/upgrade/test_interface.py",
     "tests/upgrade/test_pickles.py",
-    "tests/upgrade/jobs/test_upgrade_from_0_12_0.py",
+    "tests/upgrade/jobs/test_upgrade_from_0_13_0.py",
 )
 """Every run of CI has the files whose paths begin with one of these."""
 CHANGE_S = 3450

@@ -14,8 +14,8 @@ the date or the Python version:
 - The running job is submitted once for each of PYTHONS, and the peer treats each of these versions
   as its own. Until the peer stops, the job only calls a built-in function, so its log holds no
   bytecode. PYTHONS has the versions that all these releases supported, and 0.12.0 adds 3.15.
-  The step that waits for the running job, and each queued script, are also submitted once for each
-  version.
+  The step that waits for the running job, each queued script and each resumable job are also
+  submitted once for each version.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import contextlib
 import functools
 import hashlib
 import io
+import itertools
 import json
 import os
 import shutil
@@ -34,12 +35,15 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from grid.ipc.answers.following import DETACHED
+from grid.protocol import codec
 from grid.protocol.features import HISTORY
 from tests import PATIENCE_S
 from tests.program import until
 from tests.upgrade.jobs.machines import sealed_tasks
+from tests.upgrade.jobs.training import Training
 from tests.upgrade.old_homes import ARCHIVES, LARGE_FILES, QUEUED_SCRIPTS, SET_ASIDE, STORED_FILES
-from tests.upgrade.releases import EARLY_0_1_0, V0_1_0, V0_9_0, V0_10_0, V0_12_0, python_of
+from tests.upgrade.releases import EARLY_0_1_0, V0_1_0, V0_9_0, V0_10_0, V0_12_0, V0_13_0, python_of
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 WORK = Path("/tmp/peergrid-old-homes")
@@ -116,7 +120,7 @@ print(os.environ["WORD"], grid.submit(lambda: int(sys.argv[1]) * settings.FACTOR
 }
 
 PROGRAM = f"""
-import importlib, os, socket, sys, types
+import functools, importlib, os, socket, sys, types
 import dht.core.membership
 from cli.main import main
 
@@ -134,6 +138,10 @@ if sys.argv[1] == "join":
     environment.python_minor = lambda: version
     if os.environ["RELEASE"] == "{V0_9_0}":
         importlib.import_module("grid.scheduler.history.sealer").SEAL_EVENTS = {SEAL_EVENTS}
+elif "AS_PYTHON" in os.environ and os.environ["RELEASE"] not in {(EARLY_0_1_0, V0_1_0)}:
+    from grid.packing.packages.resolver import Resolver
+    Resolver.python = os.environ["AS_PYTHON"]
+    Resolver.__init__ = functools.partialmethod(Resolver.__init__, python=Resolver.python)
 elif "AS_PYTHON" in os.environ:
     major, minor = os.environ["AS_PYTHON"].split(".")
     claimed = types.SimpleNamespace(major=major, minor=minor)
@@ -170,6 +178,10 @@ class Release:
             timeout=PATIENCE_S,
         )
         assert done.returncode == status, f"{self.version}: grid {' '.join(words)}: {done.stderr}"
+        if python := more.get("AS_PYTHON"):
+            # The claim rests on a release's internals, and would otherwise fail in silence.
+            spec = self.home / "jobs" / (self.home / "last").read_text().strip() / "spec"
+            assert codec.encode(python) in spec.read_bytes(), f"{spec} doesn't name {python}"
         return done.stdout.strip()
 
     @contextlib.contextmanager
@@ -178,7 +190,7 @@ class Release:
         upgrade.
         """
         words = ["join", "--json", "--listen", "127.0.0.1:0", "--slots", "1", "--name", "old"]
-        words += ["--keep", "10950d"] if self.version in (V0_9_0, V0_10_0, V0_12_0) else []
+        words += ["--keep", "10950d"] if self.version not in (EARLY_0_1_0, V0_1_0) else []
         with subprocess.Popen(
             [*self._program, *words], cwd=WORK, env=self._environment, stdout=subprocess.PIPE
         ) as peer:
@@ -217,11 +229,30 @@ def fill_queue(grid: Release, pythons: Sequence[str]) -> dict[str, list[str]]:
     return queued
 
 
+def interrupt_trainings(grid: Release, pythons: Sequence[str]) -> dict[str, dict[str, str]]:
+    """Leave the resumable jobs `stopped` and `torn`, and return their ids for each Python."""
+    ids: dict[str, dict[str, str]] = {"stopped": {}, "torn": {}}
+    for kind, python in itertools.product(ids, pythons):
+        training = Training(SHARED / f"{kind}-{python}")
+        job = grid("submit", "-d", *training.words(WORK / "project"), AS_PYTHON=python)
+        ids[kind][python] = job
+        training.reaches("found step 0")
+        training.save(1, grid.home, job)
+        if kind == "stopped":
+            training.order("at-stop", "save")
+            grid("cancel", job)
+            grid("wait", job, status=DETACHED)
+        else:
+            training.order("crash")
+            grid("wait", job, status=1)
+    return ids
+
+
 def fill(grid: Release) -> dict[str, Any]:
     """Found a grid and run the jobs. Return the ids that `old_homes.OldHome` holds."""
     has_large_files = grid.version == V0_9_0
     scripts = {V0_9_0: SCRIPTS_OF_0_9_0, V0_10_0: SCRIPTS_OF_0_10_0, V0_12_0: SCRIPTS_OF_0_12_0}
-    pythons = (*PYTHONS, "3.15") if grid.version == V0_12_0 else PYTHONS
+    pythons = (*PYTHONS, "3.15") if grid.version in (V0_12_0, V0_13_0) else PYTHONS
     for name, text in scripts.get(grid.version, SCRIPTS).items():
         (WORK / "project" / name).write_text(text)
     inputs = write_large_inputs() if has_large_files else ()
@@ -239,6 +270,8 @@ def fill(grid: Release) -> dict[str, Any]:
             for url, content in STORED_FILES.items():
                 (WORK / "upload").write_bytes(content)
                 grid("put", str(WORK / "upload"), url)
+        if grid.version == V0_13_0:
+            ids |= interrupt_trainings(grid, pythons)
         for python in pythons:
             job = ids["running"][python] = submit(*inputs, "running.py", AS_PYTHON=python)
             until(lambda job=job: "before" in grid("logs", job), "the running job's first line")
@@ -302,4 +335,4 @@ def main(versions: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:] or (EARLY_0_1_0, V0_1_0, V0_9_0, V0_10_0, V0_12_0))
+    main(sys.argv[1:] or (EARLY_0_1_0, V0_1_0, V0_9_0, V0_10_0, V0_12_0, V0_13_0))

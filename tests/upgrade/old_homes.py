@@ -13,6 +13,10 @@ prints their files.
 The home of 0.12.0 also has `QUEUED_SCRIPTS` detached scripts that have never started, the last of
 which is dormant. They wait for a script that holds a slot until it is cancelled.
 
+The home of 0.13.0 has two unsuccessful resumable jobs of `jobs/trainer.py`, with their snapshots.
+The job `stopped` was cancelled, and saved step 2 at the signal. The job `torn` failed in the middle
+of that save, so only its spare snapshot is complete, with step 1.
+
     old = unpack(V0_1_0, peer.home)
     peer.start()
     assert peer("wait", old.running).status == 0
@@ -32,12 +36,12 @@ import pytest
 
 from grid.platform.host import machine_id
 from tests.e2e.grids import Peer, runs
-from tests.upgrade.releases import EARLY_0_1_0, V0_1_0, V0_9_0, V0_10_0, V0_12_0
+from tests.upgrade.releases import EARLY_0_1_0, V0_1_0, V0_9_0, V0_10_0, V0_12_0, V0_13_0
 
 ARCHIVES = Path(__file__).with_name("homes")
 SET_ASIDE = f"{EARLY_0_1_0}-then-{V0_1_0}"
 """A home that the early 0.1.0 created. Release 0.1.0 then moved its jobs to aside/."""
-HOMES = (EARLY_0_1_0, V0_1_0, SET_ASIDE, V0_9_0, V0_10_0, V0_12_0)
+HOMES = (EARLY_0_1_0, V0_1_0, SET_ASIDE, V0_9_0, V0_10_0, V0_12_0, V0_13_0)
 
 FINISHED_OUT = "[1, 1, 2, 6, 24]\n"
 FINISHED_FILE = ("output/table.txt", "1\n1\n2\n6\n24\n")
@@ -68,6 +72,8 @@ class OldHome:
     waiting: str | None = None
     blocking: str | None = None
     queued: Sequence[str] = ()
+    stopped: str | None = None
+    torn: str | None = None
 
 
 def unpack(name: str, path: Path) -> OldHome:
@@ -89,7 +95,7 @@ def unpack(name: str, path: Path) -> OldHome:
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     if python not in ids["running"]:
         pytest.skip(f"the release {name} did not run on Python {python}")
-    for kind in ids.keys() & {"running", "waiting", "queued"}:
+    for kind in ids.keys() & {"running", "waiting", "queued", "stopped", "torn"}:
         others = ids[kind]
         ids[kind] = others.pop(python)
         for jobs in others.values():
@@ -107,6 +113,8 @@ def check_whole(peer: Peer, old: OldHome) -> None:
     assert (peer.id, peer.ready["grid"]) == (old.peer, old.grid)
 
     expected = {old.finished: "finished", old.failed: "failed", old.running: "finished"}
+    if old.stopped:
+        expected |= {old.stopped: "cancelled", old.torn: "failed"}
     if old.blocking:
         assert peer("cancel", old.blocking).status == 0
         expected[old.blocking] = "cancelled"

@@ -34,6 +34,8 @@ V0_11_0 = "0.11.0"
 """It has a queue with dormant jobs, and `grid retry`."""
 V0_12_0 = "0.12.0"
 """It has queued scripts and `--as-is`."""
+V0_13_0 = "0.13.0"
+"""It has resumable jobs."""
 
 _PAGE = Path(ROOT, "docs/reference/releases.md").read_text()
 COMMITS = {
@@ -92,7 +94,7 @@ def python_of(version: str, folder: Path) -> Path:
 
 
 @functools.cache
-def probe(name: str, python: Path | None = None) -> Any:
+def probe(name: str, python: Path | None = None, stdin: str = "") -> Any:
     """Run a script of `probes/` with a release's Python (None: today's code) and return its
     JSON.
     """
@@ -106,6 +108,7 @@ def probe(name: str, python: Path | None = None) -> Any:
             [python or sys.executable, script],
             cwd=folder,
             env=environment,
+            input=stdin,
             capture_output=True,
             text=True,
             timeout=PATIENCE_S,

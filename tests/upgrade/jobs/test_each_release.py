@@ -9,7 +9,7 @@ from tests.e2e.survival.jobs import NOTE, Diary, can_come_back, see_each_other
 from tests.e2e.survival.test_long_tasks import has_logged
 from tests.program import until
 from tests.upgrade.jobs.machines import start, trace_is_stored, upgrade
-from tests.upgrade.releases import V0_8_0, V0_9_0, V0_10_0, V0_11_0, V0_12_0, probe
+from tests.upgrade.releases import V0_8_0, V0_9_0, V0_10_0, V0_11_0, V0_12_0, V0_13_0, probe
 
 pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
@@ -68,7 +68,7 @@ grid.submit(cube, "typo").result()
 """
 
 
-@pytest.fixture(params=[V0_8_0, V0_9_0, V0_10_0, V0_11_0, V0_12_0])
+@pytest.fixture(params=[V0_8_0, V0_9_0, V0_10_0, V0_11_0, V0_12_0, V0_13_0])
 def python(request, release):
     """The Python of an earlier release."""
     return release(request.param)
