@@ -89,7 +89,7 @@ class Search(msgspec.Struct, array_like=True):
     return_key: float | None = None
     """While older snapshots are being tried, the key of the one to return to if they all fail."""
     last_key: float = 0.0
-    """The highest key at the time when the first older snapshot was tried."""
+    """The highest key before the latest attempt with an older snapshot."""
     is_exhausted: bool = False
 
 
@@ -127,6 +127,14 @@ class Progress(msgspec.Struct, array_like=True):
     """
     still_periods: dict[float, tuple[float, float]] = {}
     """By key, the running times between which the folder had a quiet snapshot's generation."""
+    origins: list[float] = []
+    """The keys of the latest snapshots from which an attempt has started without failing."""
+    restart_key: float | None = None
+    """The highest key before the attempts that have yet to show that they are at work, if any."""
+    missed: tuple[float, float] | None = None
+    """The key of a snapshot that an attempt could not reach, and the key from which that attempt's
+    own work is worth more.
+    """
     search: Search | None = None
     has_given_up: bool = False
     """True if the latest attempt has chosen to exit with an error, and so has used up a retry."""

@@ -71,6 +71,8 @@ class Termination:
         """The helpers that the previous `advance` has found to be no longer needed."""
         self._spared: set[int] = set()
         found = _read_trees(roots)
+        self._known = [*found]
+        """The processes of the latest look. A search from the roots would miss new orphans."""
         # A helper may print to another, as in `python train.py | grep loss | tee log`.
         while more := self._helpers(found) - self._spared:
             self._spared |= more
@@ -87,12 +89,13 @@ class Termination:
             if group in mixed_groups and pid not in self._spared:
                 _terminate(pid)
 
-    def advance(self, roots: list[int]) -> None:
-        """Signal the helpers that are no longer needed. `roots` must include any new orphans."""
+    def advance(self) -> None:
+        """Signal the helpers that are no longer needed."""
         if not self._spared:
             return
-        found = _read_trees(roots)
-        self._spared &= found.keys()
+        found = _read_trees(self._known)
+        self._known = [*found]
+        self._spared.intersection_update(found)
         unneeded = self._spared - self._helpers(found)
         for pid in filter(self._has_input, sorted(unneeded)):
             unneeded -= set(_tree(pid, found))
@@ -139,10 +142,10 @@ class Termination:
 
 
 def _read_trees(roots: Iterable[int]) -> dict[int, _Process]:
-    """Return these processes and their descendants, each after its parent. Without /proc, {}."""
-    found = {}
+    """Return these processes and their descendants, or nothing without /proc."""
+    found: dict[int, _Process] = {}
     pending = [*roots]
-    for pid in pending:
+    for pid in (each for each in pending if each not in found):
         status = read_kernel_file(f"/proc/{pid}/status")
         # A process that blocks the signal may be going to wait for it.
         masks = re.findall(rb"Sig(?:Cgt|Blk):\s*(\w+)", status)

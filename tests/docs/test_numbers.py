@@ -8,7 +8,7 @@ from cli.adding import rollout
 from cli.ui import readers
 from dht.core import invite
 from grid.api import ref_cache
-from grid.api.commands import process, records
+from grid.api.commands import records
 from grid.api.folders import large_files, leftovers
 from grid.api.session import attempts
 from grid.ipc import patterns
@@ -32,7 +32,7 @@ STATEMENTS = [
     ("start/packages", "MiB and {} files", auto_files.FILES_MAX),
     ("use/actors", "can have {} actors", service.ACTORS_MAX),
     ("use/commands", "may print {} GiB", limits.LOG_BYTES_MAX / GIB),
-    ("use/commands", "SIGKILL {} seconds later", process.KILL_AFTER_S),
+    ("use/commands", "SIGKILL {} seconds later", limits.STOP_S),
     ("use/failures", "took under {} ms", ref_cache.SHORT_TASK_S * 1000),
     ("use/failures", "After {} runs", limits.RETRIES_LOST_MAX + 1),
     ("use/failures", "After {} kills", execution.KILLED_MAX),
@@ -46,7 +46,7 @@ STATEMENTS = [
     ("use/jobs", "up to {} ended jobs", retention.KEPT_JOBS_MAX),
     ("use/long-tasks", "Up to {} loops", attempts.LOOPS_MAX),
     ("use/packages", "that you need, up to {}.", attach.FILES_MAX),
-    ("use/slurm", "get SIGTERM, and SIGKILL {} seconds later", process.KILL_AFTER_S),
+    ("use/slurm", "get SIGTERM, and SIGKILL {} seconds later", limits.STOP_S),
     ("use/watching", "its {} slowest tasks", lane_recorder.SLOWEST_MAX),
     ("use/watching", "its first {} failures", lane_recorder.FAILURES_MAX),
     ("use/watching", "the last {} KiB", readers.TAIL_BYTES / KIB),

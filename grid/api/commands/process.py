@@ -250,7 +250,7 @@ class _Limit:
     def follow_up(self) -> None:
         """Signal the processes that the command no longer needs in order to save its state."""
         if self._termination is not None:
-            self._termination.advance(holding.children(os.getpid()))
+            self._termination.advance()
 
     def note_end(self, is_suspect: bool) -> None:
         """Count a command that has ended without our signal as stopped, if a shutdown has begun.

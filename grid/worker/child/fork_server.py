@@ -273,26 +273,22 @@ class ForkServerLoop:
         self._note_shutdown()
         if (pid := self._pids.get(order.child)) is None or order.child in self._terminated:
             return
+        own_children = processes.children(self.pid)
+        orphans = [each for each in own_children if processes.mark_of(each) == pid]
         # Without a list of processes, survivors could not be found again.
-        if processes.children(self.pid):
+        if own_children:
             self._terminated.add(order.child)
-        self._terminations[pid] = Termination([pid, *self._orphans_of(pid)], order.grace_s)
+        self._terminations[pid] = Termination([pid, *orphans], order.grace_s)
 
     def _advance_terminations(self) -> None:
         if time.monotonic() < self._advance_at_s:
             return
         self._advance_at_s = time.monotonic() + LOOK_MS / 1000
         for pid, termination in list(self._terminations.items()):
-            if pid in self._children:
-                termination.advance([pid, *self._orphans_of(pid)])
-            elif pid in self._unreported:
-                termination.advance(self._orphans_of(pid))
+            if pid in self._children or pid in self._unreported:
+                termination.advance()
             else:
                 self._terminations.pop(pid).close()
-
-    def _orphans_of(self, pid: int) -> list[int]:
-        adopted = [each for each in processes.children(self.pid) if each != pid]
-        return [each for each in adopted if processes.mark_of(each) == pid]
 
     def _reap(self) -> None:
         self._note_shutdown()

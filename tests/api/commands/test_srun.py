@@ -129,6 +129,6 @@ def test_signal_to_a_background_step_reaches_its_task(run: Run):
 
 def test_step_that_outlasts_its_limit_gets_sigterm(capsys):
     with subprocess.Popen(["sleep", "1000"], process_group=0) as task:
-        step._watch([task], [], os.getpgid(task.pid), [], 0.001, kills_on_failure=False)
+        step._watch([task], [], os.getpgid(task.pid), os.devnull, [], 0.001, kills_on_failure=False)
     assert task.returncode == -15
     assert "time limit" in capsys.readouterr().err

@@ -26,7 +26,7 @@ start = [0]
 clock = lambda: start.pop() if start else os.path.getsize("clock")
 process.time = types.SimpleNamespace(monotonic=clock, sleep=time.sleep)
 process.LIVE_AFTER_S = 1e9
-setup = types.SimpleNamespace(is_resumable=False)
+setup = types.SimpleNamespace(is_resumable=False, grace_s=30)
 process.current = lambda: types.SimpleNamespace(stop_order=None, setup=setup)
 script, notice = json.loads(sys.argv[1])
 own = tempfile.mkdtemp(dir=".")

@@ -58,7 +58,7 @@ def test_resumable_training_gives_the_card_back_and_goes_on_elsewhere(grid: Grid
     logs = submitter("logs", job)
     assert logs.out == "goes on from step 7\nreleased\n"
     assert "desk stops a command, because GPU 0 is in use" in logs.err
-    assert "resumes on spare" in logs.err
+    assert "starts again on spare" in logs.err
     assert "warning" not in logs.err
 
 

@@ -118,7 +118,8 @@ def test_other_machine_continues_with_every_kind_of_change(grid, story, sandbox,
     assert laptop("wait", job).status == 0, laptop("logs", job).err
     runs(laptop("result", job, "-o", "got"), "first\nsecond\n")
     assert re.match(
-        r"bar\ngrid: the program resumes on two from the snapshot that one took at .* UTC\n",
+        r"bar\ngrid: the program starts again on two. Its files were restored from the snapshot "
+        r"that one took at .* UTC\n",
         laptop("logs", job).said,
     )
     assert (laptop.folder / "got/log").read_text() == "one\ntwo"
@@ -133,16 +134,93 @@ TEARS = """
 
 
 @pytest.mark.parametrize("status", [0, 3])
-def test_failure_after_a_torn_save_tries_the_quiet_snapshot_once(grid, story, status):
+def test_failure_after_a_torn_save_is_repeated_and_then_tries_the_quiet_snapshot(
+    grid, story, status
+):
     laptop, first, second = desks(grid)
     reads = f'note(len(load("model"))); sys.exit({status} if load("model") else 1)'
-    job = story.begin(laptop, [TEARS, reads, reads, reads])
+    job = story.begin(laptop, [TEARS, *[reads] * 4])
     is_safe(laptop, job)
     assert first("pause").status == second("resume").status == 0
     assert laptop("wait", job).status == status
-    assert story.events == ["0", "5"]
+    assert story.events == ["0", "0", "5"]
     log = said(laptop("logs", job))
-    assert (log.count("resumes on"), log.count("may be torn")) == (2, 1)
+    assert (log.count("starts again on"), log.count("may be torn")) == (3, 1)
+
+
+def test_retry_gets_the_newest_save_after_failures_that_had_another_cause(grid, story):
+    (desk,) = lab(grid, 1)
+    saves = 'save("model", "1"); wait_for("next"); save("model", "2"); note("2"); wait_for("never")'
+    needs_data = 'os.mkdir(f"run{attempt}"); load(control / "data"); print("from", load("model"))'
+    job = story.begin(desk, [saves, *[needs_data] * 20])
+    until(lambda: "only peer0 has it" in said(desk("status", job)), "there is a snapshot")
+    story.allow("next")
+    story.reaches("2")
+    assert desk("pause").status == desk("resume").status == 0
+    assert desk("wait", job).status == 1
+    assert "may be torn" in said(desk("logs", job))
+    story.allow("data")
+    assert desk("retry", job, *story.options).out.endswith("from 2\n")
+
+
+def test_stop_within_a_save_continues_from_the_previous_one_and_names_open_files(grid, story):
+    laptop, first, second = desks(grid)
+    tears = """
+        log, appended = open("log", "w"), open("appended", "a")
+        save("model", "whole")
+        note("saved")
+        wait_for("tear")
+        model = open("model", "w")
+        note("tearing")
+        wait_for("never")
+    """
+    job = story.begin(laptop, [tears, 'print(load("model"))'])
+    story.reaches("saved")
+    is_safe(laptop, job)
+    story.allow("tear")
+    story.reaches("tearing")
+    assert first("pause").status == second("resume").status == 0
+    runs(laptop("result", job), "whole\n")
+    log = laptop("logs", job).err
+    assert "in the middle of overwriting model" in log
+    assert "perhaps incomplete: log\n" in log
+
+
+def test_signal_that_interrupts_an_open_does_not_lose_the_save(grid, story):
+    desk = grid.home().start(slots=1)
+    reopens = """
+        stops = []
+        signal.signal(signal.SIGTERM, lambda *_: stops.append(1))
+        is_first = all(os.fork() for _ in range(15))
+        note("running")
+        while not stops:
+            open("log", "a").close()
+        save("model", "at the signal") if is_first else None
+    """
+    job = story.begin(desk, [reopens, 'print(load("model"))'])
+    story.reaches("running", 16)
+    assert desk("pause").status == desk("resume").status == 0
+    runs(desk("result", job), "at the signal\n")
+
+
+@pytest.mark.parametrize("sandbox", ["on", "off"])
+def test_state_outside_the_folder_is_told_once(grid, story, sandbox):
+    if sandbox == "off":
+        grid.wrapper = ["env", "GRID_SANDBOX=off"]
+    desk = grid.home().start("--trust", "all", slots=2)
+    writes = """
+        import shutil
+        os.makedirs(folder := f"/tmp/backup-{os.urandom(8).hex()}")
+        while not (control / "end").exists():
+            with open(f"{folder}/state", "w") as file:
+                time.sleep(0.5)
+        shutil.rmtree(folder)
+    """
+    job = story.begin(desk, [writes], "--array", "1-2", "train.py", "{}")
+    until(lambda: "in no snapshot" in said(desk("logs", job)), "the job warns")
+    story.allow("end")
+    assert desk("wait", job).status == 0
+    assert said(desk("logs", job)).count("in no snapshot") == 1
 
 
 def test_list_names_only_the_machine_that_has_taken_over_from_a_paused_one(grid, story):
@@ -163,7 +241,7 @@ def test_laptop_that_was_off_shows_the_resumption_between_the_attempts(grid, sto
     until(lambda: laptop("logs", job).out == "first\n", "the log has the output so far")
     laptop.kill()
     assert first("pause").status == second("resume").status == 0
-    until(lambda: "resumes on" in second("logs", job).err, "the program has resumed")
+    until(lambda: "starts again on" in second("logs", job).err, "the program has resumed")
     story.allow("go")
     assert second("wait", job).status == 0
     # Once no machine has the job's log, the laptop must fetch the two streams separately.
@@ -178,7 +256,7 @@ def test_laptop_that_was_off_shows_the_resumption_between_the_attempts(grid, sto
     until(lambda: not (folder / "stderr.missing").exists(), "the laptop has stderr")
     pieces = laptop("logs", "--json", job).out.splitlines()
     log = "".join(json.loads(piece)["text"] for piece in pieces)
-    assert log.index("first") < log.index("resumes on") < log.index("second")
+    assert log.index("first") < log.index("starts again on") < log.index("second")
 
 
 def test_handler_that_deletes_the_checkpoint_is_told(grid, story):
@@ -242,7 +320,7 @@ echo "restart ${SLURM_RESTART_COUNT:-none}"
     assert desk("result", job, "-o", "got").status == 0
     assert "stays on" not in said(desk("logs", job))
     first, line, second = (desk.folder / "got/run.log").read_text().splitlines()
-    assert (first, "resumes" in line, second) == ("restart none", True, "restart 1")
+    assert (first, "restored" in line, second) == ("restart none", True, "restart 1")
 
 
 @pytest.mark.parametrize("end", ["cancel", "task-timeout", "failure"])
@@ -356,7 +434,7 @@ def test_program_in_place_gets_its_attempt_and_no_copy(grid, story):
     attempts = ['save("model", "1"); sys.exit(1)', 'print(load("model"), attempt)']
     job = story.begin(desk, attempts, "--in-place", "--retries", "1", "train.py")
     runs(desk("result", job), "1 1\n")
-    assert "from the files that it has left" in said(desk("logs", job))
+    assert "has the files that it has left" in said(desk("logs", job))
 
 
 POOL = """

@@ -27,6 +27,8 @@ GROUP_FILES: Final = 32
 """The listing is cut into pieces with this many files on average. The borders depend only on the
 names, so a change to one file changes one piece.
 """
+INLINE_DETAILS_BYTES_MAX: Final = 2 << 10
+"""The details of a small folder are part of the record, which saves a blob for each snapshot."""
 DISTINCT_CTIMES_MAX: Final = 2000
 """Each of this many latest files gets a later ctime than the one before, if it had one. That may
 take a tick for each. Earlier files keep their order too, but neighbours may get the same ctime.
@@ -94,9 +96,10 @@ def store(items: list[Item], pieces: Pieces) -> tuple[list[Piece], list[Piece]]:
         is_full = zlib.crc32(os.fsencode(item.entry.name)) % GROUP_FILES == 0
     encode = msgpack.Encoder().encode
     listing, details = [], []
+    inline_bytes_max = INLINE_DETAILS_BYTES_MAX // max(1, len(groups))
     for group in groups:
         listing.append(pieces.store(encode([item.entry for item in group]), inline_bytes_max=0))
-        details.append(pieces.store(encode([item.detail for item in group]), inline_bytes_max=0))
+        details.append(pieces.store(encode([item.detail for item in group]), inline_bytes_max))
     return listing, details
 
 

@@ -13,7 +13,8 @@ give up first. These snapshots are never given up:
 - the spares from before an interruption, until an attempt has shown that it can use its files;
 - while older snapshots are being tried (see `trial.py`), all that existed before.
 
-Of the others, the last one in which a file was closed that is now being written goes last. The rest
+Of the others, two kinds go last: the last one in which a file was closed that is now being written,
+and, unless bytes are short, those from which attempts have lately started with success. The rest
 are valued by how long the folder has stayed as they show it, divided by their age. A program
 computes for longer than it pauses within a save, so a complete save outlasts the partial ones after
 it, and yields in the end to the complete ones after it.
@@ -31,7 +32,11 @@ from typing import Final
 from grid.ipc.progress import Progress, Snapshot
 
 SNAPSHOTS_MAX: Final = 10
-"""A failure that has nothing to do with the snapshots may cost one start for each of them."""
+"""A failure that has nothing to do with the snapshots may cost one start for each of them.
+
+Those after `Progress.restart_key` are counted apart. Each start may write a few files, and a series
+of failed starts would otherwise displace the one snapshot that works.
+"""
 VERSIONS_MAX: Final = 3
 """The snapshots may together have this many times the bytes of the largest. They may also have one
 such version more than those have that are never given up.
@@ -121,12 +126,21 @@ def _keep_within_limits(record: Progress, kept: list[Snapshot]) -> None:
         is_too_large = _bytes_of(kept) > bytes_max
         blob_names = sum(len(each.blobs) for each in optional)
         has_long_record = len(optional) > 1 and blob_names > BLOB_NAMES_MAX
-        if not (is_too_large or has_long_record or len(kept) > SNAPSHOTS_MAX):
+        candidates = optional if is_too_large or has_long_record else _surplus(record, kept)
+        if not candidates:
             break
-        least = _least_valuable(record, optional, kept, by_bytes=is_too_large)
+        least = _least_valuable(record, candidates, kept, by_bytes=is_too_large)
         optional.remove(least)
         kept.remove(least)
     _keep(record, kept)
+
+
+def _surplus(record: Progress, kept: list[Snapshot]) -> list[Snapshot]:
+    """Return the snapshots of which one must go because of `SNAPSHOTS_MAX`."""
+    earlier = [each for each in kept if each.worked_s <= (record.restart_key or 0.0)]
+    later = [each for each in kept if each not in earlier]
+    crowded = [each for group in (earlier, later) if len(group) > SNAPSHOTS_MAX for each in group]
+    return [each for each in crowded if not _is_needed(record, each)]
 
 
 def _least_valuable(
@@ -147,7 +161,7 @@ def _least_valuable(
         worth = (1 + ended_s - began_s) / (1 + max(0.0, now_s - ended_s))
         if by_bytes:
             worth /= 1 + sum(size for blob, size in snapshot.blobs.items() if users[blob] == 1)
-        return snapshot in last_closed, worth
+        return snapshot in last_closed or (key in record.origins and not by_bytes), worth
 
     return min(optional, key=value)
 

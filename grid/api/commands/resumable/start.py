@@ -59,11 +59,11 @@ def begin(root: str, command: list[str]) -> tuple[Saver, int, bytes]:
     snapshot = _reachable_snapshot(saver)
     sentences = [f"grid: the program starts again on {setup.name}"]
     if root:
-        sentences += _origin(record, snapshot, loss)
+        sentences += _origin(record, snapshot, loss, root)
     else:
         sentences.append("Its folder has the files that it has left")
     if edited := saver.resume_from(snapshot):
-        sentences.append(f"It starts with your edited {first_few(edited, NAMES_MAX)}")
+        sentences.append(f"It starts with your edited {_names(edited, root)}")
     if is_from_earlier_job and (record.out or record.err):
         sentences.append("This log also has the earlier job's output")
     line = ". ".join(sentences) + "\n"
@@ -124,19 +124,19 @@ def _reachable_snapshot(saver: Saver) -> Snapshot | None:
     return None
 
 
-def _origin(record: Progress, snapshot: Snapshot | None, loss: str) -> list[str]:
+def _origin(record: Progress, snapshot: Snapshot | None, loss: str, root: str) -> list[str]:
     """Return the sentences that say with which files the attempt starts.
 
     `loss` is the reason why it has no record, if any.
     """
-    reason = _reason(record, snapshot) or loss
+    reason = _reason(record, snapshot, root) or loss
     if snapshot is None:
         reason = reason or "no snapshot has a file that it saved"
         return [f"It starts from the submitted files, because {reason}"]
     restored = f"Its files were restored from {_named(snapshot)}"
     sentences = [f"{restored}, because {reason}" if reason else restored]
     if snapshot.open_files:
-        names = first_few(snapshot.open_files, NAMES_MAX)
+        names = _names(snapshot.open_files, root)
         sentences.append(f"Still open for writing then, and so perhaps incomplete: {names}")
     if snapshot.was_disturbed:
         sentences.append(
@@ -155,19 +155,26 @@ def _origin(record: Progress, snapshot: Snapshot | None, loss: str) -> list[str]
     return sentences
 
 
-def _reason(record: Progress, snapshot: Snapshot | None) -> str:
+def _reason(record: Progress, snapshot: Snapshot | None, root: str) -> str:
     """Return why the attempt starts from this snapshot, or "" if that needs no explanation."""
+    wanted = next(iter(trial.choices(record)), None)
+    if wanted is not None and snapshot != wanted:
+        return f"no machine that has {_named(wanted)} can be reached"
     newest = record.newest
     if newest is not None and snapshot is not None and snapshot.worked_s == newest.intact_key:
-        names = first_few(newest.open_files, NAMES_MAX)
+        rewritten = [name for name in newest.open_files if name not in snapshot.open_files]
+        names = _names(rewritten, root)
         return f"the program was in the middle of overwriting {names} in a later one"
-    if newest is not None and snapshot != newest:
-        return f"no machine that has {_named(newest)} can be reached"
     if not record.has_fallen_back:
         return ""
     if record.search is not None and record.search.return_key is None:
         return "it failed soon after its last start, which may have had a passing cause"
     return "it failed soon after starting from a later snapshot, which may be torn"
+
+
+def _names(names: list[str], root: str) -> str:
+    """List files of the folder `root` as the program names them."""
+    return first_few([os.path.relpath(f"{root}/{name}") for name in names], NAMES_MAX)
 
 
 def _named(snapshot: Snapshot) -> str:

@@ -8,10 +8,12 @@ The approach. An attempt that starts from a snapshot is a *trial* of that snapsh
 within `PROBATION_S`, a *search* begins, whose attempts use up no retry:
 
 1. The program starts once more with its newest files, because a torn save fails every time.
-2. The older snapshots are tried in turn. The first one with which the program gets further has
-   shown that the later ones were to blame, and the search is over.
+2. The older snapshots are tried in turn.
 3. If all fail alike, none is to blame. The failure counts, and the newest files are again those
    from which a retry starts.
+
+The search is over as soon as an attempt gets clearly further than those that have failed, or has
+outlasted them when it is interrupted. Its files are then the program's newest.
 
 A search drops no snapshot that existed before it. It drops only those that the failed attempts of
 step 2 have taken, which would otherwise pass for the program's newest work.
@@ -22,7 +24,10 @@ epoch 2 and once with epoch 1, and the job fails. `grid retry` then starts from 
 
 from __future__ import annotations
 
+import math
 from typing import Final
+
+from msgspec.structs import replace
 
 from grid.api.commands.resumable import retention
 from grid.ipc.progress import Progress, Search, Snapshot
@@ -31,36 +36,56 @@ PROBATION_S: Final = 600.0
 """A program that has run for this long has evidently been able to use its snapshot."""
 FURTHER_FACTOR: Final = 2
 FURTHER_S: Final = 10.0
-"""An attempt has got further than those that have failed once it has saved, and has run for
-`FURTHER_FACTOR` times as long as they did, plus `FURTHER_S`. The time of a start varies a lot.
+"""An attempt has got further than those that have failed once it has run for `FURTHER_FACTOR`
+times as long as they did, plus `FURTHER_S`. The time of a start varies a lot.
 """
 WORKING_GENERATIONS: Final = 2
 """An attempt that has begun this many generations has probably been at work. A single one may only
 be the files that each start writes.
 """
+ORIGINS_MAX: Final = 2
+"""`Progress.origins` has the running attempt's, which may yet fail, and the one before."""
 REPEATS_MAX: Final = 4
 """Step 1 is repeated up to this often while each of its attempts has been at work."""
 
 
 def take_over(record: Progress) -> None:
     """Prepare the record of an earlier job, whose failures say nothing about this job's."""
-    if record.search is not None and record.search.return_key is not None:
-        retention.switch_to(record, record.find(record.search.return_key))
+    if (search := _search_among_older(record)) is not None:
+        retention.switch_to(record, record.find(search.return_key))
     record.search = None
     record.has_fallen_back = record.has_given_up = False
+
+
+def _search_among_older(record: Progress) -> Search | None:
+    """Return the record's search if it is in step 2, and its latest attempt has not ended it."""
+    search, newest = record.search, record.newest
+    if search is None or search.return_key is None:
+        return None
+    has_outlasted = newest is not None and newest.worked_s > search.last_key + search.failed_after_s
+    return None if has_outlasted else search
 
 
 def choices(record: Progress) -> list[Snapshot]:
     """Return the snapshots from which the next attempt may start, the best one first."""
     tried = record.search.tried if record.search is not None else []
     ranked = sorted(record.snapshots(), key=lambda each: _rank(each, tried))
-    if (newest := record.newest) is None:
-        return ranked
-    # Some programs start over in silence if they can't read their checkpoint, so one that is
-    # evidently torn is tried only if its previous version fails.
-    intact = record.find(newest.intact_key)
-    first = [newest] if intact is None or intact.worked_s in tried else [intact, newest]
+    first = []
+    for snapshot in filter(None, (_missed(record), record.newest)):
+        # Some programs start over in silence if they can't read their checkpoint, so one that is
+        # evidently torn is tried only if its previous version fails.
+        intact = record.find(snapshot.intact_key)
+        first += [snapshot] if intact is None or intact.worked_s in tried else [intact, snapshot]
     return first + [each for each in ranked if each not in first]
+
+
+def _missed(record: Progress) -> Snapshot | None:
+    """Return a snapshot that was out of reach, if it still has more work than the newest one."""
+    if record.missed is None or _search_among_older(record):
+        return None
+    key, overtaken_key = record.missed
+    is_overtaken = record.newest is not None and record.newest.worked_s > overtaken_key
+    return None if is_overtaken else record.find(key)
 
 
 def _rank(snapshot: Snapshot, tried: list[float]) -> tuple[bool, bool]:
@@ -73,46 +98,68 @@ class Trial:
     def __init__(self, record: Progress, origin: Snapshot | None) -> None:
         self._record = record
         self._origin = origin
-        """This becomes None once the attempt has shown that it can use its files."""
+        self._has_passed = False
         self._has_alternatives = len(record.snapshots()) > 1
         self._follows_own_failure = record.has_given_up
         self.began_s = max((each.worked_s for each in record.snapshots()), default=0.0)
         """The running time from which the keys of this attempt's snapshots count."""
         if not record.has_fallen_back:
             retention.pin_spare(record)
-            if not self._has_gone_back():
-                record.search = None
-        elif record.search is not None and record.newest not in (None, origin):
-            # The search must not come back to a snapshot that can't be reached.
-            record.search.tried.append(record.newest.worked_s)
+            # Each retry would otherwise repeat a search that was in vain.
+            is_retry_in_vain = record.has_given_up and record.search and record.search.is_exhausted
+            record.search = record.search if is_retry_in_vain else _search_among_older(record)
+        was_missed = origin is not None and origin == _missed(record)
+        self._note_unreachable(next(iter(choices(record)), None))
+        if record.search is not None and record.search.return_key is not None:
+            record.search.last_key = self.began_s
+        record.restart_key = record.restart_key or self.began_s
         retention.switch_to(record, origin)
         record.has_fallen_back = record.has_given_up = record.has_succeeded = False
+        if origin is not None and was_missed:
+            # A new key ranks it above the snapshots that were taken while it was out of reach.
+            self.began_s = math.nextafter(self.began_s, math.inf)
+            self._origin = origin = replace(origin, worked_s=self.began_s)
+            retention.add(record, origin)
+        if origin is not None and origin.worked_s not in record.origins:
+            record.origins = [*record.origins, origin.worked_s][-ORIGINS_MAX:]
+
+    def _note_unreachable(self, wanted: Snapshot | None) -> None:
+        """Remember the first choice if the attempt has had to start from other files."""
+        record, origin = self._record, self._origin
+        if (search := _search_among_older(record)) is not None:
+            if wanted is not None and wanted != origin:
+                search.tried.append(wanted.worked_s)
+        elif wanted is None or wanted == origin:
+            record.missed = None
+        elif _missed(record) is None:
+            # Half of the lead is allowed for, because it may include time that led to no save.
+            lead_s = wanted.worked_s - (origin.worked_s if origin else 0.0)
+            record.missed = wanted.worked_s, self.began_s + lead_s / 2
 
     def review(self, ran_s: float) -> None:
         """End the trial if the attempt, which has run for this long, has passed it."""
-        search = self._record.search
-        has_got_further = (
-            search is not None
-            and self._has_gone_back()
-            and ran_s > FURTHER_FACTOR * search.failed_after_s + FURTHER_S
-            and self._generations() > 0
-        )
+        record, search = self._record, self._record.search
+        has_got_further = search and ran_s > FURTHER_FACTOR * search.failed_after_s + FURTHER_S
         if ran_s > PROBATION_S:
-            self._record.pinned = []
+            record.pinned = []
+        if ran_s > PROBATION_S or self._generations() > WORKING_GENERATIONS:
+            record.restart_key = None
         if ran_s > PROBATION_S or has_got_further:
-            self._origin = self._record.search = None
+            self._has_passed = True
+            record.search = None
 
     def fail(self, ran_s: float) -> bool:
         """Take a failure, after the last snapshot. Return True if the search goes on."""
         self.review(ran_s)
         record, origin = self._record, self._origin
         search = record.search or Search()
-        if origin is None or not self._has_alternatives or search.is_exhausted:
+        if origin is None or self._has_passed or not self._has_alternatives or search.is_exhausted:
             return False
         # Some programs save, and then fail on purpose in order to be started again by --retries.
         if self._follows_own_failure and record.newest != origin:
             return False
         record.search = search
+        record.origins = [key for key in record.origins if key != origin.worked_s]
         if search.return_key is None:
             record.has_fallen_back = self._repeat(search, origin, ran_s) or self._go_back(search)
         else:
@@ -149,11 +196,7 @@ class Trial:
         record.search = Search(failed_after_s=search.failed_after_s, is_exhausted=True)
         return False
 
-    def _has_gone_back(self) -> bool:
-        search = self._record.search
-        return search is not None and (search.is_exhausted or search.return_key is not None)
-
     def _generations(self) -> int:
         """Return the number of generations that this attempt has begun."""
-        newest = self._record.newest
-        return newest.generation - self._origin.generation if newest and self._origin else 0
+        newest, origin = self._record.newest, self._origin
+        return (newest.generation if newest else 0) - (origin.generation if origin else 0)

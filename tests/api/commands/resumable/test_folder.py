@@ -6,10 +6,12 @@ import shutil
 import stat
 import subprocess
 import sys
+import time
+from itertools import pairwise
 
 import pytest
 
-from grid.api.commands.resumable import pieces
+from grid.api.commands.resumable import listing, pieces
 from grid.api.commands.resumable.folder import ProgramFolder
 from grid.api.commands.resumable.pieces import Pieces
 from grid.api.commands.resumable.timing import Timing
@@ -36,14 +38,14 @@ def contents(root):
     for path in root.rglob("*"):
         status = path.lstat()
         if path.is_symlink():
-            found[path.relative_to(root)] = os.readlink(path)
+            found[path.relative_to(root)] = os.readlink(path), status.st_mtime_ns
         elif not any(parent.is_symlink() for parent in path.parents):
-            data = path.is_file() and (path.read_bytes(), status.st_mtime_ns)
+            data = path.is_file() and (path.read_bytes(), status.st_mtime_ns, status.st_nlink)
             found[path.relative_to(root)] = stat.S_IMODE(status.st_mode), data
     return found
 
 
-def change(root, rng):
+def change(root, rng, is_submitted=False):
     path, other = (root / rng.choice(NAMES) for _ in range(2))
     data = rng.randbytes(rng.choice((0, 9, 40_000)))
 
@@ -58,6 +60,7 @@ def change(root, rng):
         lambda: shutil.rmtree(path),
         lambda: path.rename(other),
         lambda: path.symlink_to(other.name),
+        lambda: path.is_symlink() or is_submitted or os.link(path, other),
         lambda: path.chmod(rng.choice((0o700, 0o755))),
         lambda: os.utime(path, (7, 7)),
     )
@@ -74,7 +77,7 @@ def test_random_changes_are_restored_attempt_after_attempt(store, tmp_path, seed
     rng = random.Random(seed)
     (submitted := tmp_path / "submitted").mkdir()
     for _ in range(20):
-        change(submitted, rng)
+        change(submitted, rng, is_submitted=True)
     last = expected = None
     for attempt in range(4):
         root = shutil.copytree(submitted, tmp_path / str(attempt), symlinks=True)
@@ -87,6 +90,73 @@ def test_random_changes_are_restored_attempt_after_attempt(store, tmp_path, seed
                 change(root, rng)
             last = snapshot_of(folder, last) or last
         expected = contents(root)
+
+
+def restored(folder, tmp_path):
+    folder_at(root := tmp_path / "restored").restore(snapshot_of(folder))
+    return root
+
+
+def test_order_of_ctimes_is_restored_attempt_after_attempt(store, tmp_path):
+    folder = folder_at(root := tmp_path / "0")
+    names = [*map(str, range(12))]
+    random.Random(0).shuffle(names)
+    last = None
+    for attempt in (1, 2):
+        for name in names[6 * attempt - 6 : 6 * attempt]:
+            (root / name).write_text(name)
+            os.utime(root / name, (7, 7))
+            time.sleep(listing.TICK_S)
+        last = snapshot_of(folder, last)
+        folder = folder_at(root := tmp_path / str(attempt))
+        folder.restore(last)
+    ctimes = [(root / name).stat().st_ctime_ns for name in names]
+    assert all(earlier < later for earlier, later in pairwise(ctimes))
+
+
+def test_holes_are_neither_stored_nor_filled(store, tmp_path):
+    folder = folder_at(root := tmp_path / "saved")
+    size, offsets = 200 << 20, (0, 9_000_001, 150 << 20)
+    with (root / "database").open("wb") as file:
+        for offset in offsets:
+            os.pwrite(file.fileno(), b"state", offset)
+        file.truncate(size)
+    (root / "zeros").write_bytes(bytes(100_000))
+    copy = restored(folder, tmp_path)
+    assert store.stored_bytes < 5 * pieces.PIECE_BYTES_MAX
+    for name in ("database", "zeros"):
+        assert (copy / name).read_bytes() == (root / name).read_bytes()
+        assert (copy / name).stat().st_blocks == (root / name).stat().st_blocks
+
+
+def test_hard_links_still_share_their_file(store, tmp_path):
+    folder = folder_at(root := tmp_path / "saved")
+    (root / "last").write_text("model")
+    (root / "copy").write_text("model")
+    os.link(root / "last", root / "best")
+    copy = restored(folder, tmp_path)
+    assert (copy / "best").samefile(copy / "last")
+    assert not (copy / "copy").samefile(copy / "last")
+
+
+def test_half_rewritten_file_points_to_its_previous_version(store, tmp_path, monkeypatch):
+    folder, writers = folder_at(tmp_path), {"log": os.O_WRONLY | os.O_APPEND}
+    monkeypatch.setattr("grid.platform.holding.writers", lambda root: writers)
+
+    def after(**texts):
+        for name, text in texts.items():
+            (tmp_path / name).write_text(text)
+        snapshot = snapshot_of(folder)
+        return snapshot.open_files, snapshot.intact_key
+
+    assert after(model="whole", log="1") == ([], None)
+    writers["model"] = os.O_WRONLY
+    assert after(model="ne", log="12") == (["model"], 1.0)
+    assert after(model="new") == (["model"], 1.0)
+    del writers["model"]
+    assert after() == ([], None)
+    writers["model"] = os.O_WRONLY
+    assert after(model="n", other="another save") == (["model"], None)
 
 
 def test_only_new_bytes_are_stored(store, tmp_path, monkeypatch):

@@ -41,6 +41,7 @@ class Program:
             starts.append(self.start())
             leaves()
             if not self.trial.fail(1.0):
+                self.record.has_given_up = True
                 return starts
 
     @property
@@ -154,6 +155,25 @@ def test_start_from_the_submitted_files_keeps_the_snapshots_that_were_out_of_rea
     program = saved("1", "2")
     Trial(program.record, None)
     assert program.start() == "2"
+
+
+def test_failed_starts_displace_no_snapshot_from_before_them():
+    program = Program()
+    for blobs in ("whole", *(f"torn{n}" for n in range(9))):
+        program.takes(blobs, size=1)
+    for _ in range(5):
+        trial.take_over(program.record)
+        starts = program.fails_until_it_gives_up(lambda: program.takes("torn", 1, size=1))
+        assert "whole" in starts
+
+
+def test_snapshot_that_was_out_of_reach_is_preferred_until_it_is_overtaken():
+    program = saved("1", "2")
+    program.trial, program.ran_s = Trial(program.record, program.record.spare), 0.0
+    program.takes("1 log", is_new=False)
+    assert names(trial.choices(program.record)[0]) == "2"
+    program.takes("3", 60)
+    assert program.start() == "3"
 
 
 def test_full_disk_leaves_the_newest_and_the_spare():

@@ -251,6 +251,7 @@ class _Job:
             patch.object(
                 attempt, "lasting_path", lambda *_: contextlib.nullcontext(str(self._root))
             ),
+            patch.object(os, "getcwd", lambda: str(self._root)),
             patch.multiple(holding, writers=self._writers, mapped=lambda _: [], held=self._held),
             patch.object(requests, "_current", self._leader),
             patch.object(sys.modules["grid.api.session.current"], "_session", self._session),

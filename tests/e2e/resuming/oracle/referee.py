@@ -17,8 +17,8 @@ VERSIONS_MAX = 4
 INTERRUPTED_VERSIONS_MAX = 6
 SLACK_BYTES = 8 << 20
 """A record may need this many times the size of the program's folder, plus the slack."""
-STARTS_PER_TRY_MAX = 12
-"""One try of a job may start each of ten snapshots, and two of them twice."""
+STARTS_PER_TRY_MAX = 24
+"""One try of a job may start each of twice ten snapshots, and its newest files four times."""
 
 
 class Violation(BaseException):
