@@ -46,7 +46,7 @@ def test_reuse_of_a_finished_job_starts_afresh_and_after_continues(grid):
         ("bash", REQUEUE, ("--resumable", "--retries", "1"), 0),
         ("bash", f"{REQUEUE}; ! command -v scontrol", (), 0),
         ("bash", f"trap '{REQUEUE}' USR1; scontrol show job 1", (), 0),
-        ("sh", f"trap '{REQUEUE}' USR1; scontrol show job 1", (), 0),
+        ("sh", f"trap '{REQUEUE}' USR1; scontrol show job 1", (), 1),
         ("sh", f"trap '{REQUEUE}' USR1; false", (), 0),
     ],
 )

@@ -39,6 +39,8 @@ FURTHER_S: Final = 10.0
 """An attempt has got further than those that have failed once it has run for `FURTHER_FACTOR`
 times as long as they did, plus `FURTHER_S`. The time of a start varies a lot.
 """
+OUTLASTED_S: Final = 2.0
+"""An attempt that is interrupted has outlasted the failed ones if it has run this much longer."""
 WORKING_GENERATIONS: Final = 2
 """An attempt that has begun this many generations has probably been at work. A single one may only
 be the files that each start writes.
@@ -62,8 +64,8 @@ def _search_among_older(record: Progress) -> Search | None:
     search, newest = record.search, record.newest
     if search is None or search.return_key is None:
         return None
-    has_outlasted = newest is not None and newest.worked_s > search.last_key + search.failed_after_s
-    return None if has_outlasted else search
+    outlasted_key = search.last_key + search.failed_after_s + OUTLASTED_S
+    return None if newest is not None and newest.worked_s > outlasted_key else search
 
 
 def choices(record: Progress) -> list[Snapshot]:
@@ -100,6 +102,7 @@ class Trial:
         self._origin = origin
         self._has_passed = False
         self._has_alternatives = len(record.snapshots()) > 1
+        self._is_repetition = record.has_fallen_back
         self._follows_own_failure = record.has_given_up
         self.began_s = max((each.worked_s for each in record.snapshots()), default=0.0)
         """The running time from which the keys of this attempt's snapshots count."""
@@ -132,9 +135,8 @@ class Trial:
         elif wanted is None or wanted == origin:
             record.missed = None
         elif _missed(record) is None:
-            # Half of the lead is allowed for, because it may include time that led to no save.
             lead_s = wanted.worked_s - (origin.worked_s if origin else 0.0)
-            record.missed = wanted.worked_s, self.began_s + lead_s / 2
+            record.missed = wanted.worked_s, self.began_s + lead_s
 
     def review(self, ran_s: float) -> None:
         """End the trial if the attempt, which has run for this long, has passed it."""
@@ -164,9 +166,11 @@ class Trial:
             record.has_fallen_back = self._repeat(search, origin, ran_s) or self._go_back(search)
         else:
             search.failed_after_s = max(search.failed_after_s, ran_s)
-            search.tried.append(origin.worked_s)
             retention.drop_after(record, self.began_s, origin)
-            record.has_fallen_back = self._go_back(search)
+            # After an interruption, the first failure is repeated here too.
+            if self._is_repetition:
+                search.tried.append(origin.worked_s)
+            record.has_fallen_back = not self._is_repetition or self._go_back(search)
         return record.has_fallen_back
 
     def _repeat(self, search: Search, origin: Snapshot, ran_s: float) -> bool:

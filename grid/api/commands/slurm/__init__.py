@@ -57,10 +57,10 @@ SCONTROL_FAILED: Final = re.compile(
 )
 """Matches what sh, env, Python or a real Slurm say at a call of scontrol that bash can't note."""
 READ_BYTES_MAX: Final = 64 << 10
-"""Such calls are sought in this much of each output and of each source file."""
+"""Such calls are sought in this much of the end of each output."""
 REQUEUE_HINT: Final = (
-    "the script has called scontrol requeue, which doesn't work on the grid. To run it again from "
-    "the files that it has left, submit it with --resumable --retries N"
+    "the script has called scontrol, which the grid lacks. In place of scontrol requeue, submit it "
+    "with --resumable --retries N, which runs it again from the files that it has left"
 )
 
 
@@ -124,35 +124,16 @@ def execute(
             err.write(os.fsencode(f"grid: {ended.why}\n"))
         has_failed = ended.status and not ended.is_unfinished
         needs_hint = has_failed and not (retries and current().setup.is_resumable)
-        if needs_hint and (os.path.exists(f"{run_folder}/{REQUEUED}") or _requeues(argv, ended)):
+        if needs_hint and (os.path.exists(f"{run_folder}/{REQUEUED}") or _calls_scontrol(ended)):
             # `warn` would queue it only once, and an attempt that is retried loses its notices.
             outside_writes.current.unsent().notices.append(effects.Notice(REQUEUE_HINT))
         return ended
 
 
-def _requeues(argv: list[str], ended: process.Ended) -> bool:
-    """Return True if the output shows that a program other than bash has tried to requeue.
-
-    Their errors don't name the subcommand. The output, the script or a Python file that it names
-    must therefore mention a requeue, and have too few other calls to explain those errors.
-    """
-    output = "".join(
-        os.fsdecode(bytes(memoryview(data)[-READ_BYTES_MAX:])) for data in (ended.out, ended.err)
-    )
-    if not (failures := len(SCONTROL_FAILED.findall(output))):
-        return False
-    # The script comes first, or after its interpreter and that program's option.
-    code = "".join(map(_source, filter(os.path.isfile, argv[:3])))
-    code += "".join(map(_source, re.findall(r"[\w./-]+\.py\b", code)))
-    other_calls = re.findall(r"scontrol[ \"',]+(?!requeue)\w", code)
-    return "requeu" in (code + output).lower() and failures > len(other_calls)
-
-
-def _source(path: str) -> str:
-    """Return the start of a source file without its lines of comments, or "" if it is missing."""
-    with contextlib.suppress(OSError), open(path, errors="replace") as file:
-        return re.sub(r"(?m)^[ \t]*#.*", "", file.read(READ_BYTES_MAX))
-    return ""
+def _calls_scontrol(ended: process.Ended) -> bool:
+    """Return True if a program other than bash has called scontrol, with whichever subcommand."""
+    ends = (bytes(memoryview(data)[-READ_BYTES_MAX:]) for data in (ended.out, ended.err))
+    return any(SCONTROL_FAILED.search(os.fsdecode(end)) for end in ends)
 
 
 def install_tools(folder: str) -> Variables:

@@ -4,12 +4,15 @@ Bounded storage can't protect a save in three cases, which are drawn only on req
 
 - `flaky`: An unrelated failure hits two attempts in a row, or hits a fallback in its first seconds,
   and then clears by itself. That looks exactly like a torn save.
-- `spread`: A save lasts for many snapshots, and has no file open between its parts.
+- `spread`: A save lasts for many snapshots, and has no file open between its parts. Or it
+  overwrites its shards with longer pauses between them than between two saves, so that the quiet
+  moments are the wrong ones.
 - `lenient`: The program accepts a torn save, so nothing tells the grid to fall back.
 """
 
 from __future__ import annotations
 
+import math
 import random
 from typing import NamedTuple
 
@@ -105,7 +108,10 @@ def _style(rng: random.Random, limit: str) -> Style:
         opens_early=rng.random() < 0.6,
         is_lenient=limit == "lenient",
     )
-    return style._replace(parts=14, gap_s=6) if limit == "spread" else style
+    if limit == "spread":
+        return style._replace(parts=14, gap_s=6)
+    steps_min = math.ceil(style.gap_s / step_s) if way == "shards" else 1
+    return style._replace(steps_per_save=max(style.steps_per_save, steps_min))
 
 
 def _fault(rng: random.Random, style: Style, is_short: bool, limit: str) -> Fault:
