@@ -138,6 +138,8 @@ class Progress(msgspec.Struct, array_like=True):
     search: Search | None = None
     has_given_up: bool = False
     """True if the latest attempt has chosen to exit with an error, and so has used up a retry."""
+    unsaved_because: str = ""
+    """The sentences that say why the latest attempt could not save when it was stopped."""
     unsaved_path: str = ""
     """A file outside of the folder to which the program seems to save its state, if any."""
 

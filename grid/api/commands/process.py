@@ -120,7 +120,7 @@ class Attempt(NamedTuple):
     """This is called before the command is told to stop, and again before it is killed."""
     statuses: list[int]
     """This gets the exit status of the command, and of each process that has outlived its parent.
-    A signal gives a negative one.
+    A signal gives a negative one. That of SIGKILL is added if the grace period runs out.
     """
 
 
@@ -439,3 +439,4 @@ def _read(
             captures[stream].add(data)
     if limit.is_reached:
         limit.before_signal()
+        process.statuses.append(-signal.SIGKILL)

@@ -58,4 +58,5 @@ def test_script_that_requeues_itself_and_fails_gets_a_hint(one, shell, body, opt
     script = f'#!/bin/{shell}\n{lines}\n{path}; PATH="$TMPDIR/bin"\n{command}\n'
     done = one("submit", *options, one.script(script, "job.sbatch"))
     assert (done.status == 0) == ("command -v" in body)
+    assert ("counts as finished" in " ".join(done.err.split())) == (done.status == 0)
     assert " ".join(done.err.split()).count(HINT) == hints, done.err

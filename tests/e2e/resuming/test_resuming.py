@@ -158,7 +158,7 @@ def test_retry_gets_the_newest_save_after_failures_that_had_another_cause(grid, 
     story.reaches("2")
     assert desk("pause").status == desk("resume").status == 0
     assert desk("wait", job).status == 1
-    assert "may be torn" in said(desk("logs", job))
+    assert "failed with each of its snapshots" in said(desk("logs", job))
     story.allow("data")
     assert desk("retry", job, *story.options).out.endswith("from 2\n")
 

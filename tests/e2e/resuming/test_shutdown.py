@@ -64,6 +64,7 @@ def test_program_that_ends_at_once_was_interrupted(grid, tmp_path, form, signals
     desk.start()
     assert desk("result", job, "-o", "got").status == 0
     assert training.events.count("start") == 2
+    assert "warning" not in desk("logs", job).err
     assert (desk.folder / "got/model").read_text() == "whole"
 
 

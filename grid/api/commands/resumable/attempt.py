@@ -26,11 +26,17 @@ from grid.api.commands.resumable import start
 from grid.api.commands.resumable.place import lasting_path
 from grid.api.folders import changes, folder
 from grid.api.session.current import current
+from grid.api.session.session import Session
 from grid.ipc import wire
 from grid.platform import open_filter
 
 BLAMELESS_STATUSES: Final = process.TIMED_OUT, process.SIGILL_STATUS, 128 + signal.SIGKILL
 """These failures come from the clock, the processor or another process. No save is to blame."""
+ALL_HAVE_FAILED: Final = (
+    b"grid: the program has failed with each of its snapshots. If the error above has another "
+    b"cause, remove that, and a retry starts from the newest one. If it has never completed a "
+    b"save, submit it again without --reuse\n"
+)
 
 
 def execute(
@@ -66,11 +72,15 @@ def execute(
             thread.join()
         was_disturbed = open_filter.end_tolerance(excuses=bool(ended.status))
         record = saver.record
+        if ended.is_unfinished or ended.status == process.TIMED_OUT:
+            record.unsaved_because = _why_unsaved(session, attempt.statuses)
         if ended.status:
             was_killed = all(status < 0 for status in attempt.statuses)
             saver.take_last_snapshot(was_killed=was_killed, was_disturbed=was_disturbed)
             if not (ended.is_unfinished or ended.status in BLAMELESS_STATUSES or saver.fail()):
                 record.has_given_up = not ended.why
+                if record.search is not None and record.search.is_exhausted:
+                    streams[1].write(ALL_HAVE_FAILED)
         record.has_succeeded = not ended.status
         saver.finish()
     if record.has_fallen_back:
@@ -79,3 +89,20 @@ def execute(
         os._exit(0)
     out, err = map(changes.read, saver.output_paths)
     return ended._replace(out=out, err=err)
+
+
+def _why_unsaved(session: Session, statuses: list[int]) -> str:
+    """Return `Progress.unsaved_because` for a program that has been stopped."""
+    machine = session.setup.name
+    if -signal.SIGHUP in statuses:
+        return (
+            f"At the shutdown of {machine}, SIGHUP left it no time to save. To avoid that, run "
+            "that machine's peer with grid join --service"
+        )
+    if -signal.SIGKILL not in statuses:
+        return ""
+    grace_s = (session.stop_order or session.setup).grace_s
+    return (
+        f"It was killed {grace_s:.0f} s after SIGTERM. If it needs longer to save, submit it "
+        f"with --grace, and for pauses also type on {machine}: grid set --grace 10m"
+    )

@@ -64,6 +64,9 @@ def begin(root: str, command: list[str]) -> tuple[Saver, int, bytes]:
         sentences.append("Its folder has the files that it has left")
     if edited := saver.resume_from(snapshot):
         sentences.append(f"It starts with your edited {_names(edited, root)}")
+    if record.unsaved_because:
+        sentences.append(record.unsaved_because)
+        record.unsaved_because = ""
     if is_from_earlier_job and (record.out or record.err):
         sentences.append("This log also has the earlier job's output")
     line = ". ".join(sentences) + "\n"

@@ -58,6 +58,10 @@ SCONTROL_FAILED: Final = re.compile(
 """Matches what sh, env, Python or a real Slurm say at a call of scontrol that bash can't note."""
 READ_BYTES_MAX: Final = 64 << 10
 """Such calls are sought in this much of the end of each output."""
+NOT_REQUEUED: Final = (
+    "warning: scontrol requeue has no effect on the grid, and the script has exited with 0, so it "
+    "counts as finished. If it has work left, have it exit with an error"
+)
 REQUEUE_HINT: Final = (
     "the script has called scontrol, which the grid lacks. In place of scontrol requeue, submit it "
     "with --resumable --retries N, which runs it again from the files that it has left"
@@ -124,7 +128,10 @@ def execute(
             err.write(os.fsencode(f"grid: {ended.why}\n"))
         has_failed = ended.status and not ended.is_unfinished
         needs_hint = has_failed and not (retries and current().setup.is_resumable)
-        if needs_hint and (os.path.exists(f"{run_folder}/{REQUEUED}") or _calls_scontrol(ended)):
+        has_requeued = os.path.exists(f"{run_folder}/{REQUEUED}")
+        if has_requeued and not ended.status:
+            outside_writes.current.warn(NOT_REQUEUED)
+        elif needs_hint and (has_requeued or _calls_scontrol(ended)):
             # `warn` would queue it only once, and an attempt that is retried loses its notices.
             outside_writes.current.unsent().notices.append(effects.Notice(REQUEUE_HINT))
         return ended

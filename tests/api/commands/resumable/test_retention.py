@@ -1,8 +1,11 @@
 """The record of a resumable program keeps its last complete save, and a search finds it."""
 
-from grid.api.commands.resumable import retention, trial
+import signal
+from types import SimpleNamespace
+
+from grid.api.commands.resumable import attempt, retention, trial
 from grid.api.commands.resumable.trial import Trial
-from grid.ipc import progress
+from grid.ipc import progress, wire
 from grid.ipc.progress import Progress, Snapshot
 
 GB = 1 << 30
@@ -180,3 +183,12 @@ def test_full_disk_leaves_the_newest_and_the_spare():
     program = saved("1", "2", "3")
     retention.make_room(program.record)
     assert program.kept == ["3", "2"]
+
+
+def test_line_says_why_the_program_could_not_save():
+    session = SimpleNamespace(
+        setup=SimpleNamespace(name="desk"), stop_order=wire.Stop(keeps_output=False)
+    )
+    assert attempt._why_unsaved(session, [-signal.SIGTERM, 0]) == ""
+    assert "on desk: grid set --grace" in attempt._why_unsaved(session, [-signal.SIGKILL])
+    assert "grid join --service" in attempt._why_unsaved(session, [-signal.SIGHUP])
