@@ -5,8 +5,8 @@ Bounded storage can't protect a save in three cases, which are drawn only on req
 - `flaky`: An unrelated failure hits two attempts in a row, or hits a fallback in its first seconds,
   and then clears by itself. That looks exactly like a torn save.
 - `spread`: A save lasts for many snapshots, and has no file open between its parts. Or it
-  overwrites its shards with longer pauses between them than between two saves, so that the quiet
-  moments are the wrong ones.
+  overwrites its shards with pauses that are as long as those between two saves, so that nothing
+  marks the moments at which it is complete.
 - `lenient`: The program accepts a torn save, so nothing tells the grid to fall back.
 """
 
@@ -110,7 +110,7 @@ def _style(rng: random.Random, limit: str) -> Style:
     )
     if limit == "spread":
         return style._replace(parts=14, gap_s=6)
-    steps_min = math.ceil(style.gap_s / step_s) if way == "shards" else 1
+    steps_min = math.floor(style.gap_s / step_s) + 1 if way == "shards" else 1
     return style._replace(steps_per_save=max(style.steps_per_save, steps_min))
 
 
