@@ -127,7 +127,10 @@ class Functions:
         is_direct = _is_direct_call()
         standard_pool = getattr(function, "standard_pool", None) if is_fixed else None
         used_ids = uses.module_ids if uses.is_complete and not is_fixed else None
-        states = _capture_states(function, given, used_ids)
+        name = function_name(function)
+        # The peer expects functions with the same code to take about equally long.
+        code_hash = hash((name, *uses.codes))
+        states, extra_states = _capture_states(function, given, used_ids, code_hash)
         # This is true if the script assigns an attribute of something that it imports: `a.b = 1`.
         if PROCESS.assigns_imported:
             attributes.warn_about_unsent(uses.codes)
@@ -149,7 +152,6 @@ class Functions:
         if standard_pool is not None:
             standard_pool.check()
         refs: BlobNames = ()
-        name = function_name(function)
         # 2. In a job with a log, list the files that the script has written. After a restart, a
         # result then stays valid if only files differ that its task never used (see `identity.py`).
         # `file_state` tells workers (the function's hash without files, the files, the names of log
@@ -159,9 +161,11 @@ class Functions:
         if self.identities is not None:
             file_state, key_tail = self.identities.describe(name, pickled, states, uses)
         if file_state is not None:
-            # `unwrap` gives (states, function). Wrap the function again with one more state. We
+            extra_states[file_use.STATE] = file_state
+        if extra_states:
+            # `unwrap` gives (states, function). Wrap the function again with the further states. We
             # send this `data`, but compute hashes from `pickled`.
-            data = wrap(bytes(unwrap(pickled)[1]), {**states, file_use.STATE: file_state})
+            data = wrap(bytes(unwrap(pickled)[1]), states | extra_states)
         # 3. Send the function, or a blob's name if it is large, unless the peer has it already.
         size = len(data)
         for feature in process_state.features(states):
@@ -188,8 +192,6 @@ class Functions:
             if lease is None:
                 lease = Lease(self._free.pop() if self._free else next(self._count), self._free)
                 identity = process_state.identify(pickled, states)
-                # The peer expects functions with the same code to take about equally long.
-                code_hash = hash((name, *uses.codes))
                 self._send(wire.Define(lease.number, name, identity, code_hash), data)
             self._sent[data] = lease
             if len(self._sent) > FUNCTIONS_MAX:
@@ -230,16 +232,17 @@ class Fixed(functools.partial[Any]):
 
 
 def _capture_states(
-    function: Function, given: Iterables, used_ids: set[int] | None
-) -> dict[str, Any]:
-    """Return the state of this process that a function is sent with.
+    function: Function, given: Iterables, used_ids: set[int] | None, code_hash: int
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the state of this process that a function is sent with, and the further entries that
+    are no part of its identity.
 
     `given` has the iterables of its arguments, and `used_ids` is for `script_aliases.find`.
     """
     if not MODULES.is_in_use():
-        return {**process_state.capture()}
+        return {**process_state.capture()}, {}
     # These modules take some milliseconds to import, and most scripts have no modules of their own.
-    from grid.api.settings import captured_objects, script_aliases
+    from grid.api.settings import captured_objects, import_differences, script_aliases
     from grid.api.settings.reach import Reach, check_large_values
 
     function_reach = Reach([function])
@@ -255,7 +258,8 @@ def _capture_states(
         states[captured_objects.LINKED] = linked
     captured_objects.warn_about_copies(function_reach, arguments_reach)
     MODULES.imported.unsent.report(is_quick=False)
-    return states
+    summary = import_differences.summarize(code_hash, function_reach, arguments_reach)
+    return states, {import_differences.SUMMARY: summary} if summary else {}
 
 
 def _is_direct_call() -> bool:

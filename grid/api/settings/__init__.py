@@ -28,9 +28,11 @@ These files find the changes for `modules.py`:
 - `imported_modules.py` keeps the snapshots of all modules.
 - `module_snapshot.py` compares a module with its state after the import.
 - `watched_values.py` detects changes within one value, and `reach.py` says which a call can use.
-- `object_graph.py` records a value's objects. It reads them with `contents.py` or `checksums.py`.
+- `object_graph.py` records a value's objects. It reads them with `contents.py` or `checksums.py`,
+  and checks many at once with `batches.py`.
 - `module_history.py` records which changes had been made before each import.
 - `unsent_changes.py` warns about changes to closures and other state that tasks don't get.
+- `import_differences.py` warns about values that each import draws, and about outdated caches.
 
 These files send them. Start with `updates.py`:
 
@@ -38,6 +40,7 @@ These files send them. Start with `updates.py`:
 - `updates.py` turns the changes into diffs and copies, which `diffs.py` pickles.
 - `addresses.py` gives each of a module's objects a name that is the same in every process.
 - `change_groups.py` finds the changes that must be pickled together.
+- `hashed_keys.py` finds the changes that may alter a key's hash.
 - `past_views.py` describes the modules as they were at the time of each import.
 - `update_format.py` defines what is sent, and `legacy_history.py` converts that for 0.12.0.
 

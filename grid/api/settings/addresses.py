@@ -46,6 +46,8 @@ PATHS_MAX: Final = 20_000
 """A value with more objects is *bulk*. Finding each one's path would take over half a second."""
 COMPARED_BYTES_MAX: Final = 4 << 20
 """`constants_in` leaves out larger values, whose signatures would take each worker a second."""
+DRAWN_PARTS_MAX: Final = 1_000
+"""`imported_hashes` reads this many objects of a value, and this many parts of each."""
 _PRINTABLE: Final = frozenset({"datetime", "decimal", "fractions", "re", "uuid"})
 """The modules whose constants are described by their `repr`."""
 
@@ -265,6 +267,48 @@ def agrees(value: WatchedValue, signature: int | None) -> bool:
 
 def hash_of_constant(constant: Any) -> int:
     return _hash(_describe(constant))
+
+
+def _drawn_part(part: Any) -> Any:
+    """Return a stand-in for a part of a value, which shows whether an import has drawn it.
+
+    Of the libraries' objects, only arrays and tables count. The pickles of others vary by process
+    for no reason that a program could see, or because they are random generators.
+    """
+    if type(part) is not Node:
+        return _describe(part)
+    if part.role is OPAQUE:
+        is_data = contents.is_buffer(part.get()) or part.kind.__module__.startswith("pandas")
+        return part.checksum.crc if is_data else 0
+    if len(part.contents) <= DRAWN_PARTS_MAX:
+        return _own_summary(part)
+    first = part.contents[:DRAWN_PARTS_MAX] if part.kind in (list, tuple) else ()
+    return len(part.contents), tuple(map(_describe, first))
+
+
+def _imported_hash(value: WatchedValue) -> int:
+    nodes = value.baseline.nodes
+    # The first node stands for the variable, and the second is its object.
+    nodes = nodes if len(nodes) <= DRAWN_PARTS_MAX else nodes[:2]
+    total = 0
+    for node in nodes:
+        if len(node.contents) <= DRAWN_PARTS_MAX:
+            total += _combine(node, _drawn_part)
+        elif node.kind in (list, tuple):
+            total += _hash(*map(_drawn_part, node.contents[:DRAWN_PARTS_MAX]))
+    return total % (1 << 64)
+
+
+def imported_hashes(snapshots: dict[str, Snapshot], targets: Iterable[Target]) -> dict[Target, int]:
+    """Return a hash of what the import gave each variable. Of a large value, it covers a sample."""
+    hashes = {}
+    for owner, name in targets:
+        snapshot = snapshots.get(owner)
+        if snapshot is not None and name in snapshot.watched:
+            hashes[owner, name] = _imported_hash(snapshot.watched[name])
+        elif snapshot is not None and ROLES[type(snapshot.original(name))] is not DEFINITION:
+            hashes[owner, name] = hash_of_constant(snapshot.original(name))
+    return hashes
 
 
 def constants_in(

@@ -24,7 +24,7 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from grid.api.cache_names import is_cache_name
-from grid.api.settings import addresses, contents, copies, diffs
+from grid.api.settings import addresses, contents, copies, diffs, hashed_keys
 from grid.api.settings.addresses import Address
 from grid.api.settings.advice import use_setup
 from grid.api.settings.change_groups import value_named
@@ -71,9 +71,8 @@ class _Edit:
         self._write(state)
 
     def revert(self) -> None:
-        if self.is_active:
-            self.is_active = False
-            self._write(self.old)
+        self.is_active = False
+        self._write(self.old)
 
 
 class _Source:
@@ -135,6 +134,7 @@ class AppliedChanges:
         self._lacking: dict[str, list[_Source]] = {}
         """The sources whose copies stand in for the objects of each module that is not imported."""
         self._edits: list[_Edit] = []
+        self._changes_keys = False
         self._copies_alive: list[Any] = []
         """The copies whose contents originals have taken. A finalizer could close those."""
         self._reset: dict[WatchedValue, None] = {}
@@ -258,7 +258,7 @@ class AppliedChanges:
     def _discard(self, sources: list[_Source]) -> None:
         """Undo and forget the edits of these sources."""
         for edit in reversed(self._edits):
-            if edit.source in sources:
+            if edit.source in sources and edit.is_active:
                 edit.revert()
         self._edits = [edit for edit in self._edits if edit.source not in sources]
 
@@ -342,7 +342,10 @@ class AppliedChanges:
     def _apply_diff(self, source: _Source) -> None:
         self._import_needed(source)
         data = source.diff.data or b""
-        self._bind(source, diffs.load_diff(data, self._original_at, partial(self._edit, source)))
+        edit = partial(self._edit, source)
+        self._bind(
+            source, diffs.load_diff(data, self._original_at, edit, self._copies_alive.append)
+        )
 
     def _apply_copy(self, source: _Source) -> None:
         update = source.update
@@ -415,6 +418,7 @@ class AppliedChanges:
             raise TypeError(
                 f"the {type(state).__name__} in {label_of(address[0])} has another form"
             )
+        self._changes_keys |= hashed_keys.is_in_key(node)
         new = state if kept is None else contents.read_keeping(state, old, kept)
         self._add_edit(_Edit(source, address[0], original, contents, old, new))
         if kept is not None:
@@ -545,13 +549,21 @@ class AppliedChanges:
 
     def _switch(self, entry: Import | None, view: View | None, saved: dict[_Edit, Any]) -> None:
         """Apply only the edits of a view, or of the present for None. Some have `saved` states."""
-        for edit in reversed(self._edits):
-            edit.revert()
+        self._revert()
         self._import, self._view = entry, view
         self._shown = set(view.shown if view else ())
-        for edit in self._edits:
+        for edit in self._twice_for_keys(self._edits):
             if self._is_shown(edit.source, edit):
                 edit.apply(saved.get(edit, edit.new))
+
+    def _twice_for_keys(self, edits: list[_Edit]) -> list[_Edit]:
+        """Return the edits, twice in a row if the first round may change hashes."""
+        return edits + edits if self._changes_keys else edits
+
+    def _revert(self) -> None:
+        active = [edit for edit in reversed(self._edits) if edit.is_active]
+        for edit in self._twice_for_keys(active):
+            edit.revert()
 
     def _check_constants(self, module: str) -> None:
         """Warn if a doubtful view has given a module other values than it has in the caller."""
@@ -610,8 +622,7 @@ class AppliedChanges:
 
     def undo(self) -> None:
         """Restore the names and the originals."""
-        for edit in reversed(self._edits):
-            edit.revert()
+        self._revert()
         self._edits = []
         self._undo_tasks(self._reset)
 

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeAlias
 
 from grid.api.call_types import Function
 from grid.api.errors import warn
-from grid.api.settings import addresses, contents, diffs
+from grid.api.settings import addresses, diffs, hashed_keys
 from grid.api.settings.addresses import Address
 from grid.api.settings.change_groups import value_at
 from grid.api.settings.diffs import Writer
@@ -135,14 +135,8 @@ def _is_compared_by_identity(kind: Any) -> bool:
 
 def _keys_in(value: WatchedValue) -> set[int]:
     """Return the ids of the objects in a value's keys and in the members of its sets."""
-    pending: list[Any] = []
-    for graph in value.graphs():
-        for node in graph.nodes:
-            base = contents.native_base(node.kind)
-            if node.has_nodes and base in contents.MAPPINGS and node.role is PLAIN:
-                pending += contents.split(node.kind, node.contents).items[::2]
-            elif node.has_nodes and base in (set, frozenset):
-                pending += node.contents
+    nodes = [node for graph in value.graphs() for node in graph.nodes]
+    pending: list[Any] = [key for node in nodes for key in hashed_keys.keys_of(node)]
     keys = set()
     for key in pending:
         if type(key) is Node and issubclass(key.kind, tuple):

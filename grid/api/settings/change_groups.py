@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Container, Hashable, Iterator
 from typing import Final, NamedTuple
 
-from grid.api.settings import contents
+from grid.api.settings import contents, hashed_keys
 from grid.api.settings.module_snapshot import NOT_REBOUND, Change, Changes, Snapshot, graphs_of
 from grid.api.settings.object_graph import DEFINITION, GONE, OPAQUE, PLAIN, original
 from grid.api.settings.watched_values import QUICK_BYTES_MAX, Target, WatchedValue, module_of
@@ -24,6 +24,8 @@ _HIDDEN_OBJECTS: Final = "hidden objects"
 """This stands for the insides of all objects that we can't look into. Any two of those may share
 parts, as a model and its optimizer do.
 """
+_KEYS: Final = "keys"
+"""This joins the changes to keys with the tables that may hold them (see `hashed_keys.py`)."""
 
 
 class Group(NamedTuple):
@@ -140,6 +142,10 @@ def by_new_objects(changes: Changes) -> list[Changes]:
                 partition.join(id(part), target)
         if any(node.role is OPAQUE for node in nodes):
             partition.join(_HIDDEN_OBJECTS, target)
+        borrowed = [node for graph in graphs_of(change) for node in graph.borrowed]
+        changed = change.version.changed if change.version else []
+        if any(map(hashed_keys.is_in_key, changed + borrowed)):
+            partition.join(_KEYS, target)
     groups: dict[Hashable, Changes] = {}
     for target, change in changes.items():
         groups.setdefault(partition.find(target), {})[target] = change

@@ -12,6 +12,7 @@ from __future__ import annotations
 import copyreg
 import pickle
 import types
+import weakref
 import zlib
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
@@ -23,6 +24,7 @@ VALUE_BYTES_MAX: Final = 256 << 20
 check of a large model could exhaust the memory.
 """
 _DEFINITIONS: Final = (type, types.FunctionType, types.ModuleType)
+_WEAK_MAPPINGS: Final = weakref.WeakKeyDictionary, weakref.WeakValueDictionary
 
 
 class Checksum(NamedTuple):
@@ -103,6 +105,13 @@ class _Pickler(pickle.Pickler):
         # pandas pickles a column of dates or categories with a cache, which reading it fills.
         if str(kind.__module__).startswith("pandas") and hasattr(kind, "_ndarray"):
             return id, (part._ndarray, part.dtype)
+        # A weak reference can't be pickled, but a container of them is sent with its contents.
+        if issubclass(kind, _WEAK_MAPPINGS):
+            return id, (), contents.read(dict(part.items()))
+        if issubclass(kind, weakref.WeakSet):
+            return id, (), tuple(part)
+        if issubclass(kind, weakref.ref):
+            return id, (), (part(),)
         # Pickle would call `items` or `__iter__`, which may load data on demand.
         if contents.is_plain_class(kind) and not contents.has_own_pickling(kind):
             return id, (), contents.read(part)

@@ -219,7 +219,9 @@ def write(value: Any, contents: Contents) -> None:
 def _write_mapping(base: Any, mapping: Any, items: Contents) -> None:
     # A task may be iterating over the mapping, so its keys are left alone if they are right.
     keys = items[::2]
-    if base.__len__(mapping) != len(keys) or not all(map(is_, base.keys(mapping), keys)):
+    are_same = base.__len__(mapping) == len(keys) and all(map(is_, base.keys(mapping), keys))
+    # A key whose hash has changed is filed in the wrong place (see `hashed_keys.py`).
+    if not (are_same and all(base.__contains__(mapping, key) for key in keys)):
         base.clear(mapping)
     for key, item in pairs(items):
         base.__setitem__(mapping, key, item)

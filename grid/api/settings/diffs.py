@@ -27,7 +27,7 @@ from grid.api.pickling.cloudpickle_private import (
 )
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
-from grid.api.settings import contents
+from grid.api.settings import contents, hashed_keys
 from grid.api.settings.addresses import Address, is_bulk
 from grid.api.settings.contents import Contents, Kept
 from grid.api.settings.module_snapshot import Snapshot
@@ -229,16 +229,27 @@ def load_diff(
     data: bytes,
     resolve: Callable[[Address], Any],
     edit: Callable[[Address, Any, Kept | None], None],
+    keep: Callable[[object], None] = lambda objects: None,
 ) -> Values:
     """Load a diff, and return the new values of names.
 
     `resolve` returns the original at an address. `edit` is called with an address, and either with
-    the new contents and None, or with a copy of the object and its kept attributes.
+    the new contents and None, or with a copy of the object and its kept attributes. `keep` gets
+    all new objects, of which a weak container may be the only holder.
     """
+    edited: list[Address] = []
 
     class Unpickler(pickle.Unpickler):
         def persistent_load(self, persistent_id: Any) -> Any:
-            return resolve(persistent_id) if len(persistent_id) == 2 else edit(*persistent_id)
+            if len(persistent_id) == 2:
+                return resolve(persistent_id)
+            edited.append(persistent_id[0])
+            return edit(*persistent_id)
 
-    values: Values = Unpickler(io.BytesIO(data)).load()[0]
+    unpickler = Unpickler(io.BytesIO(data))
+    values: Values = unpickler.load()[0]
+    if any(hashed_keys.is_in_key(ORIGINALS[id(resolve(address))]) for address in edited):
+        unpickler = Unpickler(io.BytesIO(data))
+        values = unpickler.load()[0]
+    keep(unpickler)
     return values

@@ -65,6 +65,8 @@ class ImportedModules:
         """
         self.large: list[WatchedValue] = []
         """The large values at the last `survey`, which doesn't read them."""
+        self.changes: Changes = {}
+        """The result of the last `survey`."""
         self.unsent = UnsentChanges()
         """Warns about the changes that `capture` can't send, such as those to closures."""
         self.log = ImportLog(self.unsent)
@@ -199,7 +201,7 @@ class ImportedModules:
                 value.refresh()
             else:
                 add_large(value)
-        self.large = large
+        self.large, self.changes = large, changes
         return changes
 
     def assigned(self) -> list[AssignedValue]:

@@ -64,6 +64,8 @@ class Modules:
     def __init__(self) -> None:
         self.on_own_import: Any = None
         """An optional callback, which is called once one of the job's own modules is ready."""
+        self.on_recorded: Callable[[], None] = lambda: None
+        """A callback for the moment when new modules have got the caller's changes."""
         self.warn: Callable[[str], None] = lambda text: None
         """A callback by which a worker has the script print a warning."""
         self.overwritten: Counter[Target] = Counter()
@@ -144,6 +146,7 @@ class Modules:
             if package in sys.modules and sys.modules.get(module.__name__) is module:
                 vars(sys.modules[package]).setdefault(child, module)
             self.applied.add([each.__name__ for each in modules])
+        self.on_recorded()
         if self.on_own_import is not None:
             self.on_own_import()
 

@@ -21,15 +21,17 @@ This file is loaded during the import of the user's modules, so its own imports 
 from __future__ import annotations
 
 import gc
+import sys
 import types
 from _weakref import ref
 from collections.abc import Iterable
+from itertools import filterfalse
 from operator import is_
 from typing import Any, Final
 
 from grid.api.call_types import SCALARS
 from grid.api.pickling.module_origin import is_library_function, is_user_code
-from grid.api.settings import checksums, contents
+from grid.api.settings import batches, checksums, contents
 from grid.api.settings.checksums import Checksum
 from grid.api.settings.contents import Contents
 
@@ -49,18 +51,33 @@ GONE: Final = object()
 _REFERENCE_BYTES: Final = 8
 _OBJECT_BYTES: Final = 32
 """The sizes that a reference and an object count for, which are roughly those in a pickle."""
-_CONSTANTS_OF: Final = frozenset(
-    {"datetime", "decimal", "fractions", "functools", "logging", "pathlib", "re", "typing", "uuid"}
-    | {"__future__", "_abc", "pathlib._local"}
-)
-"""The modules whose objects are immutable or are pickled by name. `logging.LoggerAdapter` is the
-exception.
+BATCH_NODES_MIN: Final = 8
+BATCH_NODES: Final = 256
+"""A change to one object has this many checked one by one (see `batches.py`)."""
+_CONSTANT_NAMES: Final = """
+    datetime.date datetime.datetime datetime.time datetime.timedelta datetime.timezone
+    decimal.Decimal fractions.Fraction re.Pattern uuid.UUID __future__._Feature _abc._abc_data
+    pathlib.PosixPath pathlib.PurePosixPath pathlib.PureWindowsPath
+    functools._lru_cache_wrapper functools.cached_property
+    typing.NewType typing.ParamSpec typing.TypeAliasType typing.TypeVar typing.TypeVarTuple
+""".split()  # noqa: SIM905
+"""The classes whose instances are immutable, or are described by their code. A subclass may add
+state, and so may any other class of the same module.
+"""
+_CONSTANT_BASES: Final = {"enum.Enum", "logging.Logger", "logging.Handler", "typing._Final"}
+"""An enum's member is pickled by its name, and `unsent_changes.py` watches its attributes.
+`loggers.py` sends the state of loggers and handlers. The last is the base of `List[int]` and such.
 """
 _CONSTANT_CLASSES: Final = (
     *(types.ModuleType, types.BuiltinFunctionType, property, classmethod, staticmethod),
     *(types.MemberDescriptorType, types.GetSetDescriptorType, types.GenericAlias, types.UnionType),
 )
 _STANDARD_HOLDERS: Final = frozenset({"builtins", "collections", "types"})
+
+
+def _name_of(kind: Any) -> str:
+    """Return the public name of a class, which may be defined in a submodule of its package."""
+    return f"{str(kind.__module__).partition('.')[0]}.{kind.__name__}"
 
 
 def _find_role(kind: Any) -> str:
@@ -70,9 +87,9 @@ def _find_role(kind: Any) -> str:
     if (
         kind in SCALARS
         or issubclass(kind, _CONSTANT_CLASSES)
-        or (module in _CONSTANTS_OF and kind.__name__ != "LoggerAdapter")
+        or (_name_of(kind) in _CONSTANT_NAMES and not is_user_code(module))
         or kind is getattr(types, "LazyImportType", None)
-        or any(base.__module__ == "enum" for base in kind.__mro__)
+        or any(f"{base.__module__}.{base.__name__}" in _CONSTANT_BASES for base in kind.__mro__)
     ):
         return CONSTANT
     if kind is types.MethodType or contents.native_base(kind) in (tuple, frozenset):
@@ -196,12 +213,14 @@ class Graph:
     With `enters_functions`, the search includes what a local function or a lambda has captured.
     """
 
-    __slots__ = ("_enters_functions", "borrowed", "code", "nodes", "size", "watched")
+    __slots__ = ("_batches", "_enters_functions", "borrowed", "code", "nodes", "size", "watched")
 
     def __init__(
         self, objects: Iterable[Any], variable: Any = None, enters_functions: bool = False
     ) -> None:
         self._enters_functions = enters_functions
+        self._batches: dict[int, tuple[batches.Batch, list[Node], list[Node]]] | None = None
+        """By position in `watched`: a batch, its changed nodes, and those that it can't hold."""
         self.borrowed: dict[Node, None] = {}
         """The originals at which the search has stopped."""
         self.watched: list[Node] = []
@@ -267,7 +286,8 @@ class Graph:
         if node.kind is types.MethodType:
             return (part.__self__,)
         if node.role is IMMUTABLE:
-            return tuple(contents.native_base(node.kind).__iter__(part))
+            attributes = [contents.attributes_of(part)] if node.kind.__dictoffset__ else []
+            return *contents.native_base(node.kind).__iter__(part), *attributes
         is_container = issubclass(node.kind, (dict, list, set))
         node.may_skip_parts = not is_variable or is_container or is_user_code(node.kind.__module__)
         node.checksum, children = checksum_of(part, node.may_skip_parts)
@@ -278,7 +298,33 @@ class Graph:
 
     def is_current(self) -> bool:
         """Return True if none of the objects has changed."""
-        return all(map(Node.is_current, self.watched))
+        return not self.changed()
+
+    def changed(self) -> list[Node]:
+        """Return the nodes whose objects have changed."""
+        # Batches pay off only if there are many objects, and they are checked repeatedly.
+        if self._batches is None or len(self.watched) < BATCH_NODES_MIN:
+            self._batches = {}
+            return list(filterfalse(Node.is_current, self.watched))
+        found: list[Node] = []
+        for start in range(0, len(self.watched), BATCH_NODES):
+            if start not in self._batches or not self._batches[start][0].is_current():
+                self._batches[start] = _batch_of(self.watched[start : start + BATCH_NODES])
+            _, changed, others = self._batches[start]
+            found += *changed, *filterfalse(Node.is_current, others)
+        return found
+
+
+def _batch_of(nodes: list[Node]) -> tuple[batches.Batch, list[Node], list[Node]]:
+    held = {
+        node: part
+        for node in nodes
+        if node.role is PLAIN and type(part := node.get()) is node.kind
+        if batches.can_hold(node.kind)
+    }
+    batch = batches.Batch(list(held.values()))
+    others = [node for node in nodes if node not in held]
+    return batch, list(filterfalse(Node.is_current, held)), others
 
 
 def _captured_by(definition: Any) -> Contents:
@@ -296,7 +342,8 @@ def needs_node(part: Any) -> bool:
     kind = type(part)
     if kind is tuple:
         return not SCALARS.issuperset(map(type, part))
-    # Such a dictionary holds the globals of a module.
-    if kind is dict:
-        return "__builtins__" not in part
+    # The globals of a module are no value, unlike a dictionary that `eval` has used as such.
+    if kind is dict and type(name := part.get("__name__")) is str:
+        module = sys.modules.get(name)
+        return module is None or contents.attributes_of(module) is not part
     return kind is not types.MethodType or not is_library_function(part)

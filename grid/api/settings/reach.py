@@ -15,17 +15,20 @@ from __future__ import annotations
 import dis
 import functools
 import gc
+import os
 import sys
 import types
 from collections.abc import Iterable
+from importlib.machinery import PathFinder
 from typing import Any, Final
 
 from grid.api.call_types import SCALARS
 from grid.api.pickling.main_module import LOOKUPS, SUBCLASSES, nested
 from grid.api.pickling.module_origin import is_user_code
+from grid.api.pickling.reducers import CACHE
 from grid.api.settings.modules import MODULES
 from grid.api.settings.object_graph import original
-from grid.api.settings.watched_values import WatchedValue
+from grid.api.settings.watched_values import Target, WatchedValue
 
 OBJECTS_MAX: Final = 5_000
 """A search that meets more objects ends, and the call then counts as reaching everything."""
@@ -34,7 +37,10 @@ CODES_MAX: Final = 1_024
 _GETTERS: Final = "getattr", "attrgetter", "methodcaller", "getmembers", "__dict__"
 _ANY_ATTRIBUTE: Final = LOOKUPS.union(_GETTERS)
 """Code with one of these names can use any global of the modules that it has."""
-_ANY_MODULE: Final = frozenset({"import_module", "__import__", "modules", "pickle", SUBCLASSES})
+_ANY_MODULE: Final = frozenset(
+    {"import_module", "__import__", "modules", "pickle", "eval", "exec", SUBCLASSES}
+    | {"resolve_name", "locate", "run_module", "run_path", "_getframe", "currentframe"}
+)
 """Code with one of these names can use any module."""
 _ATTRIBUTE_OPERATIONS: Final = "LOAD_ATTR", "LOAD_METHOD", "IMPORT_FROM"
 _IMPORT_NAME: Final = dis.opmap["IMPORT_NAME"]
@@ -65,6 +71,11 @@ class Reach:
         """True if it uses an installed package, and so may reach more than was found."""
         self._assigned = {id(value.root): value for value in MODULES.imported.assigned()}
         """The values that were assigned to the modules' names after their imports, by id."""
+        self.caches: list[Any] = []
+        """The modules' functions with `functools.cache`. Call `variables` first."""
+        self._globals: list[Target] = []
+        """The names in the code of the modules' functions, each with its module."""
+        self._classes: list[str] = []
         self._names = {"__getattr__"}
         self._namespaces: dict[int, dict[str, Any]] = {}
         """The globals of the job's modules that the code can refer to."""
@@ -101,6 +112,18 @@ class Reach:
             if not pending:
                 break
         return self._values
+
+    def variables(self) -> list[Target]:
+        """Return the variables of modules and classes that the code names, or that it reaches."""
+        reached = [value.target for value in self.values]
+        owners = [*self._classes, *(each.get("__name__") for each in self._namespaces.values())]
+        named = [(owner, name) for owner in owners for name in sorted(self._names)]
+        return [
+            (owner, name)
+            for owner, name in dict.fromkeys([*self._globals, *named, *reached])
+            if owner in MODULES.snapshots and name[:2] != "__"
+            if name in vars(MODULES.snapshots[owner].holder)
+        ]
 
     def includes(self, value: WatchedValue) -> bool:
         """Return True if the call can reach a value."""
@@ -140,6 +163,8 @@ class Reach:
             self.is_unbounded = True
             return []
         self._note_module(module)
+        if type(part) is CACHE and getattr(part, "__module__", "") in MODULES.snapshots:
+            self.caches.append(part)
         return gc.get_referents(part)
 
     def _value_of(self, part: Any) -> WatchedValue | None:
@@ -173,8 +198,10 @@ class Reach:
             self._in_modules.append(part)
             return [*(part.__closure__ or ())] if is_function else []
         if not is_function:
+            self._classes.append(f"{module}:{part.__qualname__}")
             return [*vars(part).values(), *part.__bases__, type(part)]
         names = self._add_names(part.__code__, is_script=module == "__main__")
+        self._globals += [(module, name) for name in sorted(names)]
         if module != "__main__" and not LOOKUPS.isdisjoint(names):
             self._namespaces[id(namespace)] = namespace
         elif not LOOKUPS.isdisjoint(names):
@@ -195,6 +222,7 @@ class Reach:
             if _IMPORT_NAME in each.co_code[::2]:
                 for module in _operands(each, "IMPORT_NAME"):
                     self._add_import(module)
+                self.is_unbounded |= _has_relative_import(each)
         self._names |= names & _ANY_ATTRIBUTE
         self.is_unbounded |= not _ANY_MODULE.isdisjoint(names)
         return names
@@ -205,7 +233,7 @@ class Reach:
                 self._inside_code(sys.modules[package], is_sent=False)
             # `from package import module` may load code that the script has not imported.
             self.is_unbounded |= is_user_code(name) and "__path__" in vars(sys.modules[name])
-        elif name.partition(".")[0] not in sys.stdlib_module_names:
+        elif not _is_standard(name.partition(".")[0]):
             self.is_unbounded = True
 
     def _note_module(self, module: str) -> None:
@@ -229,6 +257,22 @@ def _leads_from(value: WatchedValue) -> list[Any]:
 @functools.lru_cache(CODES_MAX)
 def _operands(code: types.CodeType, *operations: str) -> list[str]:
     return [step.argval for step in dis.get_instructions(code) if step.opname in operations]
+
+
+@functools.lru_cache(CODES_MAX)
+def _is_standard(package: str) -> bool:
+    """Return True if an import would find a standard module, and no user's module of that name."""
+    spec = PathFinder.find_spec(package)
+    is_hidden = spec is not None and not str(spec.origin).startswith(os.path.dirname(os.__file__))
+    return package in sys.stdlib_module_names and not is_hidden
+
+
+@functools.lru_cache(CODES_MAX)
+def _has_relative_import(code: types.CodeType) -> bool:
+    steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+    # An import takes its level and the imported names from the two constants before it.
+    levels = [steps[at - 2].argval for at, step in enumerate(steps) if step.opcode == _IMPORT_NAME]
+    return any(levels)
 
 
 def _without_scalars(parts: list[Any]) -> list[Any]:

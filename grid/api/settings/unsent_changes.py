@@ -20,6 +20,7 @@ import gc
 import opcode
 import types
 from collections.abc import Callable, Iterable, Iterator
+from enum import Enum, EnumType
 from functools import lru_cache, partial
 from itertools import repeat
 from operator import is_
@@ -158,6 +159,8 @@ class UnsentChanges:
         candidates: list[tuple[str, Any]] = []
         for snapshot in snapshots:
             candidates += snapshot.callables.items()
+            if isinstance(snapshot.holder, EnumType):
+                candidates += snapshot.holder.__members__.items()
             for name, value in snapshot.watched.items():
                 if value.target[0] != snapshot.owner:
                     continue
@@ -247,9 +250,11 @@ def _variables_of(holder: Any) -> _Variables:
     if type(holder) is partial:
         return _mutable([*enumerate(holder.args), *holder.keywords.items()])
     # Private attributes change in ordinary use, and so do the counters of a queue.
-    if ROLES[type(holder)] is not OPAQUE or type(holder).__module__ == "queue":
+    kind = type(holder)
+    is_library_object = ROLES[kind] is OPAQUE and contents.is_plain_class(kind)
+    if not (is_library_object or issubclass(kind, Enum)) or kind.__module__ == "queue":
         return {}
-    attributes = contents.attributes_of(holder) if contents.is_plain_class(type(holder)) else {}
+    attributes = contents.attributes_of(holder)
     return {
         name: part
         for name, part in list(attributes.items())

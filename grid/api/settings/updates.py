@@ -32,7 +32,7 @@ from typing import Any, Final
 from grid.api.errors import warn
 from grid.api.pickling import own_variables
 from grid.api.pickling.module_origin import is_user_code
-from grid.api.settings import change_groups, contents
+from grid.api.settings import change_groups, contents, hashed_keys
 from grid.api.settings.addresses import Address, address_of
 from grid.api.settings.advice import use_setup
 from grid.api.settings.change_groups import Group, is_in_place, lenders_to
@@ -218,6 +218,7 @@ class Updates:
         for target, change in changes.items():
             nodes |= dict.fromkeys(change.version.changed if change.version else ())
             nodes |= self._touched.get(target, {})
+        nodes = dict.fromkeys(hashed_keys.tables_beside(list(nodes))) | nodes
         parts = [node.get() for node in reversed(nodes)]
         return [part for part in parts if part is not GONE and original(part)]
 

@@ -22,7 +22,6 @@ This file is loaded during the import of the user's modules, so its own imports 
 from __future__ import annotations
 
 import time
-from itertools import filterfalse
 from typing import Any, Final, NamedTuple
 
 from grid.api.errors import tell
@@ -148,14 +147,15 @@ class WatchedValue:
 
     def refresh(self) -> None:
         """Bring `version` up to date. It remains the same object if nothing has changed."""
-        watched = self.baseline.watched
-        if self.version is not None and self.version.graph.is_current():
-            known = set(self.version.changed)
-            if all(node.is_current() for node in watched if node not in known):
-                return
-        changed = list(filterfalse(Node.is_current, watched))
+        changed = self.baseline.changed()
         if not changed:
             self.version = None
+            return
+        if (
+            self.version
+            and {*changed} <= {*self.version.changed}
+            and self.version.graph.is_current()
+        ):
             return
         objects = [node.get() for node in changed]
         self.version = Version(changed, Graph(objects, self.root, enters_functions=True))

@@ -32,7 +32,13 @@ from grid.api.pickling import main_module, serialize
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, load_function, load_states, unwrap
 from grid.api.session import function_table, initializers, process_state
-from grid.api.settings import captured_objects, pristine, script_aliases, threads
+from grid.api.settings import (
+    captured_objects,
+    import_differences,
+    pristine,
+    script_aliases,
+    threads,
+)
 from grid.api.settings.captured_objects import LINKED
 from grid.api.settings.modules import MODULES
 from grid.api.settings.script_aliases import ALIASES
@@ -227,6 +233,7 @@ class Loader:
             self._applied_states = None
             touches.current.enter(states.get(file_use.STATE))
             process_state.enter(states)
+            import_differences.expect(states.get(import_differences.SUMMARY))
             if count:
                 threads.limit(count)
             self._applied_states = states
