@@ -11,11 +11,15 @@ Every module that 0.12.0 lacked, and that a user's process can load, therefore b
 
 NEWER_MODULES = frozenset(
     {
+        "grid.api.analysis.import_differences",
         "grid.api.analysis.stored",
+        "grid.api.as_is.import_settings",
+        "grid.api.as_is.leftovers",
         "grid.api.as_is.short_calls",
         "grid.api.commands.resumable",
         "grid.api.folders.parent_search",
         "grid.api.folders.unsent_list",
+        "grid.api.pickling.class_hooks",
         "grid.api.pickling.cloudpickle_private",
         "grid.api.pickling.newer_modules",
         "grid.api.pickling.tensor_devices",
@@ -28,7 +32,6 @@ NEWER_MODULES = frozenset(
         "grid.api.settings.copies",
         "grid.api.settings.diffs",
         "grid.api.settings.hashed_keys",
-        "grid.api.settings.import_differences",
         "grid.api.settings.imported_modules",
         "grid.api.settings.legacy_history",
         "grid.api.settings.module_capture",

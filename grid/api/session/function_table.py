@@ -242,7 +242,8 @@ def _capture_states(
     if not MODULES.is_in_use():
         return {**process_state.capture()}, {}
     # These modules take some milliseconds to import, and most scripts have no modules of their own.
-    from grid.api.settings import captured_objects, import_differences, script_aliases
+    from grid.api.analysis import import_differences
+    from grid.api.settings import captured_objects, script_aliases
     from grid.api.settings.reach import Reach, check_large_values
 
     function_reach = Reach([function])

@@ -32,7 +32,6 @@ These files find the changes for `modules.py`:
   and checks many at once with `batches.py`.
 - `module_history.py` records which changes had been made before each import.
 - `unsent_changes.py` warns about changes to closures and other state that tasks don't get.
-- `import_differences.py` warns about values that each import draws, and about outdated caches.
 
 These files send them. Start with `updates.py`:
 

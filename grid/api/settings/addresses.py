@@ -46,8 +46,6 @@ PATHS_MAX: Final = 20_000
 """A value with more objects is *bulk*. Finding each one's path would take over half a second."""
 COMPARED_BYTES_MAX: Final = 4 << 20
 """`constants_in` leaves out larger values, whose signatures would take each worker a second."""
-DRAWN_PARTS_MAX: Final = 1_000
-"""`imported_hashes` reads this many objects of a value, and this many parts of each."""
 _PRINTABLE: Final = frozenset({"datetime", "decimal", "fractions", "re", "uuid"})
 """The modules whose constants are described by their `repr`."""
 
@@ -57,7 +55,7 @@ def _hash(*parts: Any) -> int:
     return int.from_bytes(blake2b(marshal.dumps(parts, 2), digest_size=8).digest())
 
 
-def _describe(part: Any) -> Any:
+def describe(part: Any) -> Any:
     """Return a scalar or a tuple that is equal in all processes for an equal object without a node.
 
     For a node, describe only its class.
@@ -71,11 +69,11 @@ def _describe(part: Any) -> Any:
     if kind is Node:
         return part.kind.__qualname__
     if kind is tuple:
-        return tuple(map(_describe, part))
+        return tuple(map(describe, part))
     if issubclass(kind, Enum):
         return part._name_
     if kind.__module__.startswith("pathlib"):
-        return _describe(str(part))
+        return describe(str(part))
     return repr(part) if kind.__module__ in _PRINTABLE else kind.__qualname__
 
 
@@ -106,14 +104,14 @@ def _without_caches(node: Node) -> contents.Contents:
     return contents.join(sections._replace(attributes=attributes))
 
 
-def _combine(node: Node, describe: Callable[[Any], Any]) -> int:
-    """Return a hash of a node's contents, of which `describe` gives each part's stand-in.
+def combine(node: Node, stand_in: Callable[[Any], Any]) -> int:
+    """Return a hash of a node's contents, given a function that describes each part.
 
     The order of a set's members and of a mapping's keys doesn't count. Strings hash differently in
     each process, and mappings are often made from sets.
     """
     state = _without_caches(node)
-    parts = tuple(map(describe, state))
+    parts = tuple(map(stand_in, state))
     if _is_set(node):
         return sum(map(_hash, parts))
     if node.role is PLAIN and contents.native_base(node.kind) in contents.MAPPINGS:
@@ -122,10 +120,10 @@ def _combine(node: Node, describe: Callable[[Any], Any]) -> int:
     return _hash(parts)
 
 
-def _own_summary(node: Node) -> int:
+def own_summary(node: Node) -> int:
     """Return a hash of an object's class and constants."""
     if not hasattr(node, "summary"):
-        state: Any = _combine(node, _describe)
+        state: Any = combine(node, describe)
         if node.role is DEFINITION:
             state = getattr(node.get(), "__qualname__", "")
         elif node.role is OPAQUE:
@@ -135,15 +133,15 @@ def _own_summary(node: Node) -> int:
 
 
 def _child_summary(part: Any) -> Any:
-    return _own_summary(part) if type(part) is Node else _describe(part)
+    return own_summary(part) if type(part) is Node else describe(part)
 
 
 def _summary(part: Any) -> Any:
     if type(part) is not Node:
-        return _describe(part)
+        return describe(part)
     if not part.has_nodes:
-        return _own_summary(part)
-    return _own_summary(part), _combine(part, _child_summary)
+        return own_summary(part)
+    return own_summary(part), combine(part, _child_summary)
 
 
 def _steps(node: Node) -> Iterator[tuple[Any, Node]]:
@@ -153,7 +151,7 @@ def _steps(node: Node) -> Iterator[tuple[Any, Node]]:
         kind, attributes, slots, items = contents.split(node.kind, node.contents)
         for name, part in [(None, kind), *attributes.items(), *enumerate(slots)]:
             if type(part) is Node:
-                yield ("attribute", _describe(name)), part
+                yield ("attribute", describe(name)), part
     if node.role is PLAIN and contents.native_base(node.kind) in contents.MAPPINGS:
         for key, part in contents.pairs(items):
             if type(part) is Node:
@@ -185,7 +183,7 @@ def _number_in_order(value: WatchedValue) -> dict[int, Node]:
     for node in nodes:
         state: Any = node.contents
         if node.role in (DEFINITION, OPAQUE) or node.kind in (set, frozenset):
-            state = _own_summary(node)
+            state = own_summary(node)
         elif not SCALARS.issuperset(map(type, state)):
             state = [
                 part if type(part) in SCALARS else _position_of(part, positions) for part in state
@@ -252,7 +250,7 @@ def signature_of(value: WatchedValue) -> int:
     nodes = nodes_by_address(value).values()
     if value.signature is None:
         hashes = [
-            _hash(node.address, _own_summary(node), node.has_nodes and _combine(node, _identity))
+            _hash(node.address, own_summary(node), node.has_nodes and combine(node, _identity))
             for node in nodes
             if node.role is not DEFINITION
         ]
@@ -266,49 +264,7 @@ def agrees(value: WatchedValue, signature: int | None) -> bool:
 
 
 def hash_of_constant(constant: Any) -> int:
-    return _hash(_describe(constant))
-
-
-def _drawn_part(part: Any) -> Any:
-    """Return a stand-in for a part of a value, which shows whether an import has drawn it.
-
-    Of the libraries' objects, only arrays and tables count. The pickles of others vary by process
-    for no reason that a program could see, or because they are random generators.
-    """
-    if type(part) is not Node:
-        return _describe(part)
-    if part.role is OPAQUE:
-        is_data = contents.is_buffer(part.get()) or part.kind.__module__.startswith("pandas")
-        return part.checksum.crc if is_data else 0
-    if len(part.contents) <= DRAWN_PARTS_MAX:
-        return _own_summary(part)
-    first = part.contents[:DRAWN_PARTS_MAX] if part.kind in (list, tuple) else ()
-    return len(part.contents), tuple(map(_describe, first))
-
-
-def _imported_hash(value: WatchedValue) -> int:
-    nodes = value.baseline.nodes
-    # The first node stands for the variable, and the second is its object.
-    nodes = nodes if len(nodes) <= DRAWN_PARTS_MAX else nodes[:2]
-    total = 0
-    for node in nodes:
-        if len(node.contents) <= DRAWN_PARTS_MAX:
-            total += _combine(node, _drawn_part)
-        elif node.kind in (list, tuple):
-            total += _hash(*map(_drawn_part, node.contents[:DRAWN_PARTS_MAX]))
-    return total % (1 << 64)
-
-
-def imported_hashes(snapshots: dict[str, Snapshot], targets: Iterable[Target]) -> dict[Target, int]:
-    """Return a hash of what the import gave each variable. Of a large value, it covers a sample."""
-    hashes = {}
-    for owner, name in targets:
-        snapshot = snapshots.get(owner)
-        if snapshot is not None and name in snapshot.watched:
-            hashes[owner, name] = _imported_hash(snapshot.watched[name])
-        elif snapshot is not None and ROLES[type(snapshot.original(name))] is not DEFINITION:
-            hashes[owner, name] = hash_of_constant(snapshot.original(name))
-    return hashes
+    return _hash(describe(constant))
 
 
 def constants_in(

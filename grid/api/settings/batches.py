@@ -34,9 +34,11 @@ class Batch:
         instances = [each for each in objects if type(each) not in (list, dict)]
         self._instances = [*map(ref, instances)]
         self._sizes, parts = self._read()
-        self._ids = [*map(id, parts)]
-        self._kept = [part for part in parts if not type(part).__weakrefoffset__]
-        self._weak = [ref(part) for part in (*parts, *instances) if type(part).__weakrefoffset__]
+        weak = {id(part): ref(part) for part in parts if type(part).__weakrefoffset__}
+        self._weak = [*weak.values(), *self._instances]
+        self._kept = [part for part in parts if id(part) not in weak] if weak else parts
+        self._ids = [*map(id, parts)] if weak else None
+        """Comparing with `_kept` is faster, but that lacks the objects which are held weakly."""
 
     def _read(self) -> tuple[list[int], list[Any]]:
         instances = [*map(call, self._instances)]
@@ -50,4 +52,6 @@ class Batch:
         if any(map(is_, map(call, self._weak), repeat(None))):
             return False
         sizes, parts = self._read()
-        return sizes == self._sizes and [*map(id, parts)] == self._ids
+        if sizes != self._sizes:
+            return False
+        return [*map(id, parts)] == self._ids if self._ids else all(map(is_, parts, self._kept))

@@ -15,7 +15,7 @@ import io
 import pickle
 import sys
 import types
-from collections.abc import Callable, Container
+from collections.abc import Callable, Collection
 from typing import Any, NamedTuple, TypeAlias
 
 from grid.api.call_types import Reduced
@@ -28,11 +28,11 @@ from grid.api.pickling.cloudpickle_private import (
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.settings import contents, hashed_keys
-from grid.api.settings.addresses import Address, is_bulk
+from grid.api.settings.addresses import Address, address_of, is_bulk
 from grid.api.settings.contents import Contents, Kept
 from grid.api.settings.module_snapshot import Snapshot
-from grid.api.settings.object_graph import DEFINITION, ORIGINALS, PLAIN, ROLES, Node
-from grid.api.settings.watched_values import Target
+from grid.api.settings.object_graph import DEFINITION, GONE, ORIGINALS, PLAIN, ROLES, Node
+from grid.api.settings.watched_values import Target, WatchedValue
 
 Origin: TypeAlias = tuple[Any, Address, Kept]
 """An object in a copy, with the address of the original that it is a copy of."""
@@ -114,28 +114,37 @@ class Writer:
         values: Values,
         others: list[Any],
         kept_of: Callable[[Any], Kept],
-        shared: Container[Node] = (),
+        shared: Collection[Node] = (),
+        only_value: WatchedValue | None = None,
     ) -> bytes:
         """Return a copy. This raises whatever pickling raises.
 
-        Within a bulk value, only the `shared` objects get an origin.
+        Within a bulk value, only the `shared` objects get an origin. If the copy has the originals
+        of `only_value` and no others, they need not be sought among all that was written.
         """
 
         def has_origin(key: int) -> bool:
             node = ORIGINALS[key]
             return not is_bulk(node.value) or node in shared or node.get() is node.value.root
 
-        def find_origins() -> list[Origin]:
+        def written_originals() -> list[Any]:
+            if only_value is not None and is_bulk(only_value):
+                nodes = [node for node in shared if node.value is only_value]
+                parts = (node.get() for node in sorted(nodes, key=lambda node: address_of(node)[1]))
+                root = only_value.root
+                return [root, *(part for part in parts if part is not GONE and part is not root)]
             # The memo has each object that was written so far, as (its number, the object).
             written = [
                 entry
                 for key, entry in self._pickler.memo.copy().items()
                 if key in ORIGINALS and has_origin(key)
             ]
-            written.sort(key=lambda entry: entry[0])
+            return [part for _, part in sorted(written, key=lambda entry: entry[0])]
+
+        def find_origins() -> list[Origin]:
             self.origins = [
                 (part, address, kept_of(part))
-                for _, part in written
+                for part in written_originals()
                 if (address := self._pickler.address_of(part))
             ]
             return self.origins

@@ -25,9 +25,7 @@ def is_in_key(node: Node) -> bool:
 def _key_parts(_originals: int) -> set[Node]:
     """The argument only tells when to search again."""
     pending = [
-        node
-        for node in list(ORIGINALS.values())
-        if node.role is PLAIN and _has_own_hash(node.kind)
+        node for node in list(ORIGINALS.values()) if node.role is PLAIN and _has_own_hash(node.kind)
     ]
     found = set(pending)
     for node in pending:

@@ -47,7 +47,7 @@ from grid.api.settings.module_snapshot import (
 )
 from grid.api.settings.object_graph import GONE, ORIGINALS, PLAIN, Node, original
 from grid.api.settings.update_format import Diff, Update
-from grid.api.settings.watched_values import Target, label_of
+from grid.api.settings.watched_values import Target, WatchedValue, label_of
 
 DOUBLED_BYTES_MAX: Final = 256 << 10
 """Beside a copy above this size, the diffs are left out if they would merely repeat most of it."""
@@ -193,7 +193,7 @@ class Updates:
             names |= _rebound(changes)
         copy = copy_error = None
         try:
-            copy = writer.copy(names, others, kept_of, _shared_in(group))
+            copy = writer.copy(names, others, kept_of, _shared_in(group), _only_value(group))
         except Exception as error:
             copy_error = error
         diffs = [self._empty_diff(changes) for changes in group.diffs]
@@ -290,6 +290,14 @@ def _shared_in(group: Group) -> set[Node]:
     owners = {node.value for node in changed}
     borrowed = {node for graph in graphs for node in graph.borrowed if node.value not in owners}
     return changed | borrowed | {node for value in values for node in value.baseline.borrowed}
+
+
+def _only_value(group: Group) -> WatchedValue | None:
+    """Return the group's value, if it has one that was changed in place and leads to no other."""
+    if len(group.values) != 1 or len(_key_of(group)) != 1 or _rebound(group.diffs[0]):
+        return None
+    value = group.values[0]
+    return value if {*value.lenders()} <= {value} else None
 
 
 def _key_of(group: Group) -> tuple[Target, ...]:

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
 from grid.api import refs
-from grid.api.analysis import lost_updates
+from grid.api.analysis import import_differences, lost_updates
 from grid.api.analysis.guard import Guard
 from grid.api.analysis.uses import uses_of
 from grid.api.folders import outside_writes, touches
@@ -32,13 +32,7 @@ from grid.api.pickling import main_module, serialize
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, load_function, load_states, unwrap
 from grid.api.session import function_table, initializers, process_state
-from grid.api.settings import (
-    captured_objects,
-    import_differences,
-    pristine,
-    script_aliases,
-    threads,
-)
+from grid.api.settings import captured_objects, pristine, script_aliases, threads
 from grid.api.settings.captured_objects import LINKED
 from grid.api.settings.modules import MODULES
 from grid.api.settings.script_aliases import ALIASES

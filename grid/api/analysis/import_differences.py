@@ -12,20 +12,23 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from collections.abc import Iterable
 from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
-from grid.api.settings import addresses
+from grid.api.settings import addresses, contents
 from grid.api.settings.module_snapshot import Change
 from grid.api.settings.modules import MODULES
-from grid.api.settings.object_graph import is_constant
+from grid.api.settings.object_graph import DEFINITION, OPAQUE, ROLES, Node, is_constant
 from grid.api.settings.reach import Reach
-from grid.api.settings.watched_values import Target, label_of
+from grid.api.settings.watched_values import Target, WatchedValue, label_of
 
 SUMMARY: Final = "module summary"
 """The key of the entry in the process state. It is no part of a function's identity."""
 FUNCTIONS_MAX: Final = 256
 """The number of functions whose variables and caches are remembered."""
+DRAWN_PARTS_MAX: Final = 1_000
+"""A hash covers this many objects of a value, and this many parts of each."""
 Summary: TypeAlias = tuple[dict[Target, int], dict[Target, tuple[Any, ...]]]
 """The hash of each variable's imported value, and the state of each cached function's inputs."""
 
@@ -48,7 +51,7 @@ def summarize(key: object, *reaches: Reach) -> Summary | None:
             for reach in reaches
             for cache in reach.caches
         }
-        _uses[key] = addresses.imported_hashes(MODULES.snapshots, named), inputs
+        _uses[key] = _imported_hashes(named), inputs
     hashes, inputs = _uses[key]
     changes = MODULES.imported.changes
     unchanged = {target: number for target, number in hashes.items() if target not in changes}
@@ -75,7 +78,7 @@ def expect(summary: Summary | None) -> None:
 
 def _compare() -> None:
     hashes, caches = _expected
-    for target, number in addresses.imported_hashes(MODULES.snapshots, hashes).items():
+    for target, number in _imported_hashes(hashes).items():
         if number != hashes.pop(target) and not MODULES.is_applied(target):
             MODULES.warn(
                 f"{label_of(target)} has another value in tasks than in the script, because each "
@@ -93,3 +96,47 @@ def _compare() -> None:
                     "changed its inputs, because each worker keeps its own cache. Pass those "
                     "inputs as arguments, or call its cache_clear in a function for grid.setup"
                 )
+
+
+def _drawn_part(part: Any) -> Any:
+    """Return a stand-in for a part of a value, which shows whether an import has drawn it.
+
+    Of the libraries' objects, only arrays and tables count. The pickles of others vary by process
+    for no reason that a program could see, or because they are random generators.
+    """
+    if type(part) is not Node:
+        return addresses.describe(part)
+    if part.role is OPAQUE:
+        is_data = contents.is_buffer(part.get()) or part.kind.__module__.startswith("pandas")
+        return part.checksum.crc if is_data else 0
+    if len(part.contents) <= DRAWN_PARTS_MAX:
+        return addresses.own_summary(part)
+    first = part.contents[:DRAWN_PARTS_MAX] if part.kind in (list, tuple) else ()
+    return len(part.contents), tuple(map(addresses.describe, first))
+
+
+def _imported_hash(value: WatchedValue) -> int:
+    nodes = value.baseline.nodes
+    # The first node stands for the variable, and the second is its object.
+    nodes = nodes if len(nodes) <= DRAWN_PARTS_MAX else nodes[:2]
+    total = 0
+    for node in nodes:
+        if len(node.contents) <= DRAWN_PARTS_MAX:
+            total += addresses.combine(node, _drawn_part)
+        elif node.kind in (list, tuple):
+            total += addresses.hash_of_constant(
+                tuple(map(_drawn_part, node.contents[:DRAWN_PARTS_MAX]))
+            )
+    return total % (1 << 64)
+
+
+def _imported_hashes(targets: Iterable[Target]) -> dict[Target, int]:
+    """Return a hash of what the import gave each variable. Of a large value, it covers a sample."""
+    hashes = {}
+    for owner, name in targets:
+        snapshot = MODULES.snapshots.get(owner)
+        if snapshot is not None and name in snapshot.watched:
+            hashes[owner, name] = _imported_hash(snapshot.watched[name])
+        elif snapshot is not None and ROLES[type(snapshot.original(name))] is not DEFINITION:
+            hashes[owner, name] = addresses.hash_of_constant(snapshot.original(name))
+    return hashes
