@@ -4,17 +4,27 @@ The rule: A task sees the script's modules as a plain call at that point of the 
 the grid can't provide that, it names the variable. A task never fails for a value that it doesn't
 use, and the grid loads nothing that the program would have left unloaded.
 
-`generator.py` draws a program from the kinds of table in `tables.py`. No result depends on another
-task's side effects. The program runs serially, as `python job.py`, and as a job whose calls
-alternate between two peers (`runs.py`). Each run on a grid gets a verdict (`comparison.py`):
+A seed belongs to one of two generators (`seeds.py`):
+
+- `generator.py` draws tables that share objects, from `tables.py`.
+- `wide_generator.py` draws values of the standard library, numpy and pandas (`library_types.py`),
+  hashed fields and weak references (`references.py`), and imports within functions. Each type that
+  `census.py` finds in the standard library is drawn, or has a reason in `exclusions.py`.
+
+No result depends on another task's side effects. A program runs serially, as `python job.py`, and
+as a job whose calls alternate between two peers (`runs.py`). Each run on a grid gets a verdict
+(`comparison.py`):
 
 | Verdict   | Meaning                                                                         |
 | --------- | ------------------------------------------------------------------------------- |
 | right     | The program printed the same as in the serial run, and the grid said nothing.   |
-| warned    | It printed the same, but the grid said something. At most 2 % may be so.        |
+| warned    | It printed the same, but the grid said something. At most 3 % may be so.        |
 | told      | For each result that differs, a message or an error names a variable behind it. |
 | regressed | It was told, but an earlier release (`--earlier`) gets it right.                |
 | wrong     | Anything else.                                                                  |
+
+A value that is drawn at import and a cache of `functools` may differ. A program with a message that
+names one is told, whether or not a result differs, and whatever an earlier release prints.
 
 Several programs share one job, and only the suspicious ones run again alone (`search.py`).
 

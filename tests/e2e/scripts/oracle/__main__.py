@@ -13,10 +13,11 @@ from pathlib import Path
 
 from tests.e2e.grids import tree
 from tests.e2e.scripts.oracle.comparison import VERDICTS
-from tests.e2e.scripts.oracle.generator import COPIES, generate
+from tests.e2e.scripts.oracle.generator import COPIES
 from tests.e2e.scripts.oracle.programs import write
-from tests.e2e.scripts.oracle.runs import CURRENT, MODES, installed
+from tests.e2e.scripts.oracle.runs import CURRENT, MODES, installed, is_available
 from tests.e2e.scripts.oracle.search import PROGRAMS_PER_JOB, WARNED_SHARE_MAX, Result, Search
+from tests.e2e.scripts.oracle.seeds import generate
 
 
 def seed_list(text: str) -> list[int]:
@@ -50,6 +51,10 @@ def parse_arguments() -> argparse.Namespace:
 def check(arguments: argparse.Namespace, search: Search) -> tuple[str, bool]:
     """Check the seeds in one mode. Return the summary, and whether all rules were kept."""
     programs = [generate(seed).without(arguments.without) for seed in arguments.seeds]
+    if missing := {need for each in programs for need in each.needs if not is_available(need)}:
+        programs = [each for each in programs if not each.needs & missing]
+        left_out = len(arguments.seeds) - len(programs)
+        print(f"left out {left_out} programs that need {' or '.join(sorted(missing))}")
     began_s, results, faults = time.monotonic(), [], 0
     for result in search.check(programs, arguments.per_job, arguments.parallel):
         results.append(result)

@@ -33,6 +33,8 @@ class Difference:
     """The kind of table or of call that shows the symptom."""
     text: str
     is_told: bool = False
+    is_listed: bool = False
+    """True if the manual lists it. An earlier release can then be right only by chance."""
 
     def __str__(self) -> str:
         return f"{'told' if self.is_told else 'untold'} {self.symptom} ({self.kind}): {self.text}"
@@ -44,12 +46,21 @@ class Judgement:
 
     differences: tuple[Difference, ...]
     messages: tuple[str, ...]
+    due_messages: tuple[str, ...] = ()
+    """The messages that name a listed difference. They are due even if no result happens to differ."""
 
     @property
     def verdict(self) -> str:
         if self.differences:
             return "told" if all(each.is_told for each in self.differences) else "wrong"
-        return "warned" if self.messages else "right"
+        if any(text not in self.due_messages for text in self.messages):
+            return "warned"
+        return "told" if self.messages else "right"
+
+    @property
+    def may_be_a_regression(self) -> bool:
+        """True if a result differs that an earlier release may get right."""
+        return not all(each.is_listed for each in self.differences)
 
     @property
     def worst(self) -> Difference:
@@ -75,7 +86,9 @@ def judge(program: Program, serial: Run, run: Run) -> Judgement:
     if run.status and not differences:
         text = f"status {run.status}: {run.err[-500:]}"
         differences.append(Difference("failed job", "any", text))
-    return Judgement(tuple(differences), messages)
+    listed = [column for step in program.steps for column in step.columns if column.is_listed]
+    due = (text for text in messages if any(_names([text], each.variables) for each in listed))
+    return Judgement(tuple(differences), messages, tuple(due))
 
 
 def _compare(
@@ -94,7 +107,8 @@ def _compare(
         if found.get(key) != expected[key]:
             kind = column.kind if step.kind in ("read", "direct", "task import") else step.kind
             text = f"{key} is {found.get(key)}, and serially {expected[key]}"
-            yield Difference("result", kind, text, _names(messages, column.variables))
+            is_told = _names(messages, column.variables)
+            yield Difference("result", kind, text, is_told, column.is_listed)
 
 
 def _names(texts: Iterable[str], variables: frozenset[str]) -> bool:

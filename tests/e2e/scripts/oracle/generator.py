@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import itertools
 import random
+import re
 from dataclasses import dataclass
 
 from tests.e2e.scripts.oracle import tables
@@ -77,7 +78,7 @@ class Table:
     def column(self, *more: str) -> Column:
         """Return the column that is read from the table, possibly through `more` variables."""
         shared = ["NODES"] if self.kind.has_nodes else []
-        names = [*self.path.split("."), *shared, *self.kind.other_variables, *more]
+        names = [*re.findall(r"[A-Za-z]\w*", self.path), *shared, *self.kind.other_variables, *more]
         return Column(self.kind.name, frozenset(names))
 
 
@@ -91,12 +92,9 @@ class Reader:
     """A statement that the task must run first."""
 
 
-def generate(seed: int) -> Program:
-    """Return the program for a seed."""
-    return _Generator(seed).program()
+class Generator:
+    """Draws one program."""
 
-
-class _Generator:
     def __init__(self, seed: int) -> None:
         self.seed = seed
         self.random = random.Random(seed)
@@ -220,7 +218,7 @@ class _Generator:
 
     def borrow(self, table: Table, variable: str) -> str:
         """Return a statement that gives a table another name."""
-        if "." in table.path:
+        if not table.path.isidentifier():
             return f"{variable} = {table.module}.{table.path}"
         return f"from {table.module} import {table.path} as {variable}"
 
@@ -233,7 +231,7 @@ class _Generator:
             for _ in range(self.random.randint(0 if number else 1, 4)):
                 if pending and self.chance(0.5):
                     self.import_tables(*pending.pop(0))
-                self.prepare()
+                self.prepare(self.random.choices(["change", "view", "global"], [6, 3, 1])[0])
             if number == 0:
                 position = self.random.randint(1, len(self.steps)) if self.chance(0.25) else 0
                 self.steps.insert(position, IMPORT_GRID)
@@ -284,9 +282,8 @@ class _Generator:
         values = kind.rebindings if kind is tables.NODES else (*kind.rebindings, kind.value)
         return "rebinding", self.fill(f"<T> = {self.random.choice(values)}", table)
 
-    def prepare(self) -> None:
+    def prepare(self, action: str) -> None:
         """Add a step that changes a table, imports a view, or gives the script a global."""
-        action = self.random.choices(["change", "view", "global"], [6, 3, 1])[0]
         if action == "change":
             self.steps.append(Step(*self.change()))
         elif action == "view":
@@ -359,13 +356,17 @@ class _Generator:
             same = "each.number" if kind == "result" else f"each is {node}(each.number)"
             task, row = node, f"[each.weight, each.depth, {same}]"
 
-        results = f"{GRID}.map({task}, {items})"
-        if self.chance(0.3):
-            results = f"[f.result() for f in [{GRID}.submit({task}, x) for x in {items}]]"
+        results = self.results(task, items)
         if row:
             results = f"[{row} for each in {results}]"
         code += f"\nshow({label!r}, lambda: {results})"
         self.steps.append(Step(kind, code.strip(), label, tuple(columns)))
+
+    def results(self, task: str, items: str) -> str:
+        """Return an expression that runs a task for each item, with `map` or with `submit`."""
+        if self.chance(0.3):
+            return f"[f.result() for f in [{GRID}.submit({task}, x) for x in {items}]]"
+        return f"{GRID}.map({task}, {items})"
 
     def many_calls(self, label: str) -> None:
         """Add so many calls that the grid may stop checking a value that they don't use."""

@@ -1,7 +1,7 @@
 """Represents a program, and writes one or several of them as a script with its modules.
 
 All names at a script's top level and all names of modules contain the program's seed, so programs
-can share a job.
+can share a job. The exception is a module that hides one of the standard library.
 """
 
 from __future__ import annotations
@@ -38,6 +38,8 @@ class Column:
     """The kind of table that the value comes from, for reports."""
     variables: frozenset[str]
     """The variables behind the value. If it differs, the grid must name one of them."""
+    is_listed: bool = False
+    """True if the manual lists the difference, so that naming a variable is the right outcome."""
 
 
 @dataclass(frozen=True)
@@ -60,6 +62,10 @@ class Program:
     steps: tuple[Step, ...]
     is_large: bool
     """True if it has megabytes of data. The grid's limits are per job, so it shares no job."""
+    needs: frozenset[str] = frozenset()
+    """The libraries and features that it needs, and that not every environment has."""
+    hides_a_module: bool = False
+    """True if it has a module with a standard name. That has no seed in it, so it shares no job."""
 
     def without(self, kinds: Collection[str]) -> Program:
         """Return the program without the steps of these kinds."""
@@ -91,14 +97,14 @@ def files(programs: Sequence[Program], on_peers: bool = False) -> dict[str, str]
             else:
                 part.append(step.code.replace(GRID, "grid"))
         for name, blocks in program.modules.items():
-            texts[f"{name}.py"] = "\n\n".join(blocks) + "\n"
+            texts[f"{name.replace('.', '/')}.py"] = "\n\n".join(blocks) + "\n"
     return texts | {"job.py": "\n".join([PRELUDE, *before, IMPORT_GRID.code, *after, ""])}
 
 
 def write(programs: Sequence[Program], folder: Path, on_peers: bool = False) -> None:
     """Write the `files` into a folder, which is created if necessary."""
-    folder.mkdir(parents=True, exist_ok=True)
     for name, text in files(programs, on_peers).items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
 
 

@@ -8,6 +8,7 @@ changes nothing that is compared.
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import json
 import os
 import re
@@ -15,6 +16,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import threading
 from collections.abc import Iterator, Sequence
@@ -23,6 +25,7 @@ from pathlib import Path
 
 from tests import PATIENCE_S
 from tests.e2e.grids import tree
+from tests.e2e.scripts.oracle.library_types import PICKLED_ITERTOOLS
 from tests.e2e.scripts.oracle.programs import PEERS, Program, write
 from tests.e2e.scripts.oracle.tables import LOADED
 from tests.program import DROPPED_PREFIXES, until
@@ -63,7 +66,18 @@ def run_serially(programs: Sequence[Program], forks: bool = False) -> Run:
     with tempfile.TemporaryDirectory(prefix="oracle-") as name:
         write(programs, Path(name))
         shutil.copy(Path(__file__).with_name("serial_grid.py"), Path(name, "grid.py"))
-        return _run([sys.executable, "-BSE", "job.py"], Path(name), {"FORKS": "1"} if forks else {})
+        # Without `site`, no start-up hook of the real package runs.
+        environment = {"PYTHONPATH": sysconfig.get_path("platlib"), "OPENBLAS_NUM_THREADS": "1"}
+        if forks:
+            environment["FORKS"] = "1"
+        return _run([sys.executable, "-BS", "job.py"], Path(name), environment)
+
+
+def is_available(need: str) -> bool:
+    """Return True if this environment has one of the `needs` of a program or a kind."""
+    if need == PICKLED_ITERTOOLS:
+        return sys.version_info < (3, 14)
+    return not need or importlib.util.find_spec(need) is not None
 
 
 class Installation:

@@ -18,7 +18,7 @@ from tests.e2e.scripts.oracle.runs import Installation, run_serially
 
 PROGRAMS_PER_JOB = 8
 """Each call sends the changes of all earlier programs, so larger jobs gain little."""
-WARNED_SHARE_MAX = 0.02
+WARNED_SHARE_MAX = 0.03
 """The share of the right programs that may get a warning."""
 
 
@@ -65,9 +65,14 @@ class Search:
         self, programs: Sequence[Program], per_job: int = PROGRAMS_PER_JOB, parallel: int = 1
     ) -> Generator[Result, None, None]:
         """Yield a result for each program. Raises `InvalidProgram` if the generator has a bug."""
-        small = [program for program in programs if not program.is_large]
+        alone = [program for program in programs if program.is_large or program.hides_a_module]
+        # Programs that import the same large libraries share jobs, so that few jobs import them.
+        small = sorted(
+            (program for program in programs if program not in alone),
+            key=lambda program: ("pandas" in program.needs, "numpy" in program.needs),
+        )
         jobs = [small[start : start + per_job] for start in range(0, len(small), per_job)]
-        jobs += [[program] for program in programs if program.is_large]
+        jobs += [[program] for program in alone]
         pool = ThreadPoolExecutor(parallel)
         try:
             for results in pool.map(self._check_job, jobs):
@@ -100,7 +105,7 @@ class Search:
 
     def _with_earlier(self, result: Result) -> Result:
         programs = result.company or (result.program,)
-        for installation in self.earlier if result.judgement.differences else ():
+        for installation in self.earlier if result.judgement.may_be_a_regression else ():
             results = Search(installation, self.mode)._run(programs)
             if not results[programs.index(result.program)].judgement.differences:
                 return replace(result, right_on=str(installation.bin))

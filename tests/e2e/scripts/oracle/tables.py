@@ -94,6 +94,8 @@ class Kind:
     weight: float = 1
     has_nodes: bool = True
     other_variables: tuple[str, ...] = ()
+    needs: str = ""
+    """A library or a feature that not every environment has."""
 
 
 NODES = Kind(

@@ -7,9 +7,10 @@ import zlib
 
 import pytest
 
-from tests.e2e.scripts.oracle.generator import COPIES, generate
-from tests.e2e.scripts.oracle.runs import CURRENT, MODES, installed, run_serially
+from tests.e2e.scripts.oracle.generator import COPIES
+from tests.e2e.scripts.oracle.runs import CURRENT, MODES, installed, is_available, run_serially
 from tests.e2e.scripts.oracle.search import WARNED_SHARE_MAX, Search
+from tests.e2e.scripts.oracle.seeds import generate
 
 pytestmark = pytest.mark.slow
 
@@ -28,6 +29,8 @@ other as `--earlier`. They are the told and wrong ones without "but right on".
 """
 PROGRAMS_CRC = 0xA5D911B8
 """The checksum of the programs for which `NEVER_RIGHT` was recorded."""
+WIDE_SEEDS = range(201, 233)
+"""Most of these have tables of library types, hashed fields, weak references or relative imports."""
 
 
 def test_sample_has_the_programs_that_earlier_releases_were_tried_on() -> None:
@@ -37,7 +40,8 @@ def test_sample_has_the_programs_that_earlier_releases_were_tried_on() -> None:
 
 def test_no_program_depends_on_the_side_effects_of_its_tasks() -> None:
     # A fork returns a copy of its result.
-    programs = [generate(seed).without(["identity of a result"]) for seed in SEEDS]
+    programs = [generate(seed).without(["identity of a result"]) for seed in [*SEEDS, *WIDE_SEEDS]]
+    programs = [each for each in programs if all(map(is_available, each.needs))]
     plain, forked = run_serially(programs), run_serially(programs, forks=True)
     assert plain.status == 0, plain.err
     assert forked.results == plain.results
