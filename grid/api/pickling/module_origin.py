@@ -138,7 +138,7 @@ def is_own_module(name: str) -> bool:
 @functools.lru_cache(4096)
 def is_user_code(name: Any) -> bool:
     """Return True if `name` is "__main__" or the name of one of the user's own modules."""
-    return name == "__main__" or (name not in sys.stdlib_module_names and is_own_module(name))
+    return name == "__main__" or is_own_module(name)
 
 
 def is_library_function(value: Any) -> bool:

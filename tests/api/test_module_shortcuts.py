@@ -1,0 +1,220 @@
+"""Tests of changes that a tracker misses if it takes something for constant or out of reach."""
+
+import textwrap
+
+import pytest
+
+from grid.api.settings.object_graph import BATCH_NODES_MIN
+from tests.api.test_embedded import run
+from tests.api.test_module_changes import output
+
+pytestmark = pytest.mark.slow
+
+SHOP = """
+    import collections, decimal, functools, weakref
+
+    class Item:
+        def __init__(self, name):
+            self.label = {"name": name}
+        def __hash__(self):
+            return hash(self.label["name"])
+        def __eq__(self, other):
+            return self.label == other.label
+
+    A, B = Item("a"), Item("b")
+    CHOSEN, STOCK, PAIRS, KEPT = set(), {}, {}, {B}
+    COUNTS = collections.Counter()
+    BY_NAME = weakref.WeakValueDictionary(a=A)
+    NOTES = weakref.WeakKeyDictionary()
+    SEEN = weakref.WeakSet()
+    OPTIONS = {"context": decimal.Context(prec=5), "parse": functools.partial(int, base=10)}
+
+    def look(_):
+        found = [
+            (item in CHOSEN, STOCK.get(item), PAIRS.get((item, 1)), item in KEPT, COUNTS[item],
+             NOTES.get(item), item in SEEN)
+            for item in (A, B, Item("a"), Item("b"), Item("c"))
+        ]
+        names = sorted((name, item is A, item is B) for name, item in BY_NAME.items())
+        return found, names, len(STOCK), str(OPTIONS["context"].divide(1, 3)), OPTIONS["parse"]("11")
+    """
+STEPS = {
+    "renamed keys": [
+        "A.label['name'] = 'c'; CHOSEN.add(A); STOCK[A] = 1; PAIRS[A, 1] = 2; COUNTS[A] += 1",
+        "for table in CHOSEN, STOCK, PAIRS, COUNTS: table.clear()",
+        "A.label['name'] = 'a'",
+        "KEPT.remove(B); B.label = {'name': 'c'}; KEPT.add(B)",
+        "KEPT.remove(B); B.label = {'name': 'b'}; KEPT.add(B)",
+    ],
+    "keys that swap their names": [
+        "KEPT.clear(); A.label, B.label = B.label, A.label; STOCK[A] = 1; STOCK[B] = 2",
+        "STOCK.clear(); A.label['name'] = 'c'; B.label['name'] = 'b'; STOCK[B] = 3; STOCK[A] = 4",
+    ],
+    "weak containers": [
+        "BY_NAME['b'] = B",
+        "NOTES[A] = 1; SEEN.add(B)",
+        "del BY_NAME['a']; NOTES[A] = 2",
+        "BY_NAME['a'] = A; del BY_NAME['b']; NOTES.clear(); SEEN.clear()",
+    ],
+    "objects of libraries": [
+        "OPTIONS['context'].prec = 2",
+        "OPTIONS['parse'].keywords['base'] = 2",
+        "OPTIONS['context'].prec = 5; OPTIONS['parse'].keywords['base'] = 10",
+    ],
+}
+
+
+@pytest.mark.parametrize("steps", STEPS.values(), ids=STEPS)
+def test_each_change_gives_the_serial_result(tmp_path, steps):
+    check = "print(list(grid.map(look, range(4))) == [look(0)] * 4)"
+    lines = ["import grid", "from shop import *", check]
+    for step in steps:
+        lines += step, check
+    assert output(tmp_path, "\n".join(lines), shop=SHOP) == "True\n" * (len(steps) + 1)
+
+
+@pytest.mark.parametrize(
+    "lookup",
+    [
+        "from .calendar import PRICES",
+        "from . import calendar; PRICES = calendar.PRICES",
+        "from colorsys import PRICES",
+        "PRICES = eval('__imp' + 'ort__')('colorsys').PRICES",
+    ],
+)
+def test_import_within_a_function_sees_each_change_of_a_large_table(tmp_path, lookup):
+    table = "PRICES = {n: [n] for n in range(20_000)}"
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/__init__.py").write_text(f"def price():\n {lookup}\n return PRICES[7][0]")
+    (tmp_path / "shop/calendar.py").write_text(table)
+    script = """
+        import grid, colorsys, shop.calendar
+        for price in range(4):
+            colorsys.PRICES[7][0] = shop.calendar.PRICES[7][0] = price
+            print(grid.submit(shop.price).result())
+        """
+    assert output(tmp_path, script, colorsys=table) == "0\n1\n2\n3\n"
+
+
+def test_each_change_of_one_row_among_many_arrives(tmp_path):
+    table = f"""
+        class Row:
+            def __init__(self, n):
+                self.n = n
+        ROWS = [kind(n) for n in range({BATCH_NODES_MIN}) for kind in (Row, lambda n: [n], lambda n: {{"n": n}})]
+        def text(_):
+            return repr([vars(row) if type(row) is Row else row for row in ROWS])
+        """
+    changes = [
+        "ROWS[1][0] = 0.0",
+        "ROWS[1][0] = False",
+        "ROWS[4].append(ROWS[7].pop())",
+        "ROWS[2]['m'] = ROWS[2].pop('n')",
+        "ROWS[0].n = -1",
+        "ROWS[3].__dict__ = {'n': -2}",
+        "ROWS[-1]['n'] = -3",
+        "ROWS[0].n = 0",
+        "ROWS.reverse()",
+    ]
+    check = "print(list(grid.map(text, range(2))) == [text(0)] * 2)"
+    lines = ["import grid", "from table import *", check, check]
+    for change in changes:
+        lines += change, check
+    assert output(tmp_path, "\n".join(lines), table=table) == "True\n" * (len(changes) + 2)
+
+
+def run_beside(folder, script, config):
+    (folder / "config.py").write_text(textwrap.dedent(config))
+    done = run(folder, script)
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "f'runs/{time.time_ns()}'",
+        "pathlib.Path('runs') / uuid.uuid4().hex",
+        "random.sample(range(10_000), 5_000)",
+        "{'split': {'test': numpy.random.default_rng().permutation(100)}}",
+        "datetime.datetime.now()",
+    ],
+)
+def test_value_that_an_import_draws_is_named_once_and_kept(tmp_path, value):
+    config = f"""
+        import datetime, numpy, pathlib, random, time, uuid
+        DRAWN, UNUSED = {value}, uuid.uuid4()
+        def look(_):
+            return repr(DRAWN)
+        """
+    script = """
+        import grid, config
+        for _ in range(2):
+            print(config.look(0) in grid.map(config.look, range(8)))
+        """
+    done = run_beside(tmp_path, script, config)
+    assert done.stdout == "False\nFalse\n"
+    (warning,) = done.stderr.splitlines()
+    assert "config.DRAWN" in warning
+    assert "has another value in tasks" in warning
+
+
+def test_values_that_mean_the_same_in_each_process_get_no_warning(tmp_path):
+    config = """
+        import logging, numpy, os, pathlib, random, threading, uuid
+        HERE = pathlib.Path(__file__).parent
+        DATA = os.path.join(os.path.dirname(__file__), "data")
+        RANDOM, GENERATOR = random.Random(), numpy.random.default_rng()
+        NAMES = {"a", "b", "c", frozenset("def")}
+        LOG, LOCK, MISSING = logging.getLogger(__name__), threading.Lock(), object()
+        RUN = uuid.uuid4()
+        def look(_):
+            return len([HERE, DATA, RANDOM, GENERATOR, NAMES, LOG, LOCK, MISSING, RUN])
+        """
+    script = """
+        import grid, config
+        config.RUN = "assigned"
+        print(*grid.map(config.look, range(2)))
+        """
+    done = run_beside(tmp_path, script, config)
+    assert done.stdout == "9 9\n"
+    (note,) = done.stderr.splitlines()
+    assert "GENERATOR, RANDOM, which is reseeded for each task" in note
+
+
+CACHED = """
+    import functools
+    RATE, OTHER = 1, 1
+    @functools.cache
+    def price(n):
+        return n * RATE
+    def look(_):
+        return price(2), OTHER
+    """
+SWEEP = """
+    import grid, config
+    def clear():
+        config.price.cache_clear()
+    for n in range(1, 4):
+        {change}
+        print(*set(grid.map(config.look, range(64))))
+    """
+
+
+def test_cache_from_before_a_change_of_its_input_is_named_once(tmp_path):
+    done = run_beside(tmp_path, SWEEP.format(change="config.RATE = n"), CACHED)
+    (warning,) = done.stderr.splitlines()
+    assert "config.price" in warning
+    assert "has cached before the script changed" in warning
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ("config.OTHER = n", "(2, 1)\n(2, 2)\n(2, 3)\n"),
+        ("config.RATE = 5", "(10, 1)\n" * 3),
+        ("config.RATE = n; grid.setup(clear)", "(2, 1)\n(4, 1)\n(6, 1)\n"),
+    ],
+)
+def test_cache_that_is_current_gets_no_warning(tmp_path, change, expected):
+    assert output(tmp_path, SWEEP.format(change=change), config=CACHED) == expected
