@@ -16,6 +16,7 @@ from collections.abc import Iterable
 from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
+from grid.api.pickling import paths
 from grid.api.settings import addresses, contents
 from grid.api.settings.module_snapshot import Change
 from grid.api.settings.modules import MODULES
@@ -98,6 +99,13 @@ def _compare() -> None:
                 )
 
 
+def _describe(part: Any) -> Any:
+    """Like `addresses.describe`, but also find the job's folder within a string, such as a URL."""
+    if type(part) is tuple:
+        return tuple(map(_describe, part))
+    return paths.with_tokens(part) if type(part) is str else addresses.describe(part)
+
+
 def _drawn_part(part: Any) -> Any:
     """Return a stand-in for a part of a value, which shows whether an import has drawn it.
 
@@ -105,14 +113,16 @@ def _drawn_part(part: Any) -> Any:
     for no reason that a program could see, or because they are random generators.
     """
     if type(part) is not Node:
-        return addresses.describe(part)
+        return _describe(part)
+    if part.role is DEFINITION:
+        return 0
     if part.role is OPAQUE:
         is_data = contents.is_buffer(part.get()) or part.kind.__module__.startswith("pandas")
         return part.checksum.crc if is_data else 0
     if len(part.contents) <= DRAWN_PARTS_MAX:
-        return addresses.own_summary(part)
+        return addresses.combine(part, _describe)
     first = part.contents[:DRAWN_PARTS_MAX] if part.kind in (list, tuple) else ()
-    return len(part.contents), tuple(map(addresses.describe, first))
+    return len(part.contents), tuple(map(_describe, first))
 
 
 def _imported_hash(value: WatchedValue) -> int:
@@ -138,5 +148,5 @@ def _imported_hashes(targets: Iterable[Target]) -> dict[Target, int]:
         if snapshot is not None and name in snapshot.watched:
             hashes[owner, name] = _imported_hash(snapshot.watched[name])
         elif snapshot is not None and ROLES[type(snapshot.original(name))] is not DEFINITION:
-            hashes[owner, name] = addresses.hash_of_constant(snapshot.original(name))
+            hashes[owner, name] = addresses.hash_of_constant(_describe(snapshot.original(name)))
     return hashes

@@ -86,6 +86,13 @@ def portable(value: Any) -> Any:
     return value
 
 
+def with_tokens(text: str) -> str:
+    """Replace the two folders anywhere in `text`, so that it can be compared between machines."""
+    for folder, token in _roots:
+        text = text.replace(folder, token)
+    return text
+
+
 def portable_file(path: Any) -> Any:
     """Return a `PortablePath` for the path of a source file, or the path unchanged if no
     token applies.

@@ -108,3 +108,26 @@ def test_what_cannot_be_sent_is_named_once(one: Peer) -> None:
     done = one.job(UNSENDABLE)
     assert done.out == "1 1\n1 1\n", done.err
     assert done.err.count("tasks see settings.rate as it was when its module was imported") == 1
+
+
+PATHS = """
+import os, pathlib, uuid
+HERE = pathlib.Path(__file__).resolve().parent
+DATA = {"train": os.path.join(HERE, "train"), "test": [HERE / "test"]}
+START = os.getcwd()
+DATABASE = f"sqlite:///{HERE}/runs.db"
+RUN = uuid.uuid4().hex
+def look(_):
+    return len([HERE, DATA, START, DATABASE, RUN])
+"""
+
+
+def test_of_the_values_that_differ_by_machine_paths_get_no_warning(
+    run: Run, three: list[Peer]
+) -> None:
+    three[0].script(PATHS, "places.py")
+    done = run("import grid, places\nprint(*set(grid.map(places.look, range(60))))")
+    assert (done.out, done.status) == ("5\n", 0), done.err
+    warnings = [line for line in done.err.splitlines() if "has another value in tasks" in line]
+    assert len(warnings) == 1, warnings
+    assert "places.RUN" in warnings[0]
