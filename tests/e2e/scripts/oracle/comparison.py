@@ -47,7 +47,7 @@ class Judgement:
     differences: tuple[Difference, ...]
     messages: tuple[str, ...]
     due_messages: tuple[str, ...] = ()
-    """The messages that name a listed difference. They are due even if no result happens to differ."""
+    """The messages that name a listed difference. They are due even if no result differs."""
 
     @property
     def verdict(self) -> str:

@@ -47,7 +47,7 @@ INDEXES = {
         "<I> = {**<I>, <key>: 1}",
     ),
 }
-"""For each index `<I>`: its empty value, the key of an object `<x>`, and how to remove and add it."""
+"""For each index `<I>`: its empty value, the key for `<x>`, and how to remove and add that key."""
 
 
 def hashed(style: str, index: str, is_filled: bool) -> Kind:

@@ -30,7 +30,7 @@ other as `--earlier`. They are the told and wrong ones without "but right on".
 PROGRAMS_CRC = 0xA5D911B8
 """The checksum of the programs for which `NEVER_RIGHT` was recorded."""
 WIDE_SEEDS = range(201, 233)
-"""Most of these have tables of library types, hashed fields, weak references or relative imports."""
+"""Most of these have library types, hashed fields, weak references or relative imports."""
 
 
 def test_sample_has_the_programs_that_earlier_releases_were_tried_on() -> None:

@@ -109,7 +109,8 @@ class WideGenerator(Generator):
             table = self.place(kind)
             self.tables.append(table)
             self.readers.append((table, Reader(f"{self.data}.{table.name}(i)", table.column())))
-        hides_a_module = self.chance(IMPORTED_SHARE) and self.add_imported_table()
+        imported = self.add_imported_table() if self.chance(IMPORTED_SHARE) else None
+        hides_a_module = any(name in self.modules for name in TOP_LEVEL_NAMES)
         self.steps.insert(len(self.steps) if self.chance(0.1) else 0, IMPORT_GRID)
 
         rounds = self.random.randint(1, 4)
@@ -123,10 +124,13 @@ class WideGenerator(Generator):
             self.read_tables(f"{self.seed}-{number}")
         if self.chance(LISTED_SHARE):
             self.random.choice([self.use_drawn_value, self.use_cache])()
+        if imported:
+            self.sweep(*imported)
 
         modules = {name: tuple(blocks) for name, blocks in self.modules.items()}
         needs = frozenset(table.kind.needs for table in self.tables) - {""}
-        return Program(self.seed, modules, tuple(self.steps), False, needs, hides_a_module)
+        steps = tuple(self.steps)
+        return Program(self.seed, modules, steps, self.is_large, needs, hides_a_module)
 
     def draw_kinds(self) -> list[Kind]:
         families, weights = zip(*FAMILIES, strict=True)
@@ -151,10 +155,10 @@ class WideGenerator(Generator):
         self.modules[self.data] += [kind.support, definition, *self.functions(table)]
         return table
 
-    def add_imported_table(self) -> bool:
+    def add_imported_table(self) -> tuple[Table, str]:
         """Add a table that tasks reach only through an import in a function.
 
-        Return True if its module hides one of the standard library.
+        Return the table and that function.
         """
         is_top_level = self.chance(0.15)
         package, dots = f"p{self.seed}_package", "."
@@ -188,7 +192,15 @@ class WideGenerator(Generator):
         self.steps.append(Step("import", f"import {module}, {user}"))
         self.tables.append(table)
         self.readers.append((table, Reader(f"{user}.fare(i)", table.column())))
-        return is_top_level
+        return table, f"{user}.fare"
+
+    def sweep(self, table: Table, function: str) -> None:
+        """Add changes of one table, and between them only calls of this function."""
+        for number in range(3):
+            label = f"{self.seed}-sweep{number}"
+            self.steps.append(Step(*self.change_table(table)))
+            code = f"show({label!r}, lambda: {self.results(function, str(self.probes))})"
+            self.steps.append(Step("read", code, label, (table.column(),)))
 
     def add_alias(self) -> None:
         """Let another module or a global of the script hold a table too."""
