@@ -22,7 +22,7 @@ from grid.api.settings.module_snapshot import Change
 from grid.api.settings.modules import MODULES
 from grid.api.settings.object_graph import DEFINITION, OPAQUE, ROLES, Node, is_constant
 from grid.api.settings.reach import Reach
-from grid.api.settings.watched_values import Target, WatchedValue, label_of
+from grid.api.settings.watched_values import Target, WatchedValue, label_of, module_of
 
 SUMMARY: Final = "module summary"
 """The key of the entry in the process state. It is no part of a function's identity."""
@@ -52,7 +52,10 @@ def summarize(key: object, *reaches: Reach) -> Summary | None:
             for reach in reaches
             for cache in reach.caches
         }
-        _uses[key] = _imported_hashes(named), inputs
+        # The modules from before `grid` may have been changed, and have a warning of their own.
+        unobserved = MODULES.imported.unobserved()
+        observed = [target for target in named if module_of(target[0]) not in unobserved]
+        _uses[key] = _imported_hashes(observed), inputs
     hashes, inputs = _uses[key]
     changes = MODULES.imported.changes
     unchanged = {target: number for target, number in hashes.items() if target not in changes}
@@ -73,7 +76,7 @@ def expect(summary: Summary | None) -> None:
     global _expected
     hashes, caches = summary or ({}, {})
     _expected = dict(hashes), caches
-    MODULES.on_recorded = _compare
+    MODULES.after_import = _compare
     _compare()
 
 

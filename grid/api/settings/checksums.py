@@ -53,6 +53,7 @@ def checksum_of(
     pickler.may_skip_parts = may_skip_parts
     pickler.is_separate = is_separate
     pickler.separate = []
+    pickler.is_weak = issubclass(type(value), (*_WEAK_MAPPINGS, weakref.WeakSet, weakref.ref))
     try:
         pickler.dump(value)
     # An object's own pickling methods may raise anything.
@@ -86,6 +87,7 @@ class _Pickler(pickle.Pickler):
     may_skip_parts: bool
     is_separate: Callable[[type], bool]
     separate: list[Any]
+    is_weak: bool
     is_complete = True
     definitions = 0
 
@@ -106,11 +108,12 @@ class _Pickler(pickle.Pickler):
         if str(kind.__module__).startswith("pandas") and hasattr(kind, "_ndarray"):
             return id, (part._ndarray, part.dtype)
         # A weak reference can't be pickled, but a container of them is sent with its contents.
-        if issubclass(kind, _WEAK_MAPPINGS):
+        # Within a library's object, weak references lead to that library's own bookkeeping.
+        if self.is_weak and issubclass(kind, _WEAK_MAPPINGS):
             return id, (), contents.read(dict(part.items()))
-        if issubclass(kind, weakref.WeakSet):
+        if self.is_weak and issubclass(kind, weakref.WeakSet):
             return id, (), tuple(part)
-        if issubclass(kind, weakref.ref):
+        if self.is_weak and issubclass(kind, weakref.ref):
             return id, (), (part(),)
         # Pickle would call `items` or `__iter__`, which may load data on demand.
         if contents.is_plain_class(kind) and not contents.has_own_pickling(kind):

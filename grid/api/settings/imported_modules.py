@@ -42,7 +42,7 @@ class ImportedModules:
     ) -> None:
         self._on_recorded = on_recorded
         self._received_by_caller = received_by_caller
-        self._importing: list[str] = []
+        self.importing: list[str] = []
         """The modules whose imports are under way."""
         self.snapshots: dict[str, Snapshot] = {}
         """The snapshot taken at each import, by owner: a module's name or "module:Class"."""
@@ -74,20 +74,20 @@ class ImportedModules:
         """A number that grows whenever snapshots are taken."""
 
     def begin_import(self, name: str) -> None:
-        if not self._importing:
+        if not self.importing:
             self.log.begin()
-        self._importing.append(name)
+        self.importing.append(name)
 
     def end_import(self, name: str) -> None:
-        self._importing.remove(name)
+        self.importing.remove(name)
         # If a package's import has failed, the modules that it has loaded remain.
         if not self._is_inside_package(name):
             self._record_modules()
-        if not self._importing:
+        if not self.importing:
             self.log.end(self._fresh)
 
     def _is_inside_package(self, name: str) -> bool:
-        return any(name.startswith(f"{package}.") for package in self._importing)
+        return any(name.startswith(f"{package}.") for package in self.importing)
 
     def add(self, module: types.ModuleType, is_fresh: bool, dropped: list[str] | None) -> None:
         """Record a module that has just run, or that ran some time ago if `is_fresh` is False.
@@ -104,7 +104,7 @@ class ImportedModules:
         if dropped:
             self.snapshots[name].add_dropped(dropped)
         # No `begin_import` has come before such a module.
-        if not self._importing:
+        if not self.importing:
             self.log.end(self._fresh, is_observed=False)
 
     def _record_modules(self) -> None:
@@ -159,7 +159,7 @@ class ImportedModules:
         if (received := self._received_by_caller()) is not None:
             return target in received
         is_new = self.log.has_made(value) or self._is_assigned(target, value)
-        if not (is_new and self._importing):
+        if not (is_new and self.importing):
             return False
         self.received.append(target)
         return True

@@ -64,8 +64,8 @@ class Modules:
     def __init__(self) -> None:
         self.on_own_import: Any = None
         """An optional callback, which is called once one of the job's own modules is ready."""
-        self.on_recorded: Callable[[], None] = lambda: None
-        """A callback for the moment when new modules have got the caller's changes."""
+        self.after_import: Callable[[], None] = lambda: None
+        """A callback for the end of an import, when its modules have got the caller's changes."""
         self.warn: Callable[[str], None] = lambda text: None
         """A callback by which a worker has the script print a warning."""
         self.overwritten: Counter[Target] = Counter()
@@ -107,6 +107,8 @@ class Modules:
         is not a context manager, because `contextlib` would modify the import's exceptions.
         """
         stack = contextlib.ExitStack()
+        if not self.imported.importing:
+            stack.callback(self.after_import)
         if self.applied is not None:
             stack.enter_context(self.applied.importing(name))
         self.imported.begin_import(name)
@@ -146,7 +148,6 @@ class Modules:
             if package in sys.modules and sys.modules.get(module.__name__) is module:
                 vars(sys.modules[package]).setdefault(child, module)
             self.applied.add([each.__name__ for each in modules])
-        self.on_recorded()
         if self.on_own_import is not None:
             self.on_own_import()
 
