@@ -108,6 +108,8 @@ class Services:
     """A function that returns an object which fetches a job's packages from other members of the
     grid, or None. That object is used if the package index fails.
     """
+    is_live: Callable[[JobId], bool] = lambda job: False
+    """A function that returns True if a job has been announced, and has not ended."""
     installing: dict[JobId, str] = field(default_factory=dict)
     """The names of the jobs whose packages are being installed here."""
     sandbox: Sandbox | None = None
@@ -148,6 +150,10 @@ class Services:
             if self.lanes[old_job] not in in_use:
                 del self.lanes[old_job]
         return lane
+
+    def may_help(self, job: JobId, spec: JobSpec) -> bool:
+        """Return True if a job has not ended, and this machine accepts it and has slots."""
+        return self.is_live(job) and self.slots.total > 0 and not self.refusal(spec)
 
     def marker(self, job: JobId, spec: JobSpec) -> Marker | None:
         """Return the marker of a job with `--in-place`, or None for any other job.

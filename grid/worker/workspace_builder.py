@@ -122,11 +122,9 @@ async def open_workspace(
     """
     from grid.worker import private_sqlglot
 
-    _check_accepted(spec, services, caller)
+    await check_runnable(job, spec, services, caller)
     is_trial = epoch == 0
-    if marker := services.marker(job, spec):
-        # Listing the leases raises FolderError early if this machine can't use the folder.
-        await marker.holders()
+    marker = services.marker(job, spec)
     if inherited is not None:
         spec = msgspec.structs.replace(spec, inputs=inherited.inputs, lay_out=True)
     decrypted = decrypt_env(spec, key)
@@ -506,14 +504,21 @@ def has_plain_tasks(spec: JobSpec) -> bool:
     return is_as_is and not has_needs and not is_checked
 
 
-def _check_accepted(spec: JobSpec, services: Services, caller: Caller | None) -> None:
-    """Raise RefusedError if this peer refuses the job, or can't load its compiled code."""
+async def check_runnable(
+    job: JobId, spec: JobSpec, services: Services, caller: Caller | None = None
+) -> None:
+    """Raise RefusedError if this peer refuses the job, or can't load its compiled code.
+
+    Raise FolderError if it can't use the folder of a job with `--in-place`.
+    """
     # A `grid.connect` caller runs its script itself, so a peer without slots runs none of its code.
     if (refusal := services.refusal(spec)) and (caller is None or services.slots.total):
         raise RefusedError(refusal.reason)
     mismatches = [executables.why_foreign(each, "the job's code") for each in spec.platforms]
     if mismatches and all(mismatches):
         raise RefusedError(mismatches[0])
+    if marker := services.marker(job, spec):
+        await marker.holders()
 
 
 def _stores_results(services: Services, spec: JobSpec) -> bool:
@@ -645,9 +650,13 @@ async def install_packages(spec: JobSpec, services: Services, data: JobData) -> 
     wheels = [
         Wheel(each.name, partial(data.copy, each.blob), each.blob.id.hex()) for each in spec.wheels
     ]
-    return await environment.ensure(
-        lock, spec.python, services.environments, services.nursery, installer, wheels
+    # A change of leader closes a workspace that is still opening, but must not restart its build.
+    is_needed = partial(services.may_help, data.job, spec)
+    installed = await environment.ensure(
+        lock, spec.python, services.environments, services.nursery, installer, wheels, is_needed
     )
+    services.slots.reservations.note_installed(spec.lock)
+    return installed
 
 
 def _input_path(code: Path, script_folder: str, name: str) -> Path | None:

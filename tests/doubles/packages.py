@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from packaging.utils import canonicalize_name
 
@@ -102,6 +103,8 @@ class Index:
     """The address to give to uv or pip. It contains no credentials."""
     requests: list[str] = field(default_factory=list)
     """The paths that were asked for, in order."""
+    held: dict[str, threading.Event] = field(default_factory=dict)
+    """A request whose path contains one of these words is answered only once its event is set."""
 
     def content(self, path: str) -> bytes | None:
         """Return a package's page or a file, or None if there is nothing at `path`."""
@@ -119,7 +122,10 @@ class Index:
 
 @contextmanager
 def serve(folder: Path, password: str = "") -> Iterator[Index]:
-    """Serve the files in `folder` as an index. With a `password`, only `USER` may read it."""
+    """Serve the files in `folder` as an index. With a `password`, only `USER` may read it.
+
+    The server also answers as an HTTP proxy, with the same files whatever host is asked for.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     index = Index(folder)
     credentials = "Basic " + base64.b64encode(f"{USER}:{password}".encode()).decode()
@@ -127,9 +133,12 @@ def serve(folder: Path, password: str = "") -> Iterator[Index]:
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             index.requests.append(self.path)
+            for word, released in list(index.held.items()):
+                if word in self.path:
+                    released.wait()
             if password and self.headers["Authorization"] != credentials:
                 self.send_error(401)
-            elif (body := index.content(self.path.partition("?")[0])) is None:
+            elif (body := index.content(urlsplit(self.path).path)) is None:
                 self.send_error(404)
             else:
                 self.send_response(200)
@@ -155,5 +164,7 @@ def serve(folder: Path, password: str = "") -> Iterator[Index]:
         try:
             yield index
         finally:
+            for released in index.held.values():
+                released.set()
             server.shutdown()
             thread.join()

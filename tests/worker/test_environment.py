@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 import uv
 
 from grid.ipc import wire
@@ -237,10 +238,10 @@ async def test_cancelled_build_leaves_nothing(
         await ensure(lock, python_minor(), cache)
 
 
-async def test_build_goes_on_when_its_job_is_over(
+async def test_build_goes_on_without_its_caller_while_the_job_needs_it(
     lock: str, cache: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery
 ) -> None:
-    """A fake uv waits until the requesting job has ended. The next job then gets the packages."""
+    """A fake uv waits until the call is cancelled, as happens at a change of leader."""
     fake, begun, over = (cache.parent / name for name in ("uv", "begun", "over"))
     fake.write_text(
         f'#!/bin/sh\ntouch {begun}\nuntil test -e {over}; do sleep 0.01; done\nexec {uv.find_uv_bin()} "$@"\n'
@@ -248,11 +249,23 @@ async def test_build_goes_on_when_its_job_is_over(
     fake.chmod(0o755)
     monkeypatch.setattr("uv.find_uv_bin", lambda: str(fake))
     async with trio.open_nursery() as job:
-        job.start_soon(ensure, lock, python_minor(), cache, nursery)
+        job.start_soon(ensure, lock, python_minor(), cache, nursery, None, (), lambda: True)
         await poll(begun.exists)
         job.cancel_scope.cancel()
     over.touch()
     await poll((cache / module.environment_key(lock)).exists)
+
+
+async def test_waiting_call_finds_its_environment_while_another_build_has_the_lock(
+    lock: str, cache: Path
+) -> None:
+    folder = Path((await ensure(lock, python_minor(), cache)).prefix)
+    hidden = folder.rename(cache / "hidden")
+    with trio.fail_after(PATIENCE_S), await module._locked(cache / "build.lock"):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ensure, lock, python_minor(), cache)
+            await trio.testing.wait_all_tasks_blocked()
+            hidden.rename(folder)
 
 
 async def test_longest_unused_goes_first_but_none_in_use(

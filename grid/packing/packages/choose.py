@@ -306,7 +306,7 @@ class _Chooser:
             packages = [each for each in locked if each.name in names]
             notes = additions.undeclared_plugins(packages)
         choice.packages = [*choice.packages, *packages]
-        choice.notes = [*self._notes, *notes]
+        choice.notes = [*self._notes, *notes, *additions.about_size(packages)]
 
     def _required(self) -> Choice:
         """Apply the numbered rules in the module's docstring. Raises PackError.

@@ -11,6 +11,7 @@ additions, so they must never do harm:
 - A compiled package is installed only on the platforms for which it has a wheel.
 - A very large package is left out and named, unless it is a plug-in. SciPy, for example, has
   imports of PyTorch, which would make every machine download gigabytes that the job never uses.
+- If the additions are large together, a note says so, and how to do without them.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
 
-from grid.ipc.phrases import series
+from grid.ipc.phrases import format_size, series
 from grid.packing.packages.installed import Installed
 from grid.packing.packages.pinned import Package, Packages, names_in
 from grid.packing.packages.resolver import Resolver
@@ -32,6 +33,8 @@ LARGE_BYTES: Final = 400 << 20
 """An optional import is left out if it takes more than this, with the dependencies that it adds.
 PyArrow and Numba are smaller, and the frameworks for GPUs are larger.
 """
+TOTAL_BYTES_WARN: Final = 100_000_000
+"""The user is told how to do without the additions if together they take more than this."""
 NAMES_MAX: Final = 8
 _PLATFORM: Final = re.compile(r"(linux|macosx)\w*?_([a-z]\w+)")
 
@@ -116,6 +119,18 @@ class Additions:
         """
         names = (self._plugins & self.wanted.keys()) - names_in(packages)
         return _left_out(names, "they are not among the declared packages")
+
+    def about_size(self, added: Packages) -> Notes:
+        """Return a note if the packages that are `added` exceed `TOTAL_BYTES_WARN`."""
+        sizes = {name: self._environment.size([name]) for name in sorted(names_in(added))}
+        if (total_bytes := sum(sizes.values())) <= TOTAL_BYTES_WARN:
+            return []
+        largest = sorted(sizes, key=lambda name: -sizes[name])
+        # A file of `-r` turns the additions off, and the script's imports are found all the same.
+        return [
+            f"each machine installs {format_size(total_bytes)} of optional packages that the job "
+            f"may look for: {series(largest, 3)}. To do without them, add -r /dev/null"
+        ]
 
     def _conflict(self, names: Collection[str]) -> bool:
         """Return True if one of these packages rules out the version of a required package."""

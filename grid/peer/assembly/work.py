@@ -100,6 +100,7 @@ class Work:
             needs=jobs.needs.of,
             trusts=net.access.trusts,
             members=lambda job, spec: self.wheels.members(job, spec),
+            is_live=lambda job: (entry := local.board.get(job)) is not None and entry.live,
             wall_s=local.machine.wall_s,
             started_s=local.profile.started_s,
             name_of=local.names.look_up,

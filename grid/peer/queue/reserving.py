@@ -19,6 +19,7 @@ job that was queued before its start, it therefore collects requests for `SETTLE
 grants the most urgent ones. Jobs that are submitted to a running machine never cause that pause.
 
 This module also measures the scripts that run on a reservation, so that idle ones lend their slots.
+Jobs that wait for their packages do so too.
 """
 
 from __future__ import annotations
@@ -115,7 +116,9 @@ class Reserving:
                 # job and its owner, among whom the slots are shared. The rank orders one owner's
                 # jobs, by priority and then by age.
                 needs = queueing.reserved_for(spec).within(slots.total)
-                reservations[job] = Reservation(Party.of(job, spec), needs, queueing.rank_of(spec))
+                reservations[job] = Reservation(
+                    Party.of(job, spec), needs, queueing.rank_of(spec), packages=spec.lock
+                )
                 if spec.created_s < self._started_s and not self._met_older_job.is_set():
                     self._met_older_job.set()
                     slots.reservations.is_settling = True
@@ -159,7 +162,7 @@ class Reserving:
         self._update_reservations()
 
     async def _measure_scripts(self) -> None:
-        """Keep the `idleness` of the granted reservations up to date."""
+        """Keep `idleness` and `installing_s` of the granted reservations up to date."""
         slots = self.services.slots
         while True:
             if not slots.reservations.by_job:
@@ -168,6 +171,10 @@ class Reserving:
             lent_before = slots.reservations.lent(slots.total)
             for reservation in slots.reservations.in_state(State.GRANTED):
                 self._measure(reservation)
+                is_installing = reservation.party.job in self.services.installing
+                reservation.installing_s = (
+                    reservation.installing_s + MEASURE_S if is_installing else 0.0
+                )
             if slots.reservations.lent(slots.total) != lent_before:
                 self._update_reservations()
 

@@ -12,7 +12,7 @@ build lock and calls `_install`, which builds the environment (`_build`) and evi
   across processes.
 - Its packages are compiled afterwards, while jobs already use it (see `package_bytecode.py`).
 - Environments share their equal files on the disk (see `shared_files.py`).
-- A build can continue after its job has ended, so that the next job with those packages benefits.
+- A build is killed once no job needs it, so that it keeps no other build waiting.
 - Each environment has a marker file. A running job holds a shared file lock on the marker, called
   its *lease*, which prevents the environment from being evicted.
 - A job's lock may also list conda packages. They go into a second folder, the conda *prefix*, which
@@ -79,6 +79,8 @@ uv fails within seconds.
 """
 LOCK_POLL_S: Final = 0.1
 """The interval between attempts to take the build lock while another build holds it."""
+NEED_POLL_S: Final = 0.05
+"""The interval between checks that some job still needs an installation."""
 NOT_FOR_WORKERS: Final = ("PYTHONPATH", "PYTHONWARNINGS", "PYTHONINSPECT")
 """The environment variables that workers do not inherit from the script. The first two are
 unnecessary, because workers receive the script's current import path and warning filters.
@@ -100,6 +102,8 @@ _COMPILED: Final = "compiled"
 log = logging.getLogger(__name__)
 _compiling: set[Path] = set()
 """The environments that this process is compiling, or is waiting to compile."""
+_awaited: list[Path] = []
+"""The missing environments that this process waits for, once for each waiting call."""
 
 _InstallPackages: TypeAlias = Callable[[Path], Awaitable[None]]
 """A function that installs a job's packages into the virtual environment at a path."""
@@ -248,6 +252,7 @@ async def ensure(
     nursery: Nursery | None = None,
     installer: Installer | None = None,
     wheels: Sequence[Wheel | Path] = (),
+    is_needed: Callable[[], bool] = lambda: False,
 ) -> Environment:
     """Return the environment for the packages in `lock_text`, building it first if it is not in
     `cache_dir`.
@@ -257,9 +262,10 @@ async def ensure(
     installed without a sandbox. `wheels` are those that travel with the job. One is fetched only if
     it fits this machine and the environment has to be built.
 
-    If a `nursery` is given, a build that has started runs there and survives the caller's
-    cancellation, and the packages are compiled there after this function has returned. Without a
-    nursery, cancellation kills the build. Raises EnvironmentFailed if the build fails.
+    If a `nursery` is given, the build runs there, and the packages are compiled there after this
+    function has returned. The build then survives the caller's cancellation for as long as
+    `is_needed` returns True, or another call waits for the same environment. Without a nursery,
+    cancellation kills the build. Raises EnvironmentFailed if the build fails.
     """
     # The version string is untrusted and is passed to uv. If it were a path, uv would execute that
     # file.
@@ -344,7 +350,7 @@ async def ensure(
         # lock, so asking for the environment there would deadlock.
         rattler_env = await rattler(cache_dir, nursery)
     environment = environment or await _open_or_build(
-        install_packages, python_version, cache_dir, key, nursery
+        install_packages, python_version, cache_dir, key, nursery, is_needed
     )
     # Note the virtual environment's folder first, since `_with_conda` may replace `prefix`.
     venv = Path(environment.prefix)
@@ -444,35 +450,62 @@ async def _open_or_build(
     cache_dir: Path,
     key: str,
     nursery: Nursery | None,
+    is_needed: Callable[[], bool] = lambda: False,
 ) -> Environment:
     """Return the environment `key`, and build it first if necessary (see `ensure`)."""
-    environment = _open(cache_dir, key, python_version)
-    if environment is not None:
-        return environment
-    build_lock = await _locked(cache_dir / "build.lock")
+    folder = cache_dir / key
     # The build may run in another trio task, which then releases the lock. It puts its one result
     # or error into `outcome`, and sets `done`.
     outcome: list[Environment | Exception] = []
     done = trio.Event()
 
     async def install() -> None:
-        with build_lock:
-            try:
-                outcome.append(await _install(install_packages, python_version, cache_dir, key))
-            # The error is passed to the caller of `ensure`, unless that caller has been cancelled.
-            # Raising the error here would cancel all other tasks in the nursery.
-            except Exception as error:
-                outcome.append(error)
-            done.set()
+        try:
+            outcome.append(await _install(install_packages, python_version, cache_dir, key))
+        # The error is passed to the caller of `ensure`, unless that caller has been cancelled.
+        # Raising the error here would cancel all other tasks in the nursery.
+        except Exception as error:
+            outcome.append(error)
+        done.set()
 
-    if nursery is None:
-        await install()
-    else:
-        nursery.start_soon(install)
-    await done.wait()
+    async def install_and_unlock() -> None:
+        with build_lock:
+            await run_while(lambda: folder in _awaited or is_needed(), install)
+
+    _awaited.append(folder)
+    try:
+        # Another job may build this environment, and the lock may then pass to a third job's build.
+        # We therefore keep looking for the environment while we wait for the lock.
+        while (environment := _open(cache_dir, key, python_version)) is None:
+            with trio.move_on_after(LOCK_POLL_S):
+                build_lock = await _locked(cache_dir / "build.lock")
+                break
+        if environment is not None:
+            return environment
+        if nursery is None:
+            await install_and_unlock()
+        else:
+            nursery.start_soon(install_and_unlock)
+        await done.wait()
+    finally:
+        _awaited.remove(folder)
     if isinstance(outcome[0], Exception):
         raise outcome[0]
     return outcome[0]
+
+
+async def run_while(is_needed: Callable[[], bool], work: Callable[[], Awaitable[None]]) -> None:
+    """Run `work`, and cancel it once `is_needed` returns False."""
+
+    async def watch() -> None:
+        while is_needed():  # noqa: ASYNC110 - the condition has no event
+            await trio.sleep(NEED_POLL_S)
+        nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch)
+        await work()
+        nursery.cancel_scope.cancel()
 
 
 async def _install(

@@ -23,17 +23,22 @@ slots: to tasks after `LEND_TO_TASKS_S`, and to queued jobs after `LEND_TO_JOBS_
 - Each slot is lent once. At most twice as much therefore runs as the machine has slots.
 - Memory and GPUs are never lent, because an idle script still occupies them.
 - If the script wakes up, it shares its cores with the borrower until that has ended.
+
+A job whose packages are being installed here lends its slots too, after `LEND_INSTALLING_S`. A
+queued job that needs an installation itself doesn't borrow them. It would gain nothing, and a queue
+of jobs with the same packages would then start twice as many at once as the machine has slots.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Hashable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from dht.core.bounded import BoundedTable
 from grid.protocol.resources import Resources
 from grid.worker.sharing.gpus import Claim, Gpus, Lease
 from grid.worker.sharing.idleness import Idleness
@@ -51,6 +56,12 @@ LEND_TO_JOBS_S: Final = 180.0
 """Queued jobs may borrow them after this long. Such a job may run for days, so it must not start
 merely because a script loads its data.
 """
+LEND_INSTALLING_S: Final = 3.0
+"""Tasks and queued jobs may borrow the slots of a job that has been installing for this long. A
+shorter wait is not worth sharing the cores afterwards.
+"""
+INSTALLED_MAX: Final = 16
+"""The number of lists of packages that count as installed, as many as the cache keeps."""
 CORELESS_MAX: Final = 32
 """The most scripts with `--cpus 0` that run here at once. Each still takes memory and processes."""
 NOTHING: Final = Resources(cpus=0)
@@ -100,6 +111,15 @@ class Reservation:
     """The time at which the reservation was granted."""
     idleness: Idleness = field(default_factory=Idleness)
     """The idleness of the job's script. It is measured only while that runs on this machine."""
+    packages: Hashable = None
+    """The job's list of packages (`JobSpec.lock`), or None if it has none."""
+    installing_s: float = 0.0
+    """The time for which those had been installing here at the last measurement, or 0."""
+
+    @property
+    def lends_while_installing(self) -> bool:
+        """True if the job has waited for its packages for so long that it lends its slots."""
+        return self.installing_s >= LEND_INSTALLING_S
 
 
 class Reservations:
@@ -110,6 +130,14 @@ class Reservations:
         self.is_settling = False
         """True while nothing is granted, because more urgent requests may still be on their way."""
         self._gpus = gpus
+        self._installed = BoundedTable[Hashable, None](INSTALLED_MAX)
+
+    def note_installed(self, packages: Hashable) -> None:
+        """Record that these packages are installed. The jobs that waited for them stop lending."""
+        self._installed.renew(packages, None)
+        for each in self.by_job.values():
+            if each.packages == packages:
+                each.installing_s = 0.0
 
     def in_state(self, state: State) -> list[Reservation]:
         """Return the reservations in this state."""
@@ -139,9 +167,9 @@ class Reservations:
         for each in sorted(self.in_state(State.GRANTED), key=attrgetter("granted_s")):
             owned = min(each.needs.cpus, total)
             total -= owned
-            if each.idleness.idle_s >= LEND_TO_TASKS_S:
+            if each.idleness.idle_s >= LEND_TO_TASKS_S or each.lends_while_installing:
                 to_tasks += owned
-            if each.idleness.idle_s >= LEND_TO_JOBS_S:
+            if each.idleness.idle_s >= LEND_TO_JOBS_S or each.lends_while_installing:
                 to_jobs += owned
         return Lent(to_tasks, to_jobs)
 
@@ -165,6 +193,7 @@ class Reservations:
             self._release_gpus(reservation)
             reservation.state = State.PENDING
             reservation.idleness = Idleness()
+            reservation.installing_s = 0.0
 
     def _release_gpus(self, reservation: Reservation) -> None:
         if reservation.lease is not None:
@@ -213,11 +242,16 @@ class Reservations:
         """
         if self.is_settling:
             return []
-        coreless = sum(not each.needs.cpus for each in self.in_state(State.GRANTED))
+        granted = self.in_state(State.GRANTED)
+        coreless = sum(not each.needs.cpus for each in granted)
+        installing_slots = sum(each.needs.cpus for each in granted if each.lends_while_installing)
         # Leave out the jobs whose owner has too many starved jobs of at least the same priority.
         pending = []
         for each in sorted(self.in_state(State.PENDING), key=lambda each: each.rank):
             if coreless >= CORELESS_MAX and not each.needs.cpus:
+                continue
+            must_install = each.packages is not None and each.packages not in self._installed
+            if must_install and installing_slots and each.needs.cpus > room.cpus - installing_slots:
                 continue
             # A job that waits for a program outside the grid must hold nothing back meanwhile.
             if each.needs.gpus and not offer_to(each.party.owner).covers(each.needs):

@@ -13,7 +13,8 @@ lives in these nested calls:
 - A workspace is opened when the job's first grant arrives. It stays open until the job ends, or
   until no leader has been heard from for `JOB_FORGET_S`. It survives a change of leader.
 - The packages of a job with `--as-is` are installed as soon as it starts. Its first pool often
-  comes late, and may end before an installation that began only then.
+  comes late, and may end before an installation that began only then. That installation stops if
+  the job ends, or if this machine ceases to accept it.
 - A job may be unable to run here, for example because its packages can't be installed. The cause
   may be temporary, so the job is retried with exponential backoff. Each leader receives the reason
   once for each attempt.
@@ -62,7 +63,7 @@ from grid.worker.stealing.loopback import Loopback
 from grid.worker.stealing.remote_scheduler import RemoteScheduler
 from grid.worker.tenancy import Tenancy
 from grid.worker.workspace import Services, Workspace
-from grid.worker.workspace_builder import install_packages, open_workspace
+from grid.worker.workspace_builder import check_runnable, install_packages, open_workspace
 
 if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
@@ -184,6 +185,8 @@ class Workspaces:
 
     async def install_early(self, job: JobId, entry: Entry) -> None:
         """Put a job's packages into the cache, before this peer has any of its tasks."""
+        from grid.worker.processes.environment import run_while
+
         services = self.services
 
         async def holders(blob: bytes) -> list[PeerId]:
@@ -193,12 +196,18 @@ class Workspaces:
         data = JobData(job, services.store, services.fetcher, holders, services.count_slots)
         # Blobs are released by their owner's name, and the job's workspace may open meanwhile.
         data.owner = f"install:{job.hex()}"
-        try:
+
+        async def install() -> None:
             require_room(services.store)
+            await check_runnable(job, entry.spec, services)
             await install_packages(entry.spec, services, data)
+
+        try:
+            await run_while(partial(services.may_help, job, entry.spec), install)
         # The job's workspace tries again if there are tasks, and then reports its error.
         except Exception as error:
-            log.debug("job %s: its packages can't be installed early: %s", short_id(job), error)
+            reason = in_one_line(error)
+            log.debug("job %s: its packages can't be installed early: %s", short_id(job), reason)
         finally:
             data.close()
 

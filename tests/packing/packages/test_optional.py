@@ -97,6 +97,22 @@ def test_very_large_optional_import_is_named_but_a_plugin_goes(desk, site, monke
     assert "their size: named and tried." in " ".join(told(desk.last))
 
 
+def test_large_additions_are_announced_with_a_way_to_do_without(desk, site, monkeypatch):
+    sizes = {"host": 10**9, "named": 60_000_000, "deeper": 30_000_000, "acme": 10_000_000}
+    monkeypatch.setattr(
+        optional.Installed, "size", lambda _, names: sum(sizes.get(name, 0) for name in names)
+    )
+    desk.packages("import host", **AS_IS)
+    assert not [note for note in told(desk.last) if "optional" in note]
+    sizes["tried"] = 1
+    assert desk.packages("import host", **AS_IS).keys() == FOUND
+    (note,) = [note for note in told(desk.last) if "optional" in note]
+    assert "95.4 MiB" in note
+    assert "named, deeper, acme and 4 more" in note
+    assert note.endswith("add -r /dev/null")
+    assert desk.packages("import host", requirements=["/dev/null"], **AS_IS).keys() == {"host"}
+
+
 def test_compiled_package_is_limited_to_the_platforms_of_its_wheels():
     tags = "manylinux_2_17_x86_64.manylinux2014_x86_64", "macosx_10_9_universal2", "win_amd64"
     wheels = [{"url": f"https://example.org/linux_a/a-1-cp311-cp311-{tag}.whl"} for tag in tags]

@@ -23,7 +23,9 @@ class Desk:
     def __init__(self, nursery):
         self.slots = Slots(None, 1)
         self.runs = {}
-        services = SimpleNamespace(slots=self.slots, shares=(), me=b"desk", refusal=lambda _: None)
+        services = SimpleNamespace(
+            installing={}, slots=self.slots, shares=(), me=b"desk", refusal=lambda _: None
+        )
         jobs = SimpleNamespace(is_archived=lambda job: False, run_of=self.runs.get)
         profile = SimpleNamespace(leaving=False, jobs=jobs)
         self._reserving = Reserving(

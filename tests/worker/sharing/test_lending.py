@@ -4,7 +4,12 @@ import pytest
 import trio
 
 from grid.worker.sharing.idleness import Idleness
-from grid.worker.sharing.reservations import CORELESS_MAX, LEND_TO_JOBS_S, LEND_TO_TASKS_S
+from grid.worker.sharing.reservations import (
+    CORELESS_MAX,
+    LEND_INSTALLING_S,
+    LEND_TO_JOBS_S,
+    LEND_TO_TASKS_S,
+)
 from tests.worker.sharing.test_reservations import Reserved
 
 
@@ -63,6 +68,24 @@ async def test_task_borrows_the_only_slot_until_the_script_wakes_up(machine, aut
     machine.idle(0, 0)
     await trio.sleep(25)
     assert (job.runner.busy, machine.granted) == (0, [0])
+
+
+async def test_installing_job_lends_only_to_a_job_that_has_its_packages(machine, autojump_clock):
+    reservations = machine.slots.reservations
+    for number, packages in enumerate(["large", "large", "other", "small"]):
+        machine.ask(number)
+        reservations.by_job[b"%d" % number].packages = packages
+    reservations.by_job[b"0"].installing_s = LEND_INSTALLING_S
+    machine.slots.fill()
+    assert machine.granted == [0]
+    reservations.note_installed("large")
+    machine.slots.fill()
+    assert machine.granted == [0]
+    reservations.by_job[b"0"].installing_s = LEND_INSTALLING_S
+    reservations.remove(b"1")
+    reservations.note_installed("small")
+    machine.slots.fill()
+    assert machine.granted == [0, 3]
 
 
 async def test_queued_job_borrows_later_and_lends_nothing_itself(machine, autojump_clock):
