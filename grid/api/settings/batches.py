@@ -10,6 +10,7 @@ This file is loaded during the import of the user's modules, so its own imports 
 from __future__ import annotations
 
 from _weakref import ref
+from collections.abc import Iterator
 from itertools import chain, repeat
 from operator import call, is_
 from typing import Any
@@ -29,23 +30,23 @@ class Batch:
     """The state of some objects at one time. It keeps no instance of the user's classes alive."""
 
     def __init__(self, objects: list[Any]) -> None:
-        self._lists = [each for each in objects if type(each) is list]
-        self._dicts = [each for each in objects if type(each) is dict]
+        self._containers = [each for each in objects if type(each) in (list, dict)]
+        self._views = [each.values() for each in objects if type(each) is dict]
         instances = [each for each in objects if type(each) not in (list, dict)]
         self._instances = [*map(ref, instances)]
-        self._sizes, parts = self._read()
+        self._sizes, (*parts,) = self._read()
         weak = {id(part): ref(part) for part in parts if type(part).__weakrefoffset__}
         self._weak = [*weak.values(), *self._instances]
         self._kept = [part for part in parts if id(part) not in weak] if weak else parts
         self._ids = [*map(id, parts)] if weak else None
         """Comparing with `_kept` is faster, but that lacks the objects which are held weakly."""
 
-    def _read(self) -> tuple[list[int], list[Any]]:
+    def _read(self) -> tuple[list[int], Iterator[Any]]:
         instances = [*map(call, self._instances)]
-        dicts = [*self._dicts, *map(object.__getattribute__, instances, repeat("__dict__"))]
-        parts = [*map(type, instances)]
-        parts += chain.from_iterable(chain(self._lists, dicts, map(dict.values, dicts)))
-        return [*map(len, self._lists + dicts)], parts
+        dicts = [*map(object.__getattribute__, instances, repeat("__dict__"))]
+        sized = self._containers + dicts
+        sources = [*sized, *self._views, *map(dict.values, dicts), map(type, instances)]
+        return [*map(len, sized)], chain.from_iterable(sources)
 
     def is_current(self) -> bool:
         """Return True if each object still refers to the very same objects."""
