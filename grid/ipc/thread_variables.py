@@ -9,7 +9,10 @@ DEFAULT_TO_OMP: Final = (
     "BLIS_NUM_THREADS",
     "NUMEXPR_NUM_THREADS",
 )
-"""The variables of libraries that fall back on `OMP_NUM_THREADS` if their own variable is unset."""
+"""The variables of libraries that fall back on `OMP_NUM_THREADS` if their own variable is unset.
+
+The grid's default limit leaves them unset, or they would override a program's own `OMP`.
+"""
 OTHERS: Final = (
     "VECLIB_MAXIMUM_THREADS",
     "NUMBA_NUM_THREADS",

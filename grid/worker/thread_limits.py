@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from grid.ipc.thread_variables import DEFAULT_TO_OMP, OMP, OTHERS
+from grid.ipc.thread_variables import OMP, OTHERS
 from grid.platform import capacity
 from grid.protocol.job import JobSpec
 
@@ -20,8 +20,4 @@ def added_to(env: Mapping[str, str], spec: JobSpec, slots: int) -> dict[str, str
         return dict(env)
     # A job that asks for more cores than the machine has takes all of them.
     count = min(spec.options.cpus, max(slots, capacity.cpus()))
-    names = [*OTHERS]
-    # The user's `OMP` also counts for the libraries that fall back on it.
-    if OMP not in env:
-        names += [OMP, *DEFAULT_TO_OMP]
-    return {**dict.fromkeys(names, str(count)), **env}
+    return {**dict.fromkeys((OMP, *OTHERS), str(count)), **env}

@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from grid.ipc.thread_variables import DEFAULT_TO_OMP
 from grid.platform import capacity
 from grid.protocol.job import JobOptions
 from grid.worker.thread_limits import added_to
@@ -27,3 +28,7 @@ def test_users_limit_for_openmp_also_counts_for_blas():
 def test_job_that_takes_a_small_machine_whole_gets_only_its_cores():
     spec = replace(TWO, options=JobOptions(cpus=4096))
     assert added_to({}, spec, 1)["OMP_NUM_THREADS"] == str(capacity.cpus())
+
+
+def test_no_variable_outranks_the_limit_for_openmp_that_a_program_sets_later():
+    assert added_to({}, TWO, 4).keys().isdisjoint(DEFAULT_TO_OMP)

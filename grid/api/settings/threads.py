@@ -49,33 +49,34 @@ MODULES: Final = {"numexpr": "NUMEXPR_NUM_THREADS", "numba": "NUMBA_NUM_THREADS"
 """The Python modules that read their limit from `os.environ`, which `putenv` doesn't update. They
 are limited by calling their `set_num_threads` instead.
 """
+_CAPS: Final = {
+    "OPENBLAS_NUM_THREADS": "GOTO_NUM_THREADS",
+    "NUMEXPR_NUM_THREADS": "NUMEXPR_MAX_THREADS",
+}
+"""The further variable by which a program may lower a library's limit."""
 
 _putenv: Final[Callable[[str, str], None]] = os.putenv
-_unsetenv: Final[Callable[[str], None]] = os.unsetenv
 _ours: dict[str, int] = {}
 """The variables that this module has set, with their values."""
+_counts: dict[str, int] = {}
+"""The result of `_current_counts` at the last call of `limit`."""
 
 
 def limit(count: int) -> None:
     """Let each numerical library start `count` threads, unless the environment says otherwise."""
-    chosen_by_user = OMP in os.environ
-    changed = False
-    for name in (OMP, *DEFAULT_TO_OMP, *OTHERS):
+    global _counts
+    for name in (OMP, *OTHERS):
         if name in os.environ:
             _ours.pop(name, None)
-        elif chosen_by_user and name in DEFAULT_TO_OMP:
-            if _ours.pop(name, None):
-                _unsetenv(name)
         else:
-            changed |= _ours.get(name) != count
             _ours[name] = count
             # From Python 3.15 on, a task's `os.environ.clear()` also removes these variables.
             _putenv(name, str(count))
-    if changed and any(module in sys.modules for module in LOADERS):
-        _limit_loaded_libraries(_ours)
-    for module, name in MODULES.items():
-        if name in _ours and hasattr(sys.modules.get(module), "set_num_threads"):
-            sys.modules[module].set_num_threads(count)
+    old_counts, _counts = _counts, _current_counts()
+    if _counts != old_counts:
+        _limit_loaded_libraries(_counts)
+    # These modules don't see our variables, and may have been imported since the last call.
+    _limit_modules({name: _counts[name] for name in _counts if name not in os.environ})
 
 
 def overridden(count: int) -> contextlib.ExitStack:
@@ -97,7 +98,7 @@ def overridden(count: int) -> contextlib.ExitStack:
                 os.environ.pop(name, None)
                 if name in _ours:
                     _putenv(name, str(_ours[name]))
-        _limit_running({name: _ours.get(name) or _from_environment(name) for name in names})
+        _limit_running(_current_counts())
 
     # `contextmanager` would assign to a task's exception, which may be frozen.
     with contextlib.ExitStack() as stack:
@@ -106,27 +107,43 @@ def overridden(count: int) -> contextlib.ExitStack:
         return stack.pop_all()
 
 
-def _from_environment(name: str) -> int:
-    """Return the number of threads that a library with the variable `name` would start with."""
-    value = os.environ.get(name) or os.environ.get(OMP, "")
-    return (value.isdecimal() and int(value)) or os.cpu_count() or 1
+def _current_counts() -> dict[str, int]:
+    """Return, by its variable, the number of threads that each library would start with now."""
+    counts = {}
+    for name in (OMP, *DEFAULT_TO_OMP, *OTHERS):
+        fallback = OMP if name in DEFAULT_TO_OMP else name
+        count = _number(name) or _number(fallback) or _ours.get(fallback) or os.cpu_count() or 1
+        counts[name] = min(count, _number(_CAPS.get(name, name)) or count)
+    return counts
+
+
+def _number(name: str) -> int:
+    """Return the program's own limit in a variable, or 0 if it has none."""
+    # OpenMP accepts a list such as "4,2", whose first number is for the outermost level.
+    text = os.environ.get(name, "").partition(",")[0].strip()
+    return int(text) if text.isdecimal() else 0
 
 
 def _limit_running(counts: dict[str, int]) -> None:
     """Apply the number that `counts` has for each variable to the libraries that are loaded."""
-    if any(module in sys.modules for module in LOADERS):
-        _limit_loaded_libraries(counts)
+    _limit_loaded_libraries(counts)
+    _limit_modules(counts)
+
+
+def _limit_modules(counts: dict[str, int]) -> None:
     for module, name in MODULES.items():
-        if hasattr(sys.modules.get(module), "set_num_threads"):
+        if name in counts and hasattr(sys.modules.get(module), "set_num_threads"):
             # numba refuses more threads than it has started, which is still within the limit.
             with contextlib.suppress(ValueError):
                 sys.modules[module].set_num_threads(counts[name])
 
 
 def _limit_loaded_libraries(counts: dict[str, int]) -> None:
+    if not any(module in sys.modules for module in LOADERS):
+        return
     for path in loaded_libraries():
         for part, (name, functions) in LOADED.items():
-            if part in os.path.basename(path) and name in counts:
+            if part in os.path.basename(path):
                 library: Any = ctypes.CDLL(path)
                 for function in functions:
                     if hasattr(library, function):

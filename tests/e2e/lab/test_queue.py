@@ -201,7 +201,7 @@ def test_explicit_cpus_limit_the_threads_of_scripts_and_commands_but_not_of_task
     for options, expected in ((["--cpus", "1"], "1 0\n"), ([], "None 0\n")):
         job = desk("submit", "-d", *options, desk.script(dedent(script))).out.strip()
         runs(desk("result", job), expected)
-    runs(desk("submit", "--cpus", "2", "--", "printenv", "OPENBLAS_NUM_THREADS"), "2\n")
+    runs(desk("submit", "--cpus", "2", "--", "printenv", "OMP_NUM_THREADS"), "2\n")
     sbatch = "#!/bin/sh\n#SBATCH -c 2 -o /dev/null\ntest -z $OMP_NUM_THREADS\n"
     (desk.folder / "job.sh").write_text(sbatch)
     assert desk("submit", "job.sh").status == 0

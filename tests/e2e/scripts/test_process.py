@@ -288,7 +288,10 @@ import grid
 def threads(_=0):
     return subprocess.check_output("echo $OMP_NUM_THREADS $OPENBLAS_NUM_THREADS", shell=True, text=True).split()
 cores = str(len(os.sched_getaffinity(0)))
-print(grid.submit(threads).result() == [cores, cores], "OMP_NUM_THREADS" in os.environ)
+print(grid.submit(threads).result() == [cores], "OMP_NUM_THREADS" in os.environ)
+def own_limit():
+    return subprocess.getoutput("OMP_NUM_THREADS=7 sh -c 'echo ${MKL_NUM_THREADS:-$OMP_NUM_THREADS}'")
+print(grid.submit(own_limit).result())
 os.environ["OMP_NUM_THREADS"] = "3"
 print(grid.submit(threads).result())
 """
@@ -296,7 +299,7 @@ print(grid.submit(threads).result())
 
 @case(THREADS)
 def test_numerical_libraries_get_a_slots_share_of_the_cores(done: Done) -> None:
-    runs(done, "True False\n['3']\n")
+    runs(done, "True False\n7\n['3']\n")
 
 
 @pytest.mark.parametrize("run", ["python"], indirect=True)
