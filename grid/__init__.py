@@ -176,7 +176,7 @@ def _imported(module: Any) -> None:
     if module.__name__ in getattr(as_is, "MODULES", ()):
         as_is.adapt(module, _install_joblib_as_is)
     elif getattr(as_is, "script_pid", 0):
-        as_is.note_import(module.__name__)
+        as_is.import_settings.note_import(module.__name__)
 
 
 def _install_joblib_as_is() -> None:

@@ -9,6 +9,8 @@ after all, and they have the very state that they would have had without the gri
 - `inherited.py` finds the state that a call takes from its process.
 - `pickled_call.py` pickles a call as the standard pool does.
 - `short_calls.py` keeps calls that are too short for the grid in the pool's own processes.
+- `leftovers.py` decides whether later calls may need what those short calls have changed.
+- `import_settings.py` finds the user's modules that a worker may import with other values.
 - `in_workers.py` has the functions that run in the grid's workers and in the pool's processes.
 - `pools.py` connects the router to `multiprocessing`, `multiprocess` and `concurrent.futures`.
 
@@ -18,21 +20,18 @@ function that installs it.
 
 from __future__ import annotations
 
-import contextlib
 import importlib
 import os
 from collections.abc import Callable
 from types import ModuleType
 
 from grid.api import pool_hints
-from grid.api.pickling.module_origin import is_own_module
+from grid.api.as_is import import_settings
 
 MODULES = ("multiprocessing.pool", "multiprocess.pool", "concurrent.futures.process", "joblib")
 """The modules that have pools."""
 script_pid = 0
-"""The id of the script's process if the job has `--as-is`. The driver sets it."""
-_settings_at_import: dict[str, dict[str, str]] = {}
-"""The result of `settings` when each of the user's modules was imported."""
+"""The id of the script's process if the job has `--as-is`."""
 
 
 def is_active() -> bool:
@@ -40,23 +39,11 @@ def is_active() -> bool:
     return os.getpid() == script_pid
 
 
-def settings() -> dict[str, str]:
-    """Return the working folder and the environment variables, by the code that reads each."""
-    variables = {f"os.environ[{name!r}]": value for name, value in os.environ.items()}
-    return {"os.getcwd()": os.getcwd(), **variables}
-
-
-def note_import(name: str) -> None:
-    """Take note of a module that the script has just imported."""
-    if is_own_module(name):
-        # The working folder may have been removed.
-        with contextlib.suppress(OSError):
-            _settings_at_import[name] = settings()
-
-
-def has_other_settings(module: str) -> bool:
-    """Return True for a module of the user's that was imported under other `settings`."""
-    return module in _settings_at_import and _settings_at_import[module] != settings()
+def activate() -> None:
+    """Make this process the script's of a job with `--as-is`, before the script starts."""
+    global script_pid
+    script_pid = os.getpid()
+    import_settings.watch()
 
 
 def adapt(module: ModuleType, install_joblib_backend: Callable[[], None]) -> None:

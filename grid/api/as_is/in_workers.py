@@ -77,8 +77,13 @@ def run_locally(call: tuple[Any, Args, Kwargs]) -> Any:
     return function(*args, **kwargs)
 
 
-def run_short(call: tuple[Any, Args, Kwargs]) -> Any:
-    """Make a call that is too short for the grid in one of the pool's processes."""
+def run_short(named_call: tuple[str, tuple[Any, Args, Kwargs]]) -> Any:
+    """Make a call that is too short for the grid in one of the pool's processes.
+
+    The call comes with the name of the user's function.
+    """
+    name, call = named_call
+    _lane.leftovers.note_call(name, call)
     return _lane.run(call)
 
 
@@ -86,11 +91,12 @@ def describe(loaded: set[str], call: Any) -> inherited.Checksums:
     """Return the checksums of the global variables that `call` and the initializer would use here.
 
     The router compares them with the values that the call would get on the grid. `loaded` names the
-    modules that the script has imported.
+    modules that the script has imported. Caches that short calls have filled count as they were
+    before. Raises StaysLocal.
     """
     scan = inherited.Scan()
     scan.collect((_postponed_initializer, call))
-    return inherited.checksums(scan.code.values(), loaded)
+    return _lane.leftovers.discount(*inherited.walk(scan.code.values(), loaded))
 
 
 def generator_states(call: Any) -> dict[str, bytes]:

@@ -35,8 +35,8 @@ from typing import Any, Final, TypeAlias
 
 import cloudpickle
 
-from grid.api import as_is
 from grid.api.analysis.hidden_state import _writes_through
+from grid.api.as_is import import_settings
 from grid.api.cache_names import is_cache_name
 from grid.api.errors import type_name, warn
 from grid.api.pickling import fingerprint, paths, reducers
@@ -168,7 +168,12 @@ def _is_shared_array(part: Any) -> bool:
 
 
 def checksums(code: Iterable[Any], loaded: Container[str] = sys.modules) -> Checksums:
-    """Return the checksums of the variables that these functions and classes can reach.
+    """Return the checksums of the variables that these functions and classes can reach."""
+    return walk(code, loaded)[0]
+
+
+def walk(code: Iterable[Any], loaded: Container[str] = sys.modules) -> tuple[Checksums, list[Any]]:
+    """Return the result of `checksums`, and all the functions and classes that it has followed.
 
     A `LazyImport` stands in for a module that is imported at its first use. It is followed only if
     the module is in `loaded`, the script's imported modules. The script can't have changed others.
@@ -176,7 +181,8 @@ def checksums(code: Iterable[Any], loaded: Container[str] = sys.modules) -> Chec
     Raises StaysLocal, and whatever pickling one of the user's variables raises.
     """
     # The settings pose as variables of the script, so the user is told which of them differs.
-    by_variable = {("__main__", name): os.fsencode(text) for name, text in as_is.settings().items()}
+    settings = import_settings.current()
+    by_variable = {("__main__", name): os.fsencode(text) for name, text in settings.items()}
     queue = list(code)
     queued_ids = set(map(id, queue))
     for definition in queue:
@@ -199,7 +205,7 @@ def checksums(code: Iterable[Any], loaded: Container[str] = sys.modules) -> Chec
             ):
                 queued_ids.add(id(dependency))
                 queue.append(dependency)
-    return by_variable
+    return by_variable, queue
 
 
 def check_library_variables(names: list[tuple[str, str]]) -> Checksums:

@@ -30,8 +30,9 @@ import threading
 import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
-from functools import partial
+from functools import cache, partial
 from itertools import islice
+from queue import SimpleQueue
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
@@ -251,7 +252,28 @@ class _Sender:
         self._send_permits.release()
         if not future.cancelled() and (result := self._result_objects.get(job)) is not None:
             error = future.exception()
+            # A result that is complete drops its reference to the pool, which may be the last.
+            reference = [result._pool]
             result._set(index, (True, future.result()) if error is None else (False, error))
+            if result._pool is None:
+                _references_to_drop().put(reference)
+
+
+@cache
+def _references_to_drop() -> SimpleQueue[list[Any]]:
+    """Return a queue whose lists another thread empties.
+
+    A pool's finalizer waits for `Router.terminate`, which waits for the thread that delivers
+    results. The last reference to a pool must therefore not be dropped in that thread.
+    """
+    references: SimpleQueue[list[Any]] = SimpleQueue()
+
+    def drop() -> None:
+        while True:
+            references.get().clear()
+
+    threading.Thread(target=drop, name="grid-pools", daemon=True).start()
+    return references
 
 
 # ---- ProcessPoolExecutor ----

@@ -41,9 +41,8 @@ from typing import Any, Final
 
 import msgspec
 
-from grid.api import as_is
 from grid.api.analysis.uses import uses_of
-from grid.api.as_is import in_workers, inherited
+from grid.api.as_is import import_settings, in_workers, inherited
 from grid.api.as_is.inherited import Checksums, Scan, StaysLocal
 from grid.api.as_is.pickled_call import CallPickler, PickledCall
 from grid.api.as_is.short_calls import SLOW_START, LocalLane, Pace, pace_of
@@ -217,9 +216,10 @@ class Router:
             if self.is_local:
                 return run_locally(in_workers.run_locally, call)
             called = _function_of(call)
-            pace = pace_of(function_name(called))
+            called_name = function_name(called)
+            pace = pace_of(called_name)
             if pace.is_short and self._may_keep_short_calls and self._lane.admit():
-                return run_locally(in_workers.run_short, call)
+                return run_locally(in_workers.run_short, (called_name, call))
             try:
                 scan = Scan()
                 portable_call = call
@@ -362,9 +362,9 @@ class Router:
     def _check_libraries(pool_checksums: Checksums) -> None:
         """Raise StaysLocal unless the workers' library variables match `pool_checksums`."""
         expected = {key: each for key, each in pool_checksums.items() if not is_user_code(key[0])}
-        # A worker imports the user's modules under the script's present settings. A module that the
-        # script has imported under other ones may get other values there, so it is compared too.
-        own_names = [key for key in pool_checksums if as_is.has_other_settings(key[0])]
+        # A worker imports the user's modules under the script's present settings. A module that may
+        # depend on one that has changed can get other values there, so it is compared too.
+        own_names = [key for key in pool_checksums if import_settings.have_changed(key[0])]
         expected |= inherited.check_library_variables(own_names)
         names = sorted(expected)
         if any(_worker_checksums.get(key) != expected[key] for key in names):

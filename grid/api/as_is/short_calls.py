@@ -30,6 +30,7 @@ import time
 from concurrent.futures import Future
 from typing import Any, Final
 
+from grid.api.as_is.leftovers import Leftovers
 from grid.api.session.current import current
 from grid.ipc import wire
 
@@ -132,6 +133,8 @@ class LocalLane:
 
     def __init__(self, context: Any, processes: int) -> None:
         self.processes = processes
+        self.leftovers = Leftovers()
+        """Each of the pool's processes uses its own copy of this."""
         self._places = context.Semaphore(processes + 1)
         self._overruns = context.Semaphore(0)
         """A call adds one to this for each time that its duration contains the limit."""

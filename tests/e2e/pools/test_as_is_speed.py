@@ -147,3 +147,69 @@ def test_module_keeps_the_values_of_its_import_under_earlier_settings(one, value
     one.script(f"import os\nVALUE = {value}", "late.py")
     done = one.job(LATE_CHANGE, "--as-is")
     assert (done.status, done.out) == (0, expected + "\n"), done.err
+
+
+LATE_VARIABLE = """
+import multiprocessing, os
+import late
+def read():
+    return late.VALUE[1], "grid" if multiprocessing.process._parent_process is None else "local"
+os.environ["MODE"] = "late"
+print(*multiprocessing.get_context("fork").Pool(2).apply(read))
+"""
+
+
+@pytest.mark.parametrize(
+    ("value", "place"),
+    [
+        ("os.getenv('OTHER', 'early')", "grid"),
+        ("os.getenv('MO' + 'DE', 'early')", "local"),
+        ("dict(os.environ).get('MODE', 'early')", "local"),
+        ("os.popen('echo ${MODE:-early}').read().strip()", "local"),
+    ],
+)
+def test_only_a_variable_that_an_import_may_have_read_keeps_a_pool_local(one, value, place):
+    one.script(f"import os, random\nVALUE = random.Random(), {value}", "late.py")
+    done = one.job(LATE_VARIABLE, "--as-is")
+    assert (done.status, done.out) == (0, f"early {place}\n"), done.err
+
+
+LEFTOVERS = """
+TABLE = {{}}
+def cached(n):
+    if n not in TABLE:
+        TABLE[n] = n + 1
+    return TABLE[n]
+def memoized(function, known={{}}):
+    return lambda n: known.setdefault(n, function(n))
+remembered = memoized(lambda n: n + 1)
+def short(n):
+    {short}
+    return os.getpid() if place(0) == "local" else 0
+def long(n):
+    return {long}, place(0)
+if __name__ == "__main__":
+    for _ in range(2):
+        with mp.get_context("fork").Pool(2) as pool:
+            pids = set()
+            while len(pids - {{0}}) < 2:
+                pids.update(pool.map(short, [0] * 4))
+            print(*pool.apply(long, [0]))
+"""
+
+
+@pytest.mark.parametrize(
+    ("short", "long", "place"),
+    [
+        ("cached(n)", "cached(n)", "grid"),
+        ("TABLE.setdefault(n, 1)", "TABLE.setdefault(n, 1)", "grid"),
+        ("remembered(n)", "remembered(n)", "grid"),
+        ("cached(n)", "TABLE.get(n)", "local"),
+        ("dict.update(TABLE, {n: 1})", "TABLE[n] if n in TABLE else None", "local"),
+    ],
+)
+def test_call_after_short_ones_uses_the_grid_unless_it_needs_what_they_left(
+    one, short, long, place
+):
+    done = one.job(SHORT + LEFTOVERS.format(short=short, long=long), "--as-is")
+    assert (done.status, done.out) == (0, f"1 {place}\n" * 2), done.err
