@@ -24,6 +24,7 @@ These files handle particular kinds of objects:
   those into one buffer, and `slices.py` leaves out the bytes that a single view hides.
 - `tensor_devices.py` lets a process without a GPU load a tensor from one.
 - `classes.py` preserves the identity of the script's classes across processes.
+- `class_hooks.py` keeps a repeated metaclass from replacing the module variables that were sent.
 - `definitions.py` collects the script's global names, and `main_module.py` builds a worker's
   `__main__` module from them.
 - `exceptions.py` pickles exceptions with their tracebacks.

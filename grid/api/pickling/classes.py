@@ -28,7 +28,7 @@ import sys
 import threading
 import types
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from grid.api.call_types import Args
@@ -43,7 +43,7 @@ from grid.api.pickling.cloudpickle_private import (
     lookup_class_or_track,
     make_skeleton_class,
 )
-from grid.api.pickling.module_origin import MADE_BY_IMPORTS
+from grid.api.pickling.module_origin import MADE_BY_IMPORTS, is_own_module
 
 _namespace = ""
 _occurrences: dict[str, int] = {}
@@ -53,6 +53,8 @@ _own: weakref.WeakSet[Any] = weakref.WeakSet()
 """The classes that were defined in this process. Loading a pickle never modifies them."""
 _contents: weakref.WeakKeyDictionary[type, bytes] = weakref.WeakKeyDictionary()
 """Maps each loaded class to the key (a hash) of the pickle that last set its attributes."""
+after_creation: list[Callable[[], None]] = []
+"""The functions that are called whenever a pickle has created an empty class."""
 
 
 def set_namespace(namespace: str) -> None:
@@ -163,6 +165,8 @@ def find_class(identity: str, make: Any, arguments: Args, name: str = "") -> Any
     _adopt(identity)
     existing = class_tracker_by_id().get(identity)
     class_ = _create(make, arguments) if existing is None else existing
+    for function in after_creation if existing is None else ():
+        function()
     # Bind the name in a worker's `__main__`. The last argument lets `must_keep_state` protect a
     # class that existed before this pickle.
     main_module.define_class(name, class_, existing is not None)
@@ -181,14 +185,36 @@ def _create(make: Any, arguments: Args) -> Any:
     metaclass, _, bases = arguments[:3]
     hook_lookups = [(base.__mro__, "__init_subclass__") for base in types.resolve_bases(bases)]
     hook_lookups += [(metaclass.__mro__, "__new__"), (metaclass.__mro__, "__init__")]
+    hooks = [
+        (owner, name, vars(owner)[name])
+        for owners, name in hook_lookups
+        for owner in owners
+        if name in vars(owner)
+    ]
+    done = [each for each in hooks if _is_done_already(each[0], each[2])]
+    imported = [each for each in hooks if is_own_module(each[0].__module__)]
+    if not imported:
+        return _create_without(done, arguments)
+    from grid.api.pickling.class_hooks import sent_values_kept
+
+    # A hook in one of the user's modules must run, since it may affect a library or a closure.
+    with sent_values_kept():
+        try:
+            return _create_without(done, arguments)
+        # The hook needs the class's attributes or keywords.
+        except Exception:
+            return _create_without(done + imported, arguments)
+
+
+def _create_without(hooks: list[tuple[type, str, Any]], arguments: Args) -> Any:
+    """Create an empty class, and skip these hooks, each of which is (its owner, name, value)."""
     # Python can't be told to skip the hooks, so they are deleted while the class is created.
     with contextlib.ExitStack() as restore:
-        for owners, name in hook_lookups:
-            for owner in owners:
-                if _is_done_already(owner, hook := vars(owner).get(name)):
-                    type.__delattr__(owner, name)
-                    restore.callback(type.__setattr__, owner, name, hook)
-        return make(*arguments)
+        for owner, name, hook in hooks:
+            if name in vars(owner):
+                type.__delattr__(owner, name)
+                restore.callback(type.__setattr__, owner, name, hook)
+        return make_skeleton_class(*arguments)
 
 
 def _is_done_already(owner: type, hook: Any) -> bool:

@@ -26,6 +26,8 @@ MADE_BY_IMPORTS: dict[str, type] = {}
 """The classes that the imports of the user's modules have made, and that pickle can't find by their
 names. A key, such as "shapes:Square", begins with the module and is the same in every process.
 """
+SIZES_AT_IMPORT: dict[str, int] = {}
+"""The number of each module's globals at the end of its import."""
 _LIBRARY = os.path.dirname(os.__file__) + os.sep
 
 

@@ -23,6 +23,7 @@ NEWER_MODULES = frozenset(
         "grid.api.pickling.cloudpickle_private",
         "grid.api.pickling.newer_modules",
         "grid.api.pickling.tensor_devices",
+        "grid.api.session.added_classes",
         "grid.api.settings.addresses",
         "grid.api.settings.advice",
         "grid.api.settings.batches",

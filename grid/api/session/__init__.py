@@ -10,6 +10,7 @@ which runs the job's tasks. Start with `session.py`.
 - `function_table.py` sends each function to the peer once.
 - `identity.py` describes a function for a replay in which the script's files or variables differ.
 - `process_state.py` carries the caller's state, such as its environment variables, to workers.
+- `added_classes.py` carries the classes that libraries have made for the script's subclasses.
 - `setups.py` records the functions passed to `grid.setup`, and calls them in workers.
 - `attempts.py` holds the checkpoints of the running task.
 - `call_counts.py` numbers a caller's calls, so that actors can recognise a rerun.

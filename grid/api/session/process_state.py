@@ -22,6 +22,7 @@ from grid.api.folders.layers import written
 from grid.api.pickling import definitions, main_module
 from grid.api.pickling.functions import States, unwrap, wrap
 from grid.api.session import initializers
+from grid.api.session.added_classes import ADDED_CLASSES
 from grid.api.session.setups import SETUPS
 from grid.api.settings import modules, process, warning_hooks
 from grid.api.settings.prototypes import PROTOTYPES
@@ -50,6 +51,7 @@ ASPECTS: list[Aspect] = [
     definitions.DEFINITIONS,
     modules.MODULES,
     PROTOTYPES,
+    ADDED_CLASSES,
 ]
 """All aspects, in the order in which a worker applies them."""
 FOR_CLOSED: tuple[Aspect, ...] = (process.PROCESS,)

@@ -15,7 +15,7 @@ from importlib.machinery import SourceFileLoader
 from typing import TYPE_CHECKING, Any, Final
 
 from grid.api import patches
-from grid.api.pickling.module_origin import is_own
+from grid.api.pickling.module_origin import SIZES_AT_IMPORT, is_own
 from grid.api.settings import compiled
 from grid.api.settings.sources import SOURCES, on_cell_end
 
@@ -60,6 +60,7 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
         if module.__name__ in _USED:
             copy = copies[module.__name__] = types.ModuleType(module.__name__)
             vars(copy).update(vars(module))
+        SIZES_AT_IMPORT[module.__name__] = len(vars(module))
         if on_import is not None:
             on_import(module)
         if is_users is None:

@@ -380,3 +380,80 @@ if __name__ == "__main__":
     done = three[0]("submit", "--as-is", name)
     assert done.out == f"{[random.Random(n).randint(0, 999) for n in range(3)]}\n", done.err
     assert "stays local" not in done.err
+
+
+COMPANIONS = """
+ROWS = {{}}
+def add_row(cls, fields):
+    name = cls.__name__ + "Row"
+    cls.Row = ROWS[name] = globals()[name] = type(name, (), {{"fields": fields}})
+class Meta(type):
+    def __init__(cls, name, bases, values):
+        if bases:
+            {in_metaclass}
+class Model(metaclass=Meta):
+    def __init_subclass__(cls):
+        {in_base}
+"""
+USES_COMPANIONS = """
+import sys
+import grid
+sys.path.append("site-packages")
+import companions
+from concurrent.futures import ProcessPoolExecutor
+class User(companions.Model):
+    fields = "ab"
+def by_name(row):
+    return row.fields == companions.UserRow.fields == "ab"
+def by_subclass(row):
+    return User.Row.fields == "ab" and type(row) is User.Row is companions.UserRow
+def registered(row):
+    return companions.ROWS.get("UserRow", User.Row) is User.Row
+def made(row):
+    return User.Row()
+if __name__ == "__main__":
+    with {executor}(2) as pool:
+        for function in by_name, by_subclass, registered, made, by_name:
+            result = pool.submit(function, User.Row()).result()
+            print(result is True or type(result) is User.Row)
+"""
+
+
+@pytest.mark.parametrize("executor", ["ProcessPoolExecutor", "grid.Executor"])
+@pytest.mark.parametrize(
+    ("folder", "in_metaclass", "in_base"),
+    [
+        (".", "add_row(cls, values.get('fields'))", "pass"),
+        (".", "pass", "add_row(cls, cls.fields)"),
+        ("site-packages", "'fields' in values and add_row(cls, cls.fields)", "pass"),
+        ("site-packages", "pass", "add_row(cls, getattr(cls, 'fields', None))"),
+    ],
+)
+def test_workers_have_the_class_that_a_hook_adds_to_its_module(
+    one, executor, folder, in_metaclass, in_base
+):
+    module = one.folder / folder / "companions.py"
+    module.parent.mkdir(exist_ok=True)
+    module.write_text(COMPANIONS.format(in_metaclass=in_metaclass, in_base=in_base))
+    options = ["--as-is"] if executor == "ProcessPoolExecutor" else []
+    script = USES_COMPANIONS.format(executor=executor)
+    try:
+        done = one.job(script, "--file", f"{folder}/companions.py", *options)
+    finally:
+        module.unlink()
+    assert (done.status, done.out) == (0, "True\n" * 5), done.err
+    assert "stays local" not in done.err or "companions.ROWS" in done.err
+
+
+def test_pool_whose_last_reference_is_its_result_ends(one):
+    script = """
+import multiprocessing, threading, weakref
+forgotten, ended = threading.Event(), threading.Event()
+pool = multiprocessing.get_context("fork").Pool(2)
+weakref.finalize(pool, ended.set)
+pool.apply_async(abs, [1], callback=lambda _: forgotten.wait())
+del pool
+forgotten.set()
+ended.wait()
+"""
+    assert one.job(script, "--as-is").status == 0
