@@ -69,3 +69,12 @@ def test_random_scripts_mean_the_same_as_in_a_serial_run(mode: str) -> None:
             elif not result.program.is_large:
                 (warned if result.verdict == "warned" else right).append(str(result))
     assert len(warned) <= WARNED_SHARE_MAX * len(right + warned), "\n".join(warned)
+
+
+def test_no_kind_of_value_differs_in_silence() -> None:
+    programs = [generate(seed).without(COPIES) for seed in WIDE_SEEDS]
+    programs = [each for each in programs if all(map(is_available, each.needs))]
+    with installed(CURRENT) as installation:
+        results = list(Search(installation, "python").check(programs))
+    wrong = [str(result) for result in results if result.verdict == "wrong"]
+    assert not wrong, "\n".join(wrong)
