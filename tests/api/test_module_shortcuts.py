@@ -123,6 +123,41 @@ def test_each_change_of_one_row_among_many_arrives(tmp_path):
     assert output(tmp_path, "\n".join(lines), table=table) == "True\n" * (len(changes) + 2)
 
 
+@pytest.mark.parametrize(
+    ("value", "change", "read", "expected"),
+    [
+        ("decimal.Context(prec=10)", "PART.prec = 4", "PART.prec", "4"),
+        ("logging.NullHandler()", "PART.level = 20", "PART.level", "20"),
+        ("{'a': 1}.get", "PART.__self__['a'] = 2", "PART('a')", "2"),
+        (
+            "argparse.ArgumentParser()",
+            "PART.set_defaults(a=1)",
+            "vars(PART.parse_args([]))",
+            "{'a': 1}",
+        ),
+        ("numpy.zeros(1, [('a', 'i4')])", "PART.dtype.names = ['b']", "PART.dtype.names[0]", "b"),
+    ],
+)
+def test_change_inside_an_object_is_seen_through_the_script_and_the_module(
+    tmp_path, value, change, read, expected
+):
+    library = f"import argparse, decimal, logging, numpy\nPARTS = [{value}]"
+    script = f"""
+        import grid, lib
+        PART = lib.PARTS[0]
+        {change}
+        print(*grid.submit(lambda: ({read}, {read.replace("PART", "lib.PARTS[0]")})).result())
+        """
+    assert output(tmp_path, script, lib=library) == f"{expected} {expected}\n"
+
+
+def test_imported_weak_index_keeps_the_objects_of_its_module(tmp_path):
+    script = (
+        "import grid\nfrom shop import BY_NAME\nprint(grid.submit(lambda: [*BY_NAME]).result())"
+    )
+    assert output(tmp_path, script, shop=SHOP) == "['a']\n"
+
+
 def run_beside(folder, script, config):
     (folder / "config.py").write_text(textwrap.dedent(config))
     done = run(folder, script)

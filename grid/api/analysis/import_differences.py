@@ -134,6 +134,8 @@ def _imported_hash(value: WatchedValue) -> int:
     nodes = nodes if len(nodes) <= DRAWN_PARTS_MAX else nodes[:2]
     total = 0
     for node in nodes:
+        if node.role is OPAQUE:
+            continue
         if len(node.contents) <= DRAWN_PARTS_MAX:
             total += addresses.combine(node, _drawn_part)
         elif node.kind in (list, tuple):

@@ -10,7 +10,7 @@ after all, and they have the very state that they would have had without the gri
 - `pickled_call.py` pickles a call as the standard pool does.
 - `short_calls.py` keeps calls that are too short for the grid in the pool's own processes.
 - `leftovers.py` decides whether later calls may need what those short calls have changed.
-- `import_settings.py` finds the user's modules that a worker may import with other values.
+- `import_settings.py` finds the variables that a worker's import may give other values.
 - `in_workers.py` has the functions that run in the grid's workers and in the pool's processes.
 - `pools.py` connects the router to `multiprocessing`, `multiprocess` and `concurrent.futures`.
 
@@ -26,24 +26,17 @@ from collections.abc import Callable
 from types import ModuleType
 
 from grid.api import pool_hints
-from grid.api.as_is import import_settings
+from grid.api.as_is import import_settings as import_settings
 
 MODULES = ("multiprocessing.pool", "multiprocess.pool", "concurrent.futures.process", "joblib")
 """The modules that have pools."""
 script_pid = 0
-"""The id of the script's process if the job has `--as-is`."""
+"""The id of the script's process if the job has `--as-is`. The driver sets it."""
 
 
 def is_active() -> bool:
     """Return True in the script's own process of a job with `--as-is`."""
     return os.getpid() == script_pid
-
-
-def activate() -> None:
-    """Make this process the script's of a job with `--as-is`, before the script starts."""
-    global script_pid
-    script_pid = os.getpid()
-    import_settings.watch()
 
 
 def adapt(module: ModuleType, install_joblib_backend: Callable[[], None]) -> None:

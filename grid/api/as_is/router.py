@@ -364,7 +364,7 @@ class Router:
         expected = {key: each for key, each in pool_checksums.items() if not is_user_code(key[0])}
         # A worker imports the user's modules under the script's present settings. A module that may
         # depend on one that has changed can get other values there, so it is compared too.
-        own_names = [key for key in pool_checksums if import_settings.have_changed(key[0])]
+        own_names = [key for key in pool_checksums if import_settings.may_differ(*key)]
         expected |= inherited.check_library_variables(own_names)
         names = sorted(expected)
         if any(_worker_checksums.get(key) != expected[key] for key in names):

@@ -535,14 +535,28 @@ and whether it is a singleton (None if that has not been checked yet).
 """
 
 
+class _Suppress:
+    def __reduce__(self) -> Reduced:
+        return _find_constant, ("argparse", "SUPPRESS")
+
+
+def _reduce_action(action: Any) -> Reduced:
+    """Reduce an option of a parser. argparse recognizes the string `SUPPRESS` by its identity."""
+    suppress = sys.modules["argparse"].SUPPRESS
+    state = {name: _Suppress() if part is suppress else part for name, part in vars(action).items()}
+    return *action.__reduce_ex__(5)[:2], state
+
+
 class _Table(dict[type, _Reducer]):
-    """A table of reducers by type. It also recognizes `sqlite3.Row` without importing sqlite3,
-    which few scripts need.
+    """A table of reducers by type. It also recognizes `sqlite3.Row` and the actions of argparse
+    without importing those modules, which few scripts need.
     """
 
     def __missing__(self, kind: type) -> _Reducer:
         if kind is getattr(sys.modules.get("sqlite3"), "Row", None):
             return _reduce_row
+        if kind.__module__ == "argparse" and issubclass(kind, sys.modules["argparse"].Action):
+            return _reduce_action
         raise KeyError(kind)
 
 

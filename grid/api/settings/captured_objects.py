@@ -23,6 +23,8 @@ from grid.api.errors import warn
 from grid.api.settings import addresses, diffs, hashed_keys
 from grid.api.settings.addresses import Address
 from grid.api.settings.change_groups import value_at
+from grid.api.settings.checksums import WEAK_KINDS
+from grid.api.settings.contents import is_updatable
 from grid.api.settings.diffs import Writer
 from grid.api.settings.modules import MODULES
 from grid.api.settings.object_graph import GONE, PLAIN, ROLES, Node, original
@@ -63,16 +65,22 @@ def link(function: Function, reach: Reach) -> Linked | None:
     }
     captured |= dict.fromkeys(assigned.values())
     reached = _with_lenders(reach.values) if captured else {}
+    # The copy of a weak container would lose the objects that only the module keeps alive.
+    needs_all = reach.is_unbounded or any(issubclass(type(part), WEAK_KINDS) for part in reach.sent)
     linked = _with_lenders(
         value
         for value in captured
-        if reach.is_unbounded or not reached.keys().isdisjoint(_with_lenders([value]))
+        if needs_all or not reached.keys().isdisjoint(_with_lenders([value]))
     )
     if not linked:
         return None
 
+    replaced = set(filter(_has_replaced_part, linked))
+
     def address_of(part: Any) -> Address | None:
         if (node := original(part)) is not None:
+            if node.value in replaced and not is_updatable(part):
+                return None
             return shared_address(part) if node.value in linked else None
         value = assigned.get(id(part))
         return (value.target, _ASSIGNED) if value is not None and value in linked else None
@@ -90,6 +98,12 @@ def link(function: Function, reach: Reach) -> Linked | None:
             signatures[target] = addresses.signature_of(value)
         signatures.setdefault(target, addresses.AMBIGUOUS)
     return data, signatures
+
+
+def _has_replaced_part(value: WatchedValue) -> bool:
+    """Return True if a changed original can't be updated in place, so a worker's is outdated."""
+    changed = value.version.changed if value.version else ()
+    return not all(is_updatable(node.get()) for node in changed)
 
 
 def _is_taken_apart(value: WatchedValue, sent_ids: set[int]) -> bool:

@@ -25,6 +25,7 @@ check of a large model could exhaust the memory.
 """
 _DEFINITIONS: Final = (type, types.FunctionType, types.ModuleType)
 _WEAK_MAPPINGS: Final = weakref.WeakKeyDictionary, weakref.WeakValueDictionary
+WEAK_KINDS: Final = *_WEAK_MAPPINGS, weakref.WeakSet, weakref.ref
 
 
 class Checksum(NamedTuple):
@@ -53,7 +54,7 @@ def checksum_of(
     pickler.may_skip_parts = may_skip_parts
     pickler.is_separate = is_separate
     pickler.separate = []
-    pickler.is_weak = issubclass(type(value), (*_WEAK_MAPPINGS, weakref.WeakSet, weakref.ref))
+    pickler.is_weak = issubclass(type(value), WEAK_KINDS)
     try:
         pickler.dump(value)
     # An object's own pickling methods may raise anything.

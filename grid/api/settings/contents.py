@@ -134,7 +134,18 @@ def fits(original: Any, copy: Any) -> bool:
     """Return True if `original` can take the contents of `copy`."""
     if type(original) is not type(copy) or not is_updatable(original):
         return False
-    return not _is_array(copy) or (original.shape, original.dtype) == (copy.shape, copy.dtype)
+    return not _is_array(copy) or _form_of(original) == _form_of(copy)
+
+
+def _copy_of(array: Any) -> Any:
+    """Copy an array with its `dtype`, whose names can be changed in place."""
+    return array.astype(array.dtype.newbyteorder("|")) if array.dtype.names else array.copy()
+
+
+def _form_of(array: Any) -> Any:
+    """Return what `write` can't change in an array. That excludes the names of its fields."""
+    fields = array.dtype.fields
+    return array.shape, [*fields.values()] if fields else array.dtype
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
@@ -162,7 +173,7 @@ def read(value: Any) -> Contents:
         return tuple(value)
     base, slots, is_plain = _layout(kind)
     if not is_plain:
-        return (value.copy() if _is_array(value) else value[:],)
+        return (_copy_of(value) if _is_array(value) else value[:],)
     attributes = chain.from_iterable(dict.items(attributes_of(value)))
     slot_values = [_slot_value(slot, value) for slot in slots] if slots else ()
     items: Iterable[Any] = ()
@@ -196,6 +207,8 @@ def write(value: Any, contents: Contents) -> None:
     """Give an updatable object the contents that `read` has returned for an object of its kind."""
     base, slots, is_plain = _layout(type(value))
     if not is_plain:
+        if _is_array(value) and value.dtype.names:
+            value.dtype.names = contents[0].dtype.names
         value[... if _is_array(value) else slice(None)] = contents[0]
         return
     kind, attributes, slot_values, items = split(type(value), contents)

@@ -64,14 +64,15 @@ _CONSTANT_NAMES: Final = """
 """The classes whose instances are immutable, or are described by their code. A subclass may add
 state, and so may any other class of the same module.
 """
-_CONSTANT_BASES: Final = {"enum.Enum", "logging.Logger", "logging.Handler", "typing._Final"}
+_CONSTANT_BASES: Final = {"enum.Enum", "logging.Logger", "typing._Final"}
 """An enum's member is pickled by its name, and `unsent_changes.py` watches its attributes.
-`loggers.py` sends the state of loggers and handlers. The last is the base of `List[int]` and such.
+`loggers.py` sends the state of loggers. The last is the base of `List[int]` and such.
 """
 _CONSTANT_CLASSES: Final = (
-    *(types.ModuleType, types.BuiltinFunctionType, property, classmethod, staticmethod),
+    *(types.ModuleType, property, classmethod, staticmethod),
     *(types.MemberDescriptorType, types.GetSetDescriptorType, types.GenericAlias, types.UnionType),
 )
+_METHODS: Final = types.MethodType, types.BuiltinMethodType
 _STANDARD_HOLDERS: Final = frozenset({"builtins", "collections", "types"})
 
 
@@ -92,7 +93,7 @@ def _find_role(kind: Any) -> str:
         or any(f"{base.__module__}.{base.__name__}" in _CONSTANT_BASES for base in kind.__mro__)
     ):
         return CONSTANT
-    if kind is types.MethodType or contents.native_base(kind) in (tuple, frozenset):
+    if kind in _METHODS or contents.native_base(kind) in (tuple, frozenset):
         return IMMUTABLE
     is_holder = module in _STANDARD_HOLDERS or (module, kind.__name__) == ("argparse", "Namespace")
     is_readable = is_holder or is_user_code(module)
@@ -113,7 +114,14 @@ ROLES: Final = _Roles()
 
 def is_constant(value: Any) -> bool:
     """Return True for a value that is immutable, or that is pickled by name."""
-    return ROLES[type(value)] in (CONSTANT, DEFINITION) or is_library_function(value)
+    return ROLES[type(value)] in (CONSTANT, DEFINITION) or _is_function(value)
+
+
+def _is_function(value: Any) -> bool:
+    """Return True for a method that is not bound to any data of the user's, such as `len`."""
+    if type(value) is types.BuiltinMethodType and is_constant(value.__self__):
+        return True
+    return is_library_function(value)
 
 
 def _is_users_class(kind: Any) -> bool:
@@ -259,7 +267,7 @@ class Graph:
                 continue
             child_node = found.get(key)
             if child_node is None:
-                if role is DEFINITION or kind is types.MethodType:
+                if role is DEFINITION or kind in _METHODS:
                     self.code[key] = child
                 elif role is not PLAIN and kind is not tuple:
                     self.code[id(kind)] = kind
@@ -283,7 +291,7 @@ class Graph:
             return part  # type: ignore[no-any-return]
         if node.role is DEFINITION:
             return _captured_by(part) if self._enters_functions else ()
-        if node.kind is types.MethodType:
+        if node.kind in _METHODS:
             return (part.__self__,)
         if node.role is IMMUTABLE:
             attributes = [contents.attributes_of(part)] if node.kind.__dictoffset__ else []
@@ -346,4 +354,4 @@ def needs_node(part: Any) -> bool:
     if kind is dict and type(name := part.get("__name__")) is str:
         module = sys.modules.get(name)
         return module is None or contents.attributes_of(module) is not part
-    return kind is not types.MethodType or not is_library_function(part)
+    return kind not in _METHODS or not _is_function(part)

@@ -249,10 +249,13 @@ def _variables_of(holder: Any) -> _Variables:
         return _variables_of_function(holder)
     if type(holder) is partial:
         return _mutable([*enumerate(holder.args), *holder.keywords.items()])
-    # Private attributes change in ordinary use, and so do the counters of a queue.
     kind = type(holder)
-    is_library_object = ROLES[kind] is OPAQUE and contents.is_plain_class(kind)
-    if not (is_library_object or issubclass(kind, Enum)) or kind.__module__ == "queue":
+    if issubclass(kind, Enum):
+        return {
+            name: part for name, part in vars(holder).items() if name[0] != "_" or _is_mutable(part)
+        }
+    # Private attributes change in ordinary use, and so do the counters of a queue.
+    if ROLES[kind] is not OPAQUE or not contents.is_plain_class(kind) or kind.__module__ == "queue":
         return {}
     attributes = contents.attributes_of(holder)
     return {

@@ -57,7 +57,7 @@ def main(sock: socket.socket) -> int:
     # With `--as-is`, the script's standard process pools run on the grid. Without it, such a pool
     # may only get a hint about that option. The process id tells the script from its children.
     if wire.AS_IS in setup.env:
-        as_is.activate()
+        as_is.script_pid = os.getpid()
     else:
         pool_hints.script_pid = os.getpid()
     # The import hook patches a module's pools when it is imported. Some such modules may have been

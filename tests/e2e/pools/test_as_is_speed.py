@@ -153,7 +153,8 @@ LATE_VARIABLE = """
 import multiprocessing, os
 import late
 def read():
-    return late.VALUE[1], "grid" if multiprocessing.process._parent_process is None else "local"
+    late.RANDOM.random()
+    return late.VALUE, "grid" if multiprocessing.process._parent_process is None else "local"
 os.environ["MODE"] = "late"
 print(*multiprocessing.get_context("fork").Pool(2).apply(read))
 """
@@ -168,8 +169,8 @@ print(*multiprocessing.get_context("fork").Pool(2).apply(read))
         ("os.popen('echo ${MODE:-early}').read().strip()", "local"),
     ],
 )
-def test_only_a_variable_that_an_import_may_have_read_keeps_a_pool_local(one, value, place):
-    one.script(f"import os, random\nVALUE = random.Random(), {value}", "late.py")
+def test_only_a_variable_that_changes_an_imported_value_keeps_a_pool_local(one, value, place):
+    one.script(f"import os, random\nRANDOM, VALUE = random.Random(), {value}", "late.py")
     done = one.job(LATE_VARIABLE, "--as-is")
     assert (done.status, done.out) == (0, f"early {place}\n"), done.err
 
