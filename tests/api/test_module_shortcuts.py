@@ -151,6 +151,21 @@ def test_change_inside_an_object_is_seen_through_the_script_and_the_module(
     assert output(tmp_path, script, lib=library) == f"{expected} {expected}\n"
 
 
+def test_module_that_a_worker_imports_later_holds_the_changed_object(tmp_path):
+    data = "import decimal\nCONTEXTS = [decimal.Context(prec=10)]"
+    view = "import data\nHELD = {'context': data.CONTEXTS[0]}"
+    script = """
+        import grid, data, view
+        data.CONTEXTS[0].prec = 4
+        def read():
+            import data
+            import view
+            return data.CONTEXTS[0].prec, view.HELD["context"].prec
+        print(*grid.submit(read).result())
+        """
+    assert output(tmp_path, script, data=data, view=view) == "4 4\n"
+
+
 def test_imported_weak_index_keeps_the_objects_of_its_module(tmp_path):
     script = (
         "import grid\nfrom shop import BY_NAME\nprint(grid.submit(lambda: [*BY_NAME]).result())"

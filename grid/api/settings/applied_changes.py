@@ -361,6 +361,9 @@ class AppliedChanges:
         # not imported yet, and no change refers to it. That module then keeps its own object.
         absent = {id(part): at[0] for part, at, _ in copy.origins if not self._node_at(at)}
         unpaired = [each for each in absent.values() if self._is_imported(each) or each in needed]
+        # Such a module would also pick up an outdated original that the copy replaces.
+        if absent and copies.replaces_originals(copy, self._node_at):
+            unpaired = [*absent.values()]
         # The variables of an earlier diff are right already, and tasks may be using them.
         done = {
             target

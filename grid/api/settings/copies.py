@@ -53,6 +53,15 @@ def _is_equal(node: Node, part: Any) -> bool:
     return not children and type(part) is node.kind and own[:2] == other[:2]
 
 
+def replaces_originals(copy: Copy, node_at: Callable[[Address], Node | None]) -> bool:
+    """Return True if an original has changed in a way that can't be repeated in place."""
+    return any(
+        node.role is OPAQUE and not (contents.fits(node.get(), part) or _is_equal(node, part))
+        for part, address, _ in copy.origins
+        if (node := node_at(address))
+    )
+
+
 def merge(
     copy: Copy,
     writable: Container[Target],
