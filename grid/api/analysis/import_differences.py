@@ -76,8 +76,9 @@ def expect(summary: Summary | None) -> None:
     global _expected
     hashes, caches = summary or ({}, {})
     _expected = dict(hashes), caches
-    MODULES.after_import = _compare
-    _compare()
+    if summary:
+        MODULES.after_import = _compare
+        _compare()
 
 
 def _compare() -> None:

@@ -109,19 +109,18 @@ def overridden(count: int) -> contextlib.ExitStack:
 
 def _current_counts() -> dict[str, int]:
     """Return, by its variable, the number of threads that each library would start with now."""
+    # These are the program's own limits. OpenMP accepts a list such as "4,2", whose first number is
+    # for the outermost level.
+    own = {}
+    for name in (OMP, *DEFAULT_TO_OMP, *OTHERS, *_CAPS.values()):
+        text = os.environ.get(name, "").partition(",")[0].strip()
+        own[name] = int(text) if text.isdecimal() else 0
     counts = {}
     for name in (OMP, *DEFAULT_TO_OMP, *OTHERS):
         fallback = OMP if name in DEFAULT_TO_OMP else name
-        count = _number(name) or _number(fallback) or _ours.get(fallback) or os.cpu_count() or 1
-        counts[name] = min(count, _number(_CAPS.get(name, name)) or count)
+        count = own[name] or own[fallback] or _ours.get(fallback) or os.cpu_count() or 1
+        counts[name] = min(count, own[_CAPS.get(name, name)] or count)
     return counts
-
-
-def _number(name: str) -> int:
-    """Return the program's own limit in a variable, or 0 if it has none."""
-    # OpenMP accepts a list such as "4,2", whose first number is for the outermost level.
-    text = os.environ.get(name, "").partition(",")[0].strip()
-    return int(text) if text.isdecimal() else 0
 
 
 def _limit_running(counts: dict[str, int]) -> None:
