@@ -173,6 +173,35 @@ def test_imported_weak_index_keeps_the_objects_of_its_module(tmp_path):
     assert output(tmp_path, script, shop=SHOP) == "['a']\n"
 
 
+def test_new_member_of_a_weak_set_survives_in_a_worker_that_needs_the_copy(tmp_path):
+    registry = """
+        import os, weakref
+        ALL = weakref.WeakSet()
+        class Model:
+            def __init__(self):
+                self.process = os.getpid()
+                ALL.add(self)
+        FIRST, SECOND = Model(), Model()
+        def count(_):
+            return len(ALL)
+        """
+    script = "import grid, lib\nthird = lib.Model()\nprint(*grid.map(lib.count, range(4)))"
+    assert output(tmp_path, script, lib=registry) == "3 3 3 3\n"
+
+
+def test_drawn_value_that_a_set_up_replaces_gets_no_warning(tmp_path):
+    config = "import uuid\nRUN = uuid.uuid4().hex\ndef look(_): return RUN"
+    script = """
+        import grid, config
+        run = config.RUN
+        @grid.setup
+        def share():
+            config.RUN = run
+        print(set(grid.map(config.look, range(4))) == {run})
+        """
+    assert output(tmp_path, script, config=config) == "True\n"
+
+
 def run_beside(folder, script, config):
     (folder / "config.py").write_text(textwrap.dedent(config))
     done = run(folder, script)

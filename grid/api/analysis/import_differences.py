@@ -84,7 +84,10 @@ def expect(summary: Summary | None) -> None:
 def _compare() -> None:
     hashes, caches = _expected
     for target, number in _imported_hashes(hashes).items():
-        if number != hashes.pop(target) and not MODULES.is_applied(target):
+        snapshot = MODULES.snapshots[target[0]]
+        # A function for `grid.setup` may have assigned the variable.
+        is_imported = snapshot.read(target[1]) is snapshot.original(target[1])
+        if number != hashes.pop(target) and is_imported and not MODULES.is_applied(target):
             MODULES.warn(
                 f"{label_of(target)} has another value in tasks than in the script, because each "
                 "process imports its module again. If tasks need the script's value, pass it as "

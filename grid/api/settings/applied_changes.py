@@ -382,7 +382,8 @@ class AppliedChanges:
             if target not in done and (unpaired or id(value) not in absent)
         }
         edit = partial(self._edit, source)
-        values = copies.merge(copy._replace(values=values), writable, self._node_at, edit)
+        keep = self._copies_alive.append
+        values = copies.merge(copy._replace(values=values), writable, self._node_at, edit, keep)
         source.changed |= {target for each in others for target in each.diff.changed}
         # An earlier release doesn't say beforehand which variables it has changed.
         if not update.copied:

@@ -11,6 +11,7 @@ which the paired objects count as originals, and load it.
 
 from __future__ import annotations
 
+import io
 import pickle
 from collections.abc import Callable, Container
 from typing import Any, NamedTuple, TypeAlias
@@ -31,6 +32,8 @@ class Copy(NamedTuple):
     values: Values
     origins: list[Origin]
     snapshots: dict[str, Snapshot]
+    unpickler: object = None
+    """This holds all new objects, of which a weak container may be the only other holder."""
 
     def targets(self) -> list[Target]:
         """Return the variables to which the copy's originals belong."""
@@ -42,8 +45,9 @@ Loader: TypeAlias = Callable[[bytes, dict[str, Snapshot]], Copy]
 
 def load(data: bytes, snapshots: dict[str, Snapshot]) -> Copy:
     """Unpickle a copy. This raises whatever unpickling raises."""
-    values, _, origins = pickle.loads(data)
-    return Copy(values, origins, snapshots)
+    unpickler = pickle.Unpickler(io.BytesIO(data))
+    values, _, origins = unpickler.load()
+    return Copy(values, origins, snapshots, unpickler)
 
 
 def _is_equal(node: Node, part: Any) -> bool:
@@ -67,11 +71,13 @@ def merge(
     writable: Container[Target],
     node_at: Callable[[Address], Node | None],
     edit: Callable[[Address, Any, Kept | None], None],
+    keep: Callable[[object], None],
 ) -> Values:
     """Update the originals of the `writable` variables through `edit`, as `diffs.load_diff` does.
 
     Return the new values of the names.
     """
+    keep(copy.unpickler)
     paired: dict[int, Address] = {}
     edits = []
     for part, address, kept in reversed(copy.origins):
@@ -103,4 +109,4 @@ def merge(
             nested.append(each)
     writer = Writer(lambda part: paired.get(id(part)), copy.snapshots)
     data = writer.diff(copy.values, nested)
-    return diffs.load_diff(data, lambda address: node_at(address).get(), edit)  # type: ignore[union-attr]
+    return diffs.load_diff(data, lambda address: node_at(address).get(), edit, keep)  # type: ignore[union-attr]
