@@ -15,14 +15,13 @@ value stays a copy, and so does every argument. If that can change a result, the
 from __future__ import annotations
 
 import importlib
-from collections.abc import Iterable
 from typing import Any, Final, TypeAlias
 
 from grid.api.call_types import Function
 from grid.api.errors import warn
 from grid.api.settings import addresses, diffs, hashed_keys
 from grid.api.settings.addresses import Address
-from grid.api.settings.change_groups import value_at
+from grid.api.settings.change_groups import value_at, with_lenders
 from grid.api.settings.checksums import WEAK_KINDS
 from grid.api.settings.contents import is_updatable
 from grid.api.settings.diffs import Writer
@@ -41,16 +40,6 @@ _ASSIGNED: Final = -1
 """In an address, this number stands for the object that the caller has assigned to the variable."""
 
 
-def _with_lenders(values: Iterable[WatchedValue]) -> dict[WatchedValue, None]:
-    found = dict.fromkeys(values)
-    pending = list(found)
-    for value in pending:
-        new = [lender for lender in value.lenders() if lender not in found]
-        found |= dict.fromkeys(new)
-        pending += new
-    return found
-
-
 def link(function: Function, reach: Reach) -> Linked | None:
     """In the caller, return the entry `LINKED` for a function, or None if it needs none."""
     sent_ids = set(map(id, reach.sent))
@@ -64,13 +53,13 @@ def link(function: Function, reach: Reach) -> Linked | None:
         and not _is_taken_apart(value, sent_ids)
     }
     captured |= dict.fromkeys(assigned.values())
-    reached = _with_lenders(reach.values) if captured else {}
+    reached = with_lenders(reach.values) if captured else {}
     # The copy of a weak container would lose the objects that only the module keeps alive.
     needs_all = reach.is_unbounded or any(issubclass(type(part), WEAK_KINDS) for part in reach.sent)
-    linked = _with_lenders(
+    linked = with_lenders(
         value
         for value in captured
-        if needs_all or not reached.keys().isdisjoint(_with_lenders([value]))
+        if needs_all or not reached.keys().isdisjoint(with_lenders([value]))
     )
     if not linked:
         return None

@@ -7,7 +7,7 @@ so it also includes the unchanged values that share any of them. See `updates.py
 
 from __future__ import annotations
 
-from collections.abc import Container, Hashable, Iterator
+from collections.abc import Container, Hashable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from grid.api.settings import contents, hashed_keys
@@ -24,8 +24,6 @@ _HIDDEN_OBJECTS: Final = "hidden objects"
 """This stands for the insides of all objects that we can't look into. Any two of those may share
 parts, as a model and its optimizer do.
 """
-_KEYS: Final = "keys"
-"""This joins the changes to keys with the tables that may hold them (see `hashed_keys.py`)."""
 
 
 class Group(NamedTuple):
@@ -132,6 +130,17 @@ def _sharers(value: WatchedValue) -> Iterator[tuple[WatchedValue, bool]]:
             yield borrower, not replaced.isdisjoint(borrowed)
 
 
+def with_lenders(values: Iterable[WatchedValue]) -> dict[WatchedValue, None]:
+    """Return these values, and those whose objects they hold, directly or not."""
+    found = dict.fromkeys(values)
+    pending = list(found)
+    for value in pending:
+        new = [lender for lender in value.lenders() if lender not in found]
+        found |= dict.fromkeys(new)
+        pending += new
+    return found
+
+
 def by_new_objects(changes: Changes) -> list[Changes]:
     """Divide changes into the groups that share no new objects."""
     partition = _Partition()
@@ -144,8 +153,10 @@ def by_new_objects(changes: Changes) -> list[Changes]:
             partition.join(_HIDDEN_OBJECTS, target)
         borrowed = [node for graph in graphs_of(change) for node in graph.borrowed]
         changed = change.version.changed if change.version else []
-        if any(map(hashed_keys.is_in_key, changed + borrowed)):
-            partition.join(_KEYS, target)
+        # A change to a key must travel with the tables that may hold it (see `hashed_keys.py`).
+        keys = filter(hashed_keys.is_in_key, changed + borrowed)
+        for value in with_lenders(node.value for node in keys):
+            partition.join(value, target)
     groups: dict[Hashable, Changes] = {}
     for target, change in changes.items():
         groups.setdefault(partition.find(target), {})[target] = change
