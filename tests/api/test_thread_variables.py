@@ -11,7 +11,8 @@ from grid.ipc.thread_variables import OMP
 
 def test_limit_sets_a_variable_again_that_was_removed_behind_its_back(monkeypatch):
     monkeypatch.delenv(OMP, raising=False)
-    monkeypatch.setattr(threads, "DEFAULT_TO_OMP", ())
+    monkeypatch.setattr(threads, "LOADERS", ())
+    monkeypatch.setattr(threads, "_counts", {})
     monkeypatch.setattr(threads, "OTHERS", ())
     monkeypatch.setattr(threads, "MODULES", {})
     monkeypatch.setattr(threads, "_ours", {OMP: 3})
