@@ -166,6 +166,22 @@ def test_module_that_a_worker_imports_later_holds_the_changed_object(tmp_path):
     assert output(tmp_path, script, data=data, view=view) == "4 4\n"
 
 
+def test_change_that_an_import_makes_to_a_library_object_counts_once(tmp_path):
+    data = "import email.message\nMESSAGES = [email.message.Message()]"
+    plugin = "import data\ndata.MESSAGES[0]['Plugin'] = 'yes'"
+    script = """
+        import grid, data
+        data.MESSAGES[0]["Script"] = "yes"
+        import plugin
+        def read():
+            import data
+            import plugin
+            return data.MESSAGES[0].keys()
+        print(*grid.submit(read).result())
+        """
+    assert output(tmp_path, script, data=data, plugin=plugin) == "Script Plugin\n"
+
+
 def test_imported_weak_index_keeps_the_objects_of_its_module(tmp_path):
     script = (
         "import grid\nfrom shop import BY_NAME\nprint(grid.submit(lambda: [*BY_NAME]).result())"

@@ -542,6 +542,11 @@ class AppliedChanges:
                 source.is_begun = True
                 self._due.pop(source, None)
             self._discard(past)
+            # An import that was shown the present value has made its own change a second time.
+            for source in self._sources:
+                for target in source.changed.intersection(view.doubtful):
+                    if self._log.by_imports.get(target) == entry.module:
+                        self._start_again(source.update)
 
     def _choose(self, view: View) -> View:
         """Return a view in which no variable is both shown and has an earlier value."""

@@ -110,12 +110,10 @@ class _Pickler(pickle.Pickler):
             return id, (part._ndarray, part.dtype)
         # A weak reference can't be pickled, but a container of them is sent with its contents.
         # Within a library's object, weak references lead to that library's own bookkeeping.
-        if self.is_weak and issubclass(kind, _WEAK_MAPPINGS):
-            return id, (), contents.read(dict(part.items()))
-        if self.is_weak and issubclass(kind, weakref.WeakSet):
-            return id, (), tuple(part)
-        if self.is_weak and issubclass(kind, weakref.ref):
-            return id, (), (part(),)
+        if self.is_weak and issubclass(kind, WEAK_KINDS):
+            if issubclass(kind, _WEAK_MAPPINGS):
+                return id, (), contents.read(dict(part.items()))
+            return id, (), (part(),) if callable(part) else tuple(part)
         # Pickle would call `items` or `__iter__`, which may load data on demand.
         if contents.is_plain_class(kind) and not contents.has_own_pickling(kind):
             return id, (), contents.read(part)

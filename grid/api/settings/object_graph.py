@@ -119,9 +119,8 @@ def is_constant(value: Any) -> bool:
 
 def _is_function(value: Any) -> bool:
     """Return True for a method that is not bound to any data of the user's, such as `len`."""
-    if type(value) is types.BuiltinMethodType and is_constant(value.__self__):
-        return True
-    return is_library_function(value)
+    is_builtin = type(value) is types.BuiltinMethodType
+    return (is_builtin and is_constant(value.__self__)) or is_library_function(value)
 
 
 def _is_users_class(kind: Any) -> bool:
