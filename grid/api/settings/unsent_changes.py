@@ -164,7 +164,7 @@ class UnsentChanges:
             for name, value in snapshot.watched.items():
                 if value.target[0] != snapshot.owner:
                     continue
-                if callable(value.root) or not value.baseline.watched:
+                if callable(value.root) or not (value.baseline.watched or value.baseline.borrowed):
                     candidates.append((name, value.root))
                 if value.baseline.code:
                     candidates += zip(repeat(""), value.baseline.code.values())
