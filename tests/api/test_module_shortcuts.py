@@ -4,6 +4,7 @@ import textwrap
 
 import pytest
 
+from grid.api.settings import contents
 from grid.api.settings.object_graph import BATCH_NODES_MIN
 from tests.api.test_embedded import run
 from tests.api.test_module_changes import output
@@ -216,6 +217,18 @@ def test_drawn_value_that_a_set_up_replaces_gets_no_warning(tmp_path):
         print(set(grid.map(config.look, range(4))) == {run})
         """
     assert output(tmp_path, script, config=config) == "True\n"
+
+
+def test_key_is_filed_again_even_if_its_new_hash_leads_to_the_same_slot():
+    class Key(list):
+        def __hash__(self):
+            return self[0]
+
+    key = Key([1])
+    table = {key: "found"}
+    key[0] += 1 << 20
+    contents.write(table, contents.read(table))
+    assert table.get(Key(key)) == "found"
 
 
 def run_beside(folder, script, config):
