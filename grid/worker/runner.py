@@ -735,7 +735,10 @@ class TaskRunner:
                 self._stop_command(worker, keeps_output)
 
     def _stop_command(self, worker: WorkerHandle, keeps_output: bool) -> None:
-        grace = stopping.Grace(self.slots, self.grace_s, worker.lease)
+        lease = worker.lease
+        grace = stopping.Grace(
+            self.slots, self.grace_s, lambda: self.slots.keeps_owner_waiting(lease)
+        )
         stopping.stop(worker, grace, self.is_resumable, keeps_output, self._nursery)
 
     def start_worker(self, order: wire.ImportEarly | None = None) -> None:

@@ -57,7 +57,7 @@ from grid.worker import recall
 from grid.worker.sandbox.visible import GPU_TAG
 from grid.worker.sharing import idle
 from grid.worker.sharing.bids import Bid
-from grid.worker.sharing.gpus import Gpus
+from grid.worker.sharing.gpus import Gpus, Lease
 from grid.worker.sharing.meter import Meter
 from grid.worker.sharing.reservations import Lent, Reservations, State
 from grid.worker.sharing.turns import Demand, Party, Turns
@@ -204,6 +204,10 @@ class Slots:
         self._turns: dict[str, Turns] = {}
         """The order of turns for each of `COUNTED`. It is empty while no tasks compete."""
         self._turns_updated_s = 0.0
+
+    def keeps_owner_waiting(self, lease: Lease | None) -> bool:
+        """Return True if the owner wants this machine back, or one of the GPUs in `lease`."""
+        return self.ends_tasks or bool(lease and self.gpus.wanted_back(lease))
 
     @property
     def tags(self) -> frozenset[str]:

@@ -17,6 +17,7 @@ is paused. The program is then killed 30 seconds after the pause.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -26,7 +27,6 @@ from grid.ipc import wire
 from grid.protocol.limits import LAST_SNAPSHOT_S
 
 if TYPE_CHECKING:
-    from grid.worker.sharing.gpus import Lease
     from grid.worker.slots import Slots
     from grid.worker.worker_handle import WorkerHandle
 
@@ -42,18 +42,18 @@ LOOK_S: Final = 0.05
 
 @dataclass
 class Grace:
-    """The grace period of one program, whose job asks for `asked_s`. `lease` has its GPUs."""
+    """The grace period of one program, whose job asks for `asked_s`."""
 
     slots: Slots
     asked_s: float
-    lease: Lease | None
+    keeps_owner_waiting: Callable[[], bool]
     _ends_s: float = math.inf
 
     def shorten(self) -> float | None:
         """Return the time that is left if the period begins now or has shrunk, and else None."""
         slots, now_s = self.slots, trio.current_time()
         left_s = min(self.asked_s, max(0.0, slots.closes_s - now_s) + DEPARTURE_S)
-        if slots.ends_tasks or (self.lease and slots.gpus.wanted_back(self.lease)):
+        if self.keeps_owner_waiting():
             left_s = min(left_s, slots.grace_s)
         # `closes_s` is converted from another clock, and jitters.
         if now_s + left_s > self._ends_s - LOOK_S:

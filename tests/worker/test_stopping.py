@@ -24,7 +24,7 @@ class Stopped:
     async def run(self, event=lambda: None, at_s: float = 0) -> tuple[list[float], int]:
         """Stop it, call `event` at `at_s`, and return the orders' periods and the time to kill."""
         began_s = trio.current_time()
-        grace = stopping.Grace(self.slots, 600, mock.Mock())
+        grace = stopping.Grace(self.slots, 600, lambda: self.slots.keeps_owner_waiting(mock.Mock()))
         async with trio.open_nursery() as nursery:
             stopping.stop(self.worker, grace, False, False, nursery)  # noqa: FBT003
             await trio.sleep(at_s)

@@ -46,7 +46,8 @@ async def stop_script(run: JobRun, services: Services) -> bool:
         return False
     reservation = services.slots.reservations.by_job.get(run.job)
     lease = reservation.lease if reservation else None
-    grace = stopping.Grace(services.slots, grace_of(run.spec), lease)
+    slots = services.slots
+    grace = stopping.Grace(slots, grace_of(run.spec), lambda: slots.keeps_owner_waiting(lease))
 
     async def stop_within(left_s: float) -> None:
         await script.stop(left_s)
