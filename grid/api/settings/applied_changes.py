@@ -248,8 +248,10 @@ class AppliedChanges:
             # The import may well not use these values, which `_check_constants` finds out.
             self._missed += source.diff.changed
         elif source.changed:
+            # Any of these may give a wrong result, so none is left out.
+            names = ", ".join(map(label_of, source.diff.changed))
             self._warn(
-                f"tasks see {_names(source.diff.changed)} as imported, because the script's "
+                f"tasks see {names} as imported, because the script's "
                 f"changes can't be loaded in a worker ({errors[0]}). "
                 + use_setup("If tasks need them, make them")
             )
