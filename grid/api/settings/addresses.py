@@ -120,7 +120,7 @@ def combine(node: Node, stand_in: Callable[[Any], Any]) -> int:
     return _hash(parts)
 
 
-def own_summary(node: Node) -> int:
+def _own_summary(node: Node) -> int:
     """Return a hash of an object's class and constants."""
     if not hasattr(node, "summary"):
         state: Any = combine(node, describe)
@@ -133,15 +133,15 @@ def own_summary(node: Node) -> int:
 
 
 def _child_summary(part: Any) -> Any:
-    return own_summary(part) if type(part) is Node else describe(part)
+    return _own_summary(part) if type(part) is Node else describe(part)
 
 
 def _summary(part: Any) -> Any:
     if type(part) is not Node:
         return describe(part)
     if not part.has_nodes:
-        return own_summary(part)
-    return own_summary(part), combine(part, _child_summary)
+        return _own_summary(part)
+    return _own_summary(part), combine(part, _child_summary)
 
 
 def _steps(node: Node) -> Iterator[tuple[Any, Node]]:
@@ -183,7 +183,7 @@ def _number_in_order(value: WatchedValue) -> dict[int, Node]:
     for node in nodes:
         state: Any = node.contents
         if node.role in (DEFINITION, OPAQUE) or node.kind in (set, frozenset):
-            state = own_summary(node)
+            state = _own_summary(node)
         elif not SCALARS.issuperset(map(type, state)):
             state = [
                 part if type(part) in SCALARS else _position_of(part, positions) for part in state
@@ -250,7 +250,7 @@ def signature_of(value: WatchedValue) -> int:
     nodes = nodes_by_address(value).values()
     if value.signature is None:
         hashes = [
-            _hash(node.address, own_summary(node), node.has_nodes and combine(node, _identity))
+            _hash(node.address, _own_summary(node), node.has_nodes and combine(node, _identity))
             for node in nodes
             if node.role is not DEFINITION
         ]
