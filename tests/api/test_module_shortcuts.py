@@ -221,6 +221,8 @@ def test_drawn_value_that_a_set_up_replaces_gets_no_warning(tmp_path):
 
 def test_key_is_filed_again_even_if_its_new_hash_leads_to_the_same_slot():
     class Key(list):
+        __module__ = "__main__"
+
         def __hash__(self):
             return self[0]
 
@@ -229,6 +231,18 @@ def test_key_is_filed_again_even_if_its_new_hash_leads_to_the_same_slot():
     key[0] += 1 << 20
     contents.write(table, contents.read(table))
     assert table.get(Key(key)) == "found"
+
+
+def test_task_can_import_a_module_while_it_iterates_over_a_changed_table(tmp_path):
+    library = """
+        import collections, enum
+        Kind = enum.Enum("Kind", "A")
+        TABLE = collections.OrderedDict({int: 1, Kind.A: 2, str: 3})
+        def values(_):
+            return [value for value in TABLE.values() if __import__("late")]
+        """
+    script = "import grid, lib, late\nlib.TABLE[int] = 5\nprint(*grid.map(lib.values, [0]))"
+    assert output(tmp_path, script, lib=library, late="import lib") == "[5, 2, 3]\n"
 
 
 def run_beside(folder, script, config):

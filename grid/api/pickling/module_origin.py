@@ -143,6 +143,16 @@ def is_user_code(name: Any) -> bool:
     return name == "__main__" or is_own_module(name)
 
 
+def has_users_hash(key: Any) -> bool:
+    """Return True if the user's code computes a key's hash, which may then change with the key."""
+    kind = type(key)
+    if issubclass(kind, tuple) and any(map(has_users_hash, key)):
+        return True
+    # A hash that is written in C has no module, and that of an enum's member never changes.
+    is_computed = getattr(kind.__hash__, "__module__", "enum") != "enum"
+    return is_computed and is_user_code(kind.__module__)
+
+
 def is_library_function(value: Any) -> bool:
     """Return True for a bound method that a library offers as a function, such as `random.randint`.
 

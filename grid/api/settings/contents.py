@@ -20,7 +20,7 @@ from itertools import chain
 from operator import is_
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
-from grid.api.call_types import SCALARS
+from grid.api.pickling.module_origin import has_users_hash
 
 CLASSES_MAX: Final = 4_096
 """The number of classes whose layout is remembered."""
@@ -235,9 +235,9 @@ def _write_mapping(base: Any, mapping: Any, items: Contents) -> None:
     # A task may be iterating over the mapping, so its keys are left alone if they are right.
     keys = items[::2]
     are_same = base.__len__(mapping) == len(keys) and all(map(is_, base.keys(mapping), keys))
-    # Any other key may have changed its hash (see `hashed_keys.py`). Looking it up would not tell,
+    # A user's key may have changed its hash (see `hashed_keys.py`). Looking it up would not tell,
     # because a dictionary can find the very same object by chance, under another hash.
-    if not (are_same and SCALARS.issuperset(map(type, keys))):
+    if not are_same or any(map(has_users_hash, keys)):
         base.clear(mapping)
     for key, item in pairs(items):
         base.__setitem__(mapping, key, item)
