@@ -137,7 +137,7 @@ class HostedJob:
             is_announced = board_entry is not None and board_entry.announcement.state == RUNNING
             # Output shows that the script runs, unless the job goes through the queue. Such a job
             # may be waiting again, with the output of an earlier start.
-            has_output = any(job_state.output_length.values()) and not queueing.queues(self.spec)
+            has_output = any(job_state.output_length.values()) and not self.spec.queues
             is_running = is_announced or has_output or job_state.has_calls
         event = Event.SCRIPT_STARTED if is_running else queueing.noted_event(self.spec, self.notes)
         self.life.advance(event)

@@ -12,7 +12,6 @@ itself before its time is up.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -33,8 +32,7 @@ from grid.peer.rest.departure import Leave
 from grid.peer.takeover.attempts import SAVE_S
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.usage.exchange import LedgerExchange
-from grid.protocol import restarts
-from grid.protocol.errors import NotLeadingError
+from grid.protocol.attempts import Cause
 from grid.protocol.job import FINAL, grace_of
 from grid.protocol.limits import STOP_S
 from grid.worker.runner import stop_commands
@@ -94,14 +92,16 @@ class Leaving:
             # The peer goes on if the command is interrupted, so it must take jobs again.
             self.profile.leaving = self.repair.holdings.is_leaving = False
             self.profile.slots.draining = bool(self.profile.slots.rests_because)
-            for run in self.hosted.jobs.runs():
-                if run.replica and run.script and run.script.is_stopped and not run.is_ending:
-                    run.replica.resign()
+            for run in self._runs():
+                run.restart_if_stopped(Cause.LEFT)
             self.announce()
             raise
         if forget:
             self.capacities.withdraw()
             forget_grid(self.home)
+
+    def _runs(self) -> list[ReplicatedRun]:
+        return [run for run in self.hosted.jobs.runs() if isinstance(run, ReplicatedRun)]
 
     async def stop_programs(self, note: SendNote) -> None:
         """Stop the commands and the scripts without calls, and start no more. The peer must stop.
@@ -113,7 +113,7 @@ class Leaving:
         services = self.hosted.led.services
         services.slots.draining = True
         runners = [place.runner for job in services.open for place in services.workspaces_of(job)]
-        runs = [run for run in self.hosted.jobs.runs() if isinstance(run, ReplicatedRun)]
+        runs = self._runs()
 
         async def tell_if_slow() -> None:
             await trio.sleep(QUIET_S)
@@ -127,7 +127,7 @@ class Leaving:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(partial(stop_commands, runners, keeps_output=False))
                 for run in runs:
-                    nursery.start_soon(run.stop_script, restarts.LEFT)
+                    nursery.start_soon(run.stop_script, Cause.LEFT)
             telling.cancel_scope.cancel()
         for job in list(services.open):
             for place in services.workspaces_of(job):
@@ -142,12 +142,8 @@ class Leaving:
     async def _hand_over_work(self, note: SendNote) -> None:
         """Transfer the leadership of jobs, return the tasks, and send the usage records."""
         with trio.move_on_after(HAND_OVER_S):
-            for run in self.hosted.jobs.runs():
-                if (
-                    run.replica is not None
-                    and len(run.replica.voters) > 1
-                    and run.life.state not in FINAL
-                ):
+            for run in self._runs():
+                if len(run.replica.voters) > 1 and run.life.state not in FINAL:
                     await note(f"handing over {run.spec.name} ({short_id(run.job)})")
             self.hosted.replicas.hand_over()
             await self.hosted.leading.given_up()
@@ -169,5 +165,4 @@ class Leaving:
 
 async def _flush_log(run: ReplicatedRun) -> None:
     if (recorder := run.execution.recorder) is not None:
-        with suppress(NotLeadingError):
-            await recorder.flushed(patient=False)
+        await recorder.try_flush(patient=False)

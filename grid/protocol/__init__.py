@@ -15,6 +15,7 @@ three files:
 - `gossip/` checks and stores the announcements by which peers learn of jobs.
 - `policy.py` decides whether a peer may run a job.
 - `lifecycle.py` has a job's phases and their transitions, and `queueing.py` its wait in the queue.
+- `attempts.py` decides what follows the end of a program's attempt, and `restarts.py` records it.
 - `resources.py` describes what tasks need, and `occupancy.py` who holds it on a machine.
 - `evidence.py` proves that a peer has returned a wrong result.
 - `env_encryption.py` encrypts a job's environment variables.

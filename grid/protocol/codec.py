@@ -8,6 +8,7 @@ Every other value has the same bytes in both codecs.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated, Final, TypeAlias, TypeVar
 
 import msgspec
@@ -30,6 +31,14 @@ SizedBlob: TypeAlias = tuple[bytes, int]
 """The hash of a blob, and its size in bytes."""
 BlobSizes: TypeAlias = dict[bytes, int]
 """The size in bytes of each of several blobs, by their hashes."""
+
+
+def decode_note(notes: Mapping[str, bytes], key: str, type_: type[T]) -> T | None:
+    """Return the value of a note in a job's log, or None if it is missing or can't be read."""
+    try:
+        return decode(notes[key], type_)
+    except (KeyError, CodecError):
+        return None
 
 
 def decode(data: bytes | bytearray | memoryview, type_: type[T]) -> T:

@@ -291,6 +291,26 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
             return None
         return msgspec.structs.replace(spec, needs=(features.FORMAT_1,))
 
+    @property
+    def is_batch(self) -> bool:
+        """True if the job's programs run as commands, which includes one with `--resumable`."""
+        return kind_of(self) is JobKind.COMMANDS
+
+    @property
+    def is_script(self) -> bool:
+        """True if the job's leader runs the user's script."""
+        return kind_of(self) is JobKind.SCRIPT
+
+    @property
+    def is_placed_script(self) -> bool:
+        """True if the job is a script for which the queue chooses a machine."""
+        return self.placement is not None and self.is_script
+
+    @property
+    def queues(self) -> bool:
+        """True if the job needs a reservation to start, unless it has already submitted tasks."""
+        return self.placement is not None or self.is_batch
+
 
 def kind_of(spec: JobSpec) -> JobKind:
     """Return the kind that the job was given when it was submitted."""

@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import AnyStr, Final, TypeAlias
 
 from grid.protocol import codec
-from grid.protocol.job import JobKind, JobSpec, Placement, first_leader, kind_of
+from grid.protocol.job import JobSpec, Placement, first_leader
 from grid.protocol.lifecycle import Event, Phase
 from grid.protocol.messages import Offer
 from grid.protocol.resources import Resources
@@ -70,31 +70,13 @@ class StartedNote(codec.Struct, frozen=True):
 
 def read_note(notes: Notes) -> QueueNote:
     """Return the queue's note among those of a log. It has no phase if there is none."""
-    try:
-        return codec.decode(notes[NOTE], QueueNote)
-    except (KeyError, codec.CodecError):
-        return QueueNote()
+    return codec.decode_note(notes, NOTE, QueueNote) or QueueNote()
 
 
 def started_s(notes: Notes) -> float | None:
     """Return the time in `STARTED_NOTE`, or None if a log has no such note."""
-    try:
-        return codec.decode(notes[STARTED_NOTE], StartedNote).started_s
-    except (KeyError, codec.CodecError):
-        return None
-
-
-def queues(spec: JobSpec) -> bool:
-    """Return True if the job needs a reservation to start.
-
-    The caller must exempt a job that has already submitted tasks.
-    """
-    return spec.placement is not None or kind_of(spec) is JobKind.COMMANDS
-
-
-def is_placed_script(spec: JobSpec) -> bool:
-    """Return True if the job is a script for which the queue chooses a machine."""
-    return spec.placement is not None and kind_of(spec) is JobKind.SCRIPT
+    note = codec.decode_note(notes, STARTED_NOTE, StartedNote)
+    return note.started_s if note else None
 
 
 def needs_of(spec: JobSpec) -> Resources:
@@ -169,5 +151,5 @@ def was_left_to_others(spec: JobSpec, notes: Notes, me: bytes) -> bool:
     The job may then have run while `me` was offline (see `grid.replication.returning`). Call this
     only for a job whose log has no tasks.
     """
-    waits = queues(spec) or noted_event(spec, notes) is Event.DEPENDENCY_PENDING
+    waits = spec.queues or noted_event(spec, notes) is Event.DEPENDENCY_PENDING
     return waits and first_leader(spec) == me and read_note(notes).machine != me

@@ -10,15 +10,11 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Final
 
-from msgspec.structs import replace
-
 from grid.ipc.phrases import format_duration, plural
 from grid.protocol import codec
 
 NOTE: Final = "restarts"
 """The key of the note that holds the job's `Restarts`."""
-RESTS_MAX: Final = 2
-"""A program that rests have stopped this often prefers the machines that never rest."""
 LISTED_MAX: Final = 8
 """The note describes this many of the latest restarts. Earlier ones are only counted."""
 
@@ -28,11 +24,6 @@ RESUMABLE_HINT: Final = (
     "an interruption will cost only the work since its last save",
 )
 """The key and the text of the advice for a program that has lost `wire.LONG_RUN_S` of work."""
-
-RESTED: Final = "began to rest"
-LEFT: Final = "left the grid"
-LOST: Final = "was lost"
-"""These are the usual values of `Restart.why`."""
 
 
 class Restart(codec.Struct, frozen=True):
@@ -45,7 +36,7 @@ class Restart(codec.Struct, frozen=True):
     machine: str
     """The name of the machine on which it ran."""
     why: str
-    """The cause, as words that follow the machine's name, such as "began to rest"."""
+    """The cause, as words that follow the machine's name, usually an `attempts.Cause`."""
     lost_s: float
     """The time for which it had run, or 0 if its finished work is kept."""
 
@@ -60,22 +51,7 @@ class Restarts(codec.Struct, frozen=True):
 
 def read_note(notes: Mapping[str, bytes]) -> Restarts:
     """Return the restarts that the notes of a job's log record."""
-    try:
-        return codec.decode(notes[NOTE], Restarts)
-    except (KeyError, codec.CodecError):
-        return Restarts()
-
-
-def recorded(notes: Mapping[str, bytes], restart: Restart) -> bytes:
-    """Return the value of `NOTE` after a further restart."""
-    before = read_note(notes)
-    after = replace(
-        before,
-        count=before.count + 1,
-        lost_s=before.lost_s + restart.lost_s,
-        latest=(*before.latest, restart)[-LISTED_MAX:],
-    )
-    return codec.encode(after)
+    return codec.decode_note(notes, NOTE, Restarts) or Restarts()
 
 
 def sentence(restart: Restart) -> str:

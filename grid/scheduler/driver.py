@@ -30,16 +30,13 @@ from grid.ipc.phrases import format_size
 from grid.platform import resources
 from grid.platform.memory import has_memfd
 from grid.protocol import limits
-from grid.protocol.errors import NotLeadingError, RefusedError
-from grid.protocol.queueing import is_placed_script
+from grid.protocol.errors import RefusedError
 from grid.scheduler.extension import Extension, RequestHandler
 from grid.scheduler.producer import PROTOCOL_HINT, Producer, post_body
 from grid.worker import thread_limits
 
 if TYPE_CHECKING:
     from grid.protocol.job import JobSpec
-    from grid.replication.replica import Replica
-    from grid.scheduler.recorder import EventRecorder
     from grid.scheduler.scheduler import Scheduler
     from grid.scheduler.script import Script
     from grid.storage.payload import Payload
@@ -71,7 +68,7 @@ async def start_driver(place: Workspace, spec: JobSpec) -> tuple[Child, list[int
             child_fds.callback(os.close, write)
         env = place.setup.env
         # Tasks get only the script's changes to its environment, and so not these limits.
-        if is_placed_script(spec):
+        if spec.is_placed_script:
             env = thread_limits.added_to(env, spec, place.runner.slots.total)
         setup = msgspec.structs.replace(place.setup, env=env, shared_bytes=shared_bytes())
         # These are the GPUs that are reserved for the job on this machine.
@@ -142,8 +139,7 @@ async def serve_driver(
                     # This is the job's first stage. A new leader that finds no stage in the log
                     # starts the job afresh, and no task may begin while that can still happen. We
                     # therefore read no `Page` until the stage is committed.
-                    with contextlib.suppress(NotLeadingError):
-                        await scheduler.recorder.flushed(patient=False)
+                    await scheduler.recorder.try_flush(patient=False)
                     # If the leadership is lost, wait until that cancels this call.
                     if scheduler.recorder.lost:
                         await trio.sleep_forever()
@@ -213,29 +209,6 @@ def killed(driver: Child, machine: str) -> str:
     why = " (more than was free)" if driver.why else ""
     used = f"{format_size(driver.used_bytes)} of {format_size(total)}"
     return f"on {machine}, where it used {used} of memory{why}"
-
-
-async def start_again(
-    replica: Replica, recorder: EventRecorder | None, what: str, why: str, times_max: int
-) -> None:
-    """Resign as the job's leader, so that the script is restarted from the job's log.
-
-    Another machine takes over if one is available. `what` names the cause of the restart, and the
-    log counts the restarts for each cause. If this cause has now occurred `times_max` times, this
-    function returns without restarting. Otherwise the function blocks until it is cancelled. `why`
-    is an explanation, which is shown to the user unless it is empty.
-    """
-    # `told` has the key of each notice in the job's log, and each restart adds one below.
-    times = 1 + sum(key.startswith(what) for key in replica.job_state.told)
-    if recorder is not None and times < times_max:
-        recorder.tell(
-            f"{what} {times}", why and f"{why}; the script is being restarted automatically"
-        )
-        with contextlib.suppress(NotLeadingError):
-            await recorder.flushed()
-        replica.resign()
-        # When this peer loses the leadership, it stops running the job, which cancels this call.
-        await trio.sleep_forever()
 
 
 def shared_bytes() -> int:

@@ -29,19 +29,18 @@ from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.platform import capacity, shutdown
 from grid.protocol import features, queueing
+from grid.protocol.attempts import FAIL, KILLS_MAX, SCRIPT, Cause, decide
 from grid.protocol.errors import PeerError
 from grid.protocol.job import (
     FAILED,
     FINISHED,
-    JobKind,
     Outcome,
     first_leader,
-    kind_of,
 )
 from grid.protocol.lifecycle import Event
 from grid.protocol.signed import StageOptions
 from grid.replication.state.events import Discarded
-from grid.scheduler.driver import killed, serve_driver, start_again, start_driver
+from grid.scheduler.driver import killed, serve_driver, start_driver
 from grid.scheduler.extension import Extension, Run
 from grid.scheduler.extension_list import start_extensions
 from grid.scheduler.job_life import JobLife
@@ -55,6 +54,7 @@ from grid.scheduler.output.pauses import Pauses
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.reading import Recorded, read_record
 from grid.scheduler.replay.replayer import Replayer
+from grid.scheduler.resigning import carry_out
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.script import Script
 from grid.scheduler.script_files import ScriptFiles
@@ -70,14 +70,6 @@ if TYPE_CHECKING:
     from grid.scheduler.helpers.helpers import Helpers
     from grid.storage.job_blobs import JobData
 
-LOST_MAX = 10
-"""The script can be restarted to recompute blobs that no peer has any more. This is the maximum
-number of runs, including the first. Once it is reached, a task that needs a lost blob fails.
-"""
-KILLED_MAX = 3
-"""A job fails when its script has been killed this many times. The usual cause is that the script
-needs too much memory.
-"""
 OUTPUT_LINGER_S = 2.0
 """Output is read for at most this long after the script's end, because a process that the script
 left behind may keep the pipes open.
@@ -187,7 +179,7 @@ class Execution:
         )
         job_state = run.replica.job_state if run.replica is not None else None
         if job_state is not None:
-            if queueing.INSISTED_NOTE in job_state.notes and kind_of(run.spec) is JobKind.COMMANDS:
+            if queueing.INSISTED_NOTE in job_state.notes and run.spec.is_batch:
                 # The user wants the commands to run although no machine has what they need.
                 defaults = StageOptions(options.retries, options.task_timeout_s, defaults.cpus)
             self._recorded = await read_record(job_state, run.copies, run.folder)
@@ -295,16 +287,13 @@ class Execution:
         self.script_output = DriverOutput(
             recorder, replica.job_state, self._life.output, run.disk_failed
         )
-        # `start_again` resigns the leadership, so that the next leader replays the script. With an
-        # empty `why`, the user gets no notice of that.
-        restart = partial(start_again, replica, recorder, why="", times_max=LOST_MAX)
         lost_blobs = self.lost_blobs = LostBlobs(
             replica.job_state,
             scheduler.ledger,
             copies,
-            restart,
+            self._start_again,
             place.data.counts,
-            recorder.flushed,
+            recorder.try_flush,
         )
         place.data.log_to(partial(recorder.stored, self._services.me), lost_blobs.recover)
         nursery.start_soon(scheduler.keep_own_work(place.data).run)
@@ -373,7 +362,17 @@ class Execution:
             # shutdown, the system has signalled the script, and the peer is about to exit.
             await trio.sleep_forever()
         if how := killed(driver, self._services.name):
-            return await self._restart_killed_script(how)
+            why = f"the script's process was ended by SIGKILL {how}"
+            await self._start_again(
+                Cause.KILLED, f"{why}; the script is being restarted automatically"
+            )
+            return Outcome(
+                FAILED,
+                128 + signal.SIGKILL,
+                f"{why}; it had already been killed {KILLS_MAX - 1} times. If it ran out of "
+                "memory, make it use less, or run it on a machine that has more",
+                code="killed",
+            )
         hints.script_exited()
         if driver.status and self.script_output is not None:
             for extension in self.extensions:
@@ -441,22 +440,19 @@ class Execution:
             output_nursery.cancel_scope.deadline = trio.current_time() + OUTPUT_LINGER_S
         return driver_error
 
-    async def _restart_killed_script(self, how: str) -> Outcome:
-        """Restart a script that was killed, on another machine if there is one.
+    async def _start_again(self, cause: Cause, notice: str = "") -> None:
+        """Have the script start again, which cancels this call, or return if it may not.
 
-        This method returns only if the script has been killed too often. The outcome is then a
-        failure.
+        The user is shown the `notice`, unless it is empty.
         """
-        why = f"the script's process was ended by SIGKILL {how}"
-        assert self._run.replica is not None
-        await start_again(self._run.replica, self.recorder, "killed", why, KILLED_MAX)
-        return Outcome(
-            FAILED,
-            128 + signal.SIGKILL,
-            f"{why}; it had already been killed {KILLED_MAX - 1} times. If it ran out of memory, "
-            "make it use less, or run it on a machine that has more",
-            code="killed",
-        )
+        replica, recorder = self._run.replica, self.recorder
+        assert replica and recorder  # noqa: PT018
+        # `told` has the key of each notice in the job's log, and each restart adds one below.
+        times = 1 + sum(key.startswith(cause) for key in replica.job_state.told)
+        if (decision := decide(SCRIPT, cause, times)) is not FAIL:
+            recorder.tell(f"{cause} {times}", notice)
+            await recorder.try_flush()
+            await carry_out(replica, decision)
 
     def script_root(self) -> Path | None:
         """Return the script's own copy of the job's folder, or None if the script isn't running."""

@@ -172,6 +172,11 @@ class JobRun:
         """True once the job has been ended early, even if its log has no outcome yet."""
         return self.conclusion.ending is not None
 
+    @property
+    def is_over(self) -> bool:
+        """True once the job has an outcome, or has been ended early."""
+        return self.is_ending or self.life.outcome is not None
+
     def announce(self) -> None:
         """Announce the job's current state to the grid."""
         self._links.announce(self)

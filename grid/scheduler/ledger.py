@@ -26,6 +26,7 @@ from typing import NamedTuple, TypeAlias
 from grid.ipc import wire
 from grid.ipc.ranges import Range, RangeSet, size_of
 from grid.protocol import limits
+from grid.protocol.attempts import COMMAND, RETRY, Cause, decide
 from grid.protocol.errors import RefusedError
 from grid.protocol.signed import StageOptions
 from grid.storage.stored_blobs import Task
@@ -297,15 +298,12 @@ class Ledger:
             )
         if task in stage.settled:
             return None
-        failure_counts = stage.attempts
-        retries_max = stage.options.retries
-        # If the worker process died, the task may not be the cause. It therefore runs again even if
-        # the user has asked for no retries.
         if kind == wire.DIED:
-            failure_counts = stage.lost
-            retries_max = limits.RETRIES_LOST_MAX
-        failure_counts[task] = failure_counts.get(task, 0) + 1
-        if failure_counts[task] <= retries_max:
+            cause, counts, retries = Cause.KILLED, stage.lost, 0
+        else:
+            cause, counts, retries = Cause.ERROR, stage.attempts, stage.options.retries
+        counts[task] = counts.get(task, 0) + 1
+        if decide(COMMAND, cause, counts[task], retries=retries) is RETRY:
             return True
         stage.settled.add(task, task + 1)
         stage.failed += 1

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
-from grid.protocol.errors import NotLeadingError
+from grid.protocol.attempts import Cause
 from grid.protocol.job import BlobRef, Stored
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import StoreFull
@@ -32,11 +32,9 @@ if TYPE_CHECKING:
     from grid.storage.copies import CopyManager
     from grid.storage.stored_blobs import StoredBlobs, Task
 
-LOST = "lost"
-DISCARDED_NEEDED = "discarded"
-"""`LOST` and `DISCARDED_NEEDED` are the two reasons for a restart. Each restart is recorded in
-`JobState.told`, under a key that starts with its reason.
-"""
+
+def _cause_of_loss(stored: Stored | None) -> Cause:
+    return Cause.DISCARDED_DATA_NEEDED if stored and not stored.size else Cause.DATA_LOST
 
 
 class LostBlobs:
@@ -47,15 +45,15 @@ class LostBlobs:
         job_state: JobState,
         ledger: Ledger,
         copies: CopyManager,
-        restart: Callable[[str], Awaitable[None]],
+        restart: Callable[[Cause], Awaitable[None]],
         ref_counts: StoredBlobs,
         flushed: Callable[[], Awaitable[None]],
     ) -> None:
         """Prepare to recover lost blobs.
 
-        `restart` restarts the script for the given reason. It normally does not return, and returns
+        `restart` restarts the script for the given cause. It normally does not return, and returns
         only if the script has already been restarted too often. `flushed` waits until `job_state`
-        reflects all events so far.
+        reflects all events so far, or the leadership is lost.
 
         `ref_counts` has the reference counts of the blobs that this run has stored. It tells which
         were freed on purpose, and which came from a task, even before the log records that task.
@@ -92,8 +90,7 @@ class LostBlobs:
         caller should look for the blob once more.
         """
         async with self._lock:
-            with contextlib.suppress(NotLeadingError):
-                await self._flushed()
+            await self._flushed()
             stored = self._stored(blob)
             if stored is None:
                 # The blob was freed, or the log names no task that could store it again. Make
@@ -106,7 +103,7 @@ class LostBlobs:
             if body is not None:
                 payloads.release(body)
             elif blob not in self._ref_counts.freed and not self._gave_up:
-                await self._restart(LOST if stored.size else DISCARDED_NEEDED)
+                await self._restart(_cause_of_loss(stored))
                 self._gave_up = True
 
     async def restart_or_count_lost(self, blobs: Iterable[BlobRef]) -> int:
@@ -123,7 +120,7 @@ class LostBlobs:
         ]
         for blob in lost:
             if (stored := self._stored(blob)) or self._ref_counts.from_task(blob):
-                await self._restart(DISCARDED_NEEDED if stored and not stored.size else LOST)
+                await self._restart(_cause_of_loss(stored))
                 break
         return len(lost)
 

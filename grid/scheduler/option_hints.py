@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from grid.protocol.job import JobKind, JobSpec, kind_of
+from grid.protocol.job import JobSpec
 
 if TYPE_CHECKING:
     from grid.scheduler.script import Script
@@ -50,6 +50,6 @@ class TaskOptionHints:
             )
 
     def _hint(self, option: str, consequence: str) -> None:
-        if self.script.is_independent and kind_of(self.spec) is JobKind.SCRIPT:
+        if self.script.is_independent and self.spec.is_script:
             fact = f"{option} concerns tasks, and the script has made no call"
             self.tell(option, f"warning: {fact}, {consequence}")

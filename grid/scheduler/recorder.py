@@ -36,6 +36,7 @@ import math
 import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Container, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import accumulate
 from pathlib import Path
@@ -212,6 +213,11 @@ class Recorder:
         Unless `patient`, the log shortens its batching delay for them. Raises NotLeadingError if
         this peer has lost the leadership.
         """
+
+    async def try_flush(self, patient: bool = True) -> None:
+        """Do what `flushed` does, but just return if this peer has lost the leadership."""
+        with suppress(NotLeadingError):
+            await self.flushed(patient)
 
     def stage(self, stage: StageState, submitted: bool, key: bytes = b"") -> None:
         """Record a new stage. `submitted` is True for submitted calls, and False for a `map`.

@@ -55,14 +55,11 @@ class Script:
         """The script's own copy of the job's folder, or else the one that it was given."""
         return Path(self.driver.root or self.tenancy.place.setup.code)
 
-    async def stop(self, grace_s: float) -> None:
-        """Send the script's processes SIGTERM, and kill those that are left after `grace_s`."""
+    def terminate(self, grace_s: float) -> None:
+        """Send the script's processes SIGTERM, unless they have had it."""
         if not self.is_stopped:
             self.is_stopped = True
             self.driver.terminate(grace_s)
-        with trio.move_on_after(grace_s):
-            await self.driver.exited.wait()
-        self.driver.kill("stopped")
 
     async def _hold_pipes(self) -> None:
         """Keep the pipes open between two runs. The script blocks if it fills one meanwhile."""

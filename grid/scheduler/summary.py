@@ -20,7 +20,6 @@ from __future__ import annotations
 import json
 import zlib
 from collections import Counter
-from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -263,9 +262,7 @@ def logged_progress(job_state: JobState) -> Description:
         for done in map(check.results.read, check.results.between(0, check.declared.count)):
             tallies[done.peer] -= done.hi - done.lo
     peers = {peer.hex(): Tally(done, executed=done) for peer, done in tallies.items()}
-    counts = None
-    with suppress(KeyError, CodecError):
-        counts = codec.decode(job_state.notes[COMMANDS_NOTE], CommandCounts)
+    counts = codec.decode_note(job_state.notes, COMMANDS_NOTE, CommandCounts)
     return Description(stages=_with_commands(stages, counts), peers=peers)
 
 

@@ -38,6 +38,7 @@ import math
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
@@ -735,11 +736,22 @@ class TaskRunner:
                 self._stop_command(worker, keeps_output)
 
     def _stop_command(self, worker: WorkerHandle, keeps_output: bool) -> None:
-        lease = worker.lease
-        grace = stopping.Grace(
-            self.slots, self.grace_s, lambda: self.slots.keeps_owner_waiting(lease)
+        """Begin to stop a worker's command, and kill the worker once that has ended."""
+        # It gets no further task, and none is blamed for its exit.
+        worker.gone = worker.retired = True
+        stop = stopping.OrderlyStop(
+            self.slots,
+            self.grace_s,
+            partial(self.slots.keeps_owner_waiting, worker.lease),
+            lambda left_s: worker.post(wire.Stop(keeps_output, left_s)),
+            stopping.limit_s(0, self.is_resumable, keeps_output),
         )
-        stopping.stop(worker, grace, self.is_resumable, keeps_output, self._nursery)
+
+        async def end() -> None:
+            await stop.wait(lambda: worker.bundles)
+            worker.end("dropped")
+
+        self._nursery.start_soon(end)
 
     def start_worker(self, order: wire.ImportEarly | None = None) -> None:
         """Start a worker without GPUs in the background, before any task needs it."""
@@ -807,9 +819,7 @@ class TaskRunner:
         """Deliver a busy worker's warning, and stop its command if that must give a GPU back."""
         self.supervisor.warn_of_gpus(worker, lease.warning)
         lease.warning = ""
-        gpus = self.slots.gpus
-        can_stop = self.runs_commands and (self.is_resumable or gpus.stops_all_programs)
-        if can_stop and (device := gpus.wanted_back(lease)):
+        if self.runs_commands and (device := self.slots.gpus.evicts(lease, self.is_resumable)):
             text = f"stops a command, because GPU {device.id} {device.withheld_because}"
             self.throttle.tell(worker, wire.RETURNED_GPU_FD, text)
             self._stop_command(worker, keeps_output=False)

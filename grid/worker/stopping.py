@@ -1,4 +1,4 @@
-"""Stops a job's running commands in order: with SIGTERM first, and SIGKILL after a grace period.
+"""Stops a script or a command in order: with SIGTERM first, and SIGKILL after a grace period.
 
 Many programs save their state at SIGTERM, and then exit with any status at all. Lightning exits
 with 0, and GROMACS with 1. A command that has had our signal therefore never gives a result. The
@@ -18,17 +18,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 import trio
 
-from grid.ipc import wire
 from grid.protocol.limits import LAST_SNAPSHOT_S
 
 if TYPE_CHECKING:
     from grid.worker.slots import Slots
-    from grid.worker.worker_handle import WorkerHandle
 
 DEPARTURE_S: Final = 8.0
 """The grace period ends this long after a borrowed machine has begun to leave. The rest of its time
@@ -41,25 +39,41 @@ LOOK_S: Final = 0.05
 
 
 @dataclass
-class Grace:
-    """The grace period of one program, whose job asks for `asked_s`."""
+class OrderlyStop:
+    """The stop of one program, whose job asks for `asked_s`. Creating it begins the stop.
+
+    `terminate` is called with the time that is left: at once, and again whenever that shrinks.
+    `extra_s` is the time after the grace period in which the program's files are taken.
+    """
 
     slots: Slots
     asked_s: float
     keeps_owner_waiting: Callable[[], bool]
+    terminate: Callable[[float], None]
+    extra_s: float = 0.0
     _ends_s: float = math.inf
+    _limit: trio.CancelScope = field(default_factory=trio.CancelScope)
 
-    def shorten(self) -> float | None:
-        """Return the time that is left if the period begins now or has shrunk, and else None."""
+    def __post_init__(self) -> None:
+        self._shorten()
+
+    async def wait(self, is_running: Callable[[], object]) -> None:
+        """Return when the program has ended or its time is up. The caller then kills it."""
+        with self._limit:
+            while is_running():
+                self._shorten()
+                await trio.sleep(LOOK_S)
+
+    def _shorten(self) -> None:
         slots, now_s = self.slots, trio.current_time()
         left_s = min(self.asked_s, max(0.0, slots.closes_s - now_s) + DEPARTURE_S)
         if self.keeps_owner_waiting():
             left_s = min(left_s, slots.grace_s)
         # `closes_s` is converted from another clock, and jitters.
-        if now_s + left_s > self._ends_s - LOOK_S:
-            return None
-        self._ends_s = now_s + left_s
-        return left_s
+        if now_s + left_s <= self._ends_s - LOOK_S:
+            self._ends_s = now_s + left_s
+            self._limit.deadline = self._ends_s + self.extra_s
+            self.terminate(left_s)
 
 
 def limit_s(grace_s: float, is_resumable: bool, keeps_output: bool = True) -> float:
@@ -67,31 +81,3 @@ def limit_s(grace_s: float, is_resumable: bool, keeps_output: bool = True) -> fl
     if is_resumable:
         return grace_s + LAST_SNAPSHOT_S
     return grace_s + (DELIVERY_S if keeps_output else 0)
-
-
-def stop(
-    worker: WorkerHandle,
-    grace: Grace,
-    is_resumable: bool,
-    keeps_output: bool,
-    nursery: trio.Nursery,
-) -> None:
-    """Begin to stop a worker's command, and kill the worker afterwards or after `limit_s`."""
-    limit = trio.CancelScope()
-
-    def order() -> None:
-        if (left_s := grace.shorten()) is not None:
-            worker.post(wire.Stop(keeps_output, left_s))
-            limit.deadline = trio.current_time() + limit_s(left_s, is_resumable, keeps_output)
-
-    async def end() -> None:
-        with limit:
-            while worker.bundles:
-                order()
-                await trio.sleep(LOOK_S)
-        worker.end("dropped")
-
-    # It gets no further task, and none is blamed for its exit.
-    worker.gone = worker.retired = True
-    order()
-    nursery.start_soon(end)

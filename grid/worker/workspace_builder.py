@@ -298,7 +298,7 @@ class _Builder:
             await model_cache.fill(self._models, self._data, self._services.name)
             variables |= model_cache.variables(self._models, spec.options.network)
         variables |= dict(spec.env) | decrypted
-        if kind_of(spec) is JobKind.COMMANDS:
+        if spec.is_batch:
             return thread_limits.added_to(variables, spec, self._services.slots.total)
         return variables
 
@@ -500,7 +500,7 @@ def has_plain_tasks(spec: JobSpec) -> bool:
     options = spec.options
     has_needs = spec.gpus or options.tags or options.memory_bytes or options.cpus > 1
     is_checked = options.verify or options.task_timeout_s or options.retries
-    is_as_is = features.AS_IS in spec.needs and kind_of(spec) is JobKind.SCRIPT
+    is_as_is = features.AS_IS in spec.needs and spec.is_script
     return is_as_is and not has_needs and not is_checked
 
 

@@ -17,8 +17,9 @@ from grid.packing.models import attach
 from grid.peer.archive import retention
 from grid.peer.commands import notifications
 from grid.protocol import limits
+from grid.protocol.attempts import KILLS_MAX
 from grid.protocol.reports import lane_recorder
-from grid.scheduler import execution, script_files
+from grid.scheduler import script_files
 from grid.scheduler.actors import service
 from grid.storage.blobs import blob
 from grid.worker.child import results
@@ -35,7 +36,7 @@ STATEMENTS = [
     ("use/commands", "SIGKILL {} seconds later", limits.STOP_S),
     ("use/failures", "took under {} ms", ref_cache.SHORT_TASK_S * 1000),
     ("use/failures", "After {} runs", limits.RETRIES_LOST_MAX + 1),
-    ("use/failures", "After {} kills", execution.KILLED_MAX),
+    ("use/failures", "After {} kills", KILLS_MAX),
     ("use/files", "up to {} MiB and", tarball.BYTES_MAX / MIB),
     ("use/files", "MiB and {} files", auto_files.FILES_MAX),
     ("use/files", "exceed {} MiB", script_files.REPLICATED_BYTES_MAX / MIB),

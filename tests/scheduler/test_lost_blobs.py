@@ -9,11 +9,12 @@ import pytest
 import trio
 import trio.testing
 
+from grid.protocol.attempts import Cause
 from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
 from grid.replication.state.events import Discarded
 from grid.scheduler.ledger import Ledger
-from grid.scheduler.lost_blobs import DISCARDED_NEEDED, LostBlobs
+from grid.scheduler.lost_blobs import LostBlobs
 from grid.storage.stored_blobs import StoredBlobs
 from tests.replication.state.test_job_state import P, cut, done, fold, opened
 
@@ -92,7 +93,7 @@ async def test_late_reader_of_what_the_script_has_discarded_starts_nothing_anew(
 async def test_what_an_earlier_run_discarded_is_made_again_when_it_is_missed(world: World) -> None:
     world.job_state.apply(Discarded(((0, 0, KNOWN.blob),)))
     await world.lost_blobs.recover(None, KNOWN.blob)
-    assert world.why == DISCARDED_NEEDED
+    assert world.why == Cause.DISCARDED_DATA_NEEDED
 
 
 async def test_task_runs_again_though_the_log_does_not_name_the_lost_blob_yet(world: World) -> None:

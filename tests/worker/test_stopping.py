@@ -9,6 +9,7 @@ import trio
 
 from grid.ipc import wire
 from grid.worker import stopping
+from grid.worker.runner import TaskRunner
 from grid.worker.slots import Slots
 
 
@@ -24,9 +25,9 @@ class Stopped:
     async def run(self, event=lambda: None, at_s: float = 0) -> tuple[list[float], int]:
         """Stop it, call `event` at `at_s`, and return the orders' periods and the time to kill."""
         began_s = trio.current_time()
-        grace = stopping.Grace(self.slots, 600, lambda: self.slots.keeps_owner_waiting(mock.Mock()))
         async with trio.open_nursery() as nursery:
-            stopping.stop(self.worker, grace, False, False, nursery)  # noqa: FBT003
+            runner = mock.Mock(slots=self.slots, grace_s=600, is_resumable=False, _nursery=nursery)
+            TaskRunner._stop_command(runner, self.worker, keeps_output=False)
             await trio.sleep(at_s)
             event()
         self.worker.end.assert_called_once()

@@ -38,7 +38,6 @@ from grid.peer.takeover.successors import PAUSE_S_MIN, REASONS_MAX, Candidates
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.job import JobId, JobSpec
 from grid.protocol.lifecycle import WAITING
-from grid.protocol.queueing import is_placed_script
 from grid.replication.absence import DETACHED
 from grid.replication.state.events import Noted
 
@@ -100,7 +99,7 @@ class Detaching:
         pair = self._pair(job)
         # A script that is about to move is kept from starting here, because it would start again on
         # the new leader.
-        moves = pair is not None and not stays and not is_placed_script(pair.run.spec)
+        moves = pair is not None and not stays and not pair.run.spec.is_placed_script
         delay = pair.run.delayed_start() if pair and moves else nullcontext()
         with self.queue.detaching(job), delay:
             # Take the four steps in the module's docstring, and stop at the first that fails.
@@ -150,7 +149,7 @@ class Detaching:
         with trio.move_on_after(HAND_OVER_S), suppress(NotLeadingError):
             await replica.committed(replica.propose([Noted(DETACHED, jobs.me)]))
             # Once the queue has chosen a script's machine, the job goes there and stays there.
-            is_placed = is_placed_script(run.spec) and run.life.phase not in WAITING
+            is_placed = run.spec.is_placed_script and run.life.phase not in WAITING
             is_busy = run.place is not None and run.place.runner.held_s > BUSY_S
             # A machine that would rather not run scripts, such as another owner's workstation,
             # would pass the job straight back (see `grid.peer.rest.scripts`).

@@ -8,23 +8,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from grid.ipc import wire
 from grid.peer.gpus.holders import NOT_RESERVED
 from grid.peer.takeover.orderly_stop import running_script
 from grid.peer.takeover.replicated_run import ReplicatedRun
-from grid.protocol import queueing
-from grid.protocol.job import JobId, JobKind, kind_of
+from grid.protocol.attempts import Cause
+from grid.protocol.job import JobId
 
 if TYPE_CHECKING:
     from dht.supervision import Nursery
     from grid.peer.members.profile import Profile
     from grid.worker.processes.pool import Child
     from grid.worker.sharing.gpus import Lease
-
-TAKEN_BACK: Final = "took its GPU back"
-"""The cause of a script's restart, as words that follow the machine's name."""
 
 
 @dataclass
@@ -47,7 +44,7 @@ class QueuedScripts:
     def warn_if_unreserved(self, job: JobId) -> None:
         """Warn if a script that has ended without calls was submitted with `--gpus` in vain."""
         run = self.profile.jobs.run_of(job)
-        if run is None or run.script is None or kind_of(run.spec) is not JobKind.SCRIPT:
+        if run is None or run.script is None or not run.spec.is_script:
             return
         # The user of a detached script has been told at the submission if it gets no GPU.
         is_detached = run.spec.is_unreserved or run.spec.placement is not None
@@ -60,7 +57,7 @@ class QueuedScripts:
             run = self.profile.jobs.run_of(JobId(job))
             if reservation.lease and isinstance(run, ReplicatedRun):
                 script = running_script(run)
-                if script and queueing.is_placed_script(run.spec):
+                if script and run.spec.is_placed_script:
                     yield run, reservation.lease, script.driver
 
     def review(self) -> None:
@@ -79,15 +76,15 @@ class QueuedScripts:
         ]
         for run, lease, _ in scripts:
             self.warn(run.job, lease.warning)
-            must_stop = gpus.stops_all_programs and gpus.wanted_back(lease)
-            if (must_stop or lease in self._too_late) and run.job not in self._stopping:
+            must_stop = gpus.evicts(lease) or lease in self._too_late
+            if must_stop and run.job not in self._stopping:
                 self._stopping.add(run.job)
                 self.nursery.start_soon(self._stop_script, run)
 
     async def _stop_script(self, run: ReplicatedRun) -> None:
         """Stop a script in order. The job's next leader puts it back into the queue."""
         try:
-            if await run.stop_script(TAKEN_BACK) and not (run.abandoned or run.is_ending):
-                run.replica.resign()
+            if await run.stop_script(Cause.DEVICE_TAKEN_BACK):
+                run.restart_if_stopped(Cause.DEVICE_TAKEN_BACK)
         finally:
             self._stopping.discard(run.job)

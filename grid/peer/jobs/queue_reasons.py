@@ -13,7 +13,7 @@ from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Reason
 from grid.ipc.phrases import plural, series
 from grid.protocol import queueing
-from grid.protocol.job import JobKind, JobSpec, kind_of
+from grid.protocol.job import JobSpec
 from grid.protocol.lifecycle import Phase
 from grid.scheduler.obstacles import in_words
 
@@ -32,7 +32,7 @@ def may_start_anyway(spec: JobSpec) -> bool:
     It lets a job go without its GPUs, memory and tags, and runs a script on the job's leader. A
     command that asks for none of these still needs a working machine, and any would have fitted it.
     """
-    return kind_of(spec) is not JobKind.COMMANDS or bool(in_words(queueing.needs_of(spec)))
+    return not spec.is_batch or bool(in_words(queueing.needs_of(spec)))
 
 
 def why_queued(held: HostedJob, jobs: JobRegistry, machines: Machines) -> list[Reason]:

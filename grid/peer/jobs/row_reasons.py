@@ -19,7 +19,6 @@ from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.phrases import plural
 from grid.peer.hosted_job import HostedJob
 from grid.protocol import queueing
-from grid.protocol.job import JobKind, kind_of
 from grid.protocol.lifecycle import Phase
 from grid.scheduler.obstacles import NOTHING, Machines, in_words
 from grid.scheduler.summary import ROW_PEERS_MAX
@@ -81,7 +80,7 @@ class RowReasons:
         script that is right, because the script runs there.
         """
         run = self.jobs.running(job)
-        if not (run and run.scheduler and run.place) or kind_of(run.spec) is not JobKind.COMMANDS:
+        if not (run and run.scheduler and run.place) or not run.spec.is_batch:
             return []
         claims = run.scheduler.claims
         peers = [self.jobs.me] if run.place.runner.assigned_tasks else []

@@ -31,7 +31,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.peer.jobs.queries import recently_live
 from grid.protocol import features
-from grid.protocol.job import JobId, JobKind, kind_of
+from grid.protocol.job import JobId
 from grid.protocol.lifecycle import WAITING, Role
 
 if TYPE_CHECKING:
@@ -157,7 +157,7 @@ class Dormancy:
         if run.copies.entrust_to_replicas(dict(run.replica.info.blobs)):
             # `feature` is what the members' releases must support. Release 0.11.0 has `DORMANT`,
             # but takes every dormant job for a queued command, and would wake any other job.
-            is_simple_batch_job = kind_of(spec) is JobKind.COMMANDS and not spec.after
+            is_simple_batch_job = spec.is_batch and not spec.after
             feature = features.DORMANT if is_simple_batch_job else features.QUEUE
             self.hosted.replicas.put_to_sleep(run.replica, feature)
 

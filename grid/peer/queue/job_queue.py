@@ -35,7 +35,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
@@ -50,7 +50,6 @@ from grid.peer.takeover.leader_log import YES
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.successors import PAUSE_S_MIN, WIDEN_S
 from grid.protocol import codec, limits, queueing, remarks
-from grid.protocol.errors import NotLeadingError
 from grid.protocol.job import JobId, first_leader
 from grid.protocol.lifecycle import BEGUN, WAITING, Phase, Role
 from grid.protocol.queueing import QueueNote
@@ -148,7 +147,7 @@ class JobQueue:
         services, state = self._placer.services, run.replica.job_state
         must_move = queueing.RETURNED_NOTE in state.notes and lacking_here(run.spec, services)
         is_exempt = (state.has_calls and not must_move) or services.is_local_grid
-        return queueing.queues(run.spec) and not is_exempt
+        return run.spec.queues and not is_exempt
 
     async def admit(self, run: ReplicatedRun) -> None:
         """Return when the job may start here. If it moves, sleeps or ends, this is cancelled."""
@@ -485,8 +484,7 @@ class JobQueue:
         if is_overdue:
             run.time_out()
         elif is_stale or note.machine != machine:
-            with suppress(NotLeadingError):
-                run.replica.propose([_note(note, phase, machine)])
+            run.log.propose([_note(note, phase, machine)])
 
     def _sole_machine(self, run: ReplicatedRun, note: QueueNote) -> bytes:
         """Return the job's submitter if no other machine could run the job, and otherwise b"".

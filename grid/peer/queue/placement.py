@@ -34,6 +34,7 @@ from dht.core.identity import PeerId
 from grid.peer.rest import times
 from grid.peer.takeover.readiness import trial_key
 from grid.protocol import limits, queueing, restarts
+from grid.protocol.attempts import MOVE, SCRIPT, Cause, decide
 from grid.protocol.job import JobKind, JobSpec, Placement, first_leader, kind_of
 from grid.protocol.lifecycle import Phase
 from grid.protocol.queueing import Notes
@@ -90,7 +91,7 @@ class Placer:
             return spec
         # Wait for up-to-date offers.
         await self.offers.survey()
-        if kind_of(spec) is JobKind.COMMANDS:
+        if spec.is_batch:
             must_stay_here = spec.options.distrusts_leaders or script_on == "here"
             # Commands may run without these folders, but get a second chance if they fail there.
             shares = () if script_on == "any" else tuple(each.text for each in self.services.shares)
@@ -113,7 +114,7 @@ class Placer:
         """Return the members that fit a job but are off or too old, each with that in words."""
         mesh = self.candidates.mesh
         placement = spec.placement
-        is_script = queueing.is_placed_script(spec)
+        is_script = spec.is_placed_script
         absent = {}
         for peer, member in self.capacities.fitting(spec).items():
             if is_script and placement and not self._suits(peer, member, spec, placement):
@@ -212,7 +213,7 @@ class Placer:
         needs = queueing.needs_of(spec)
         offers = self.offers.latest
         # A machine that only runs tasks or commands need not be fit to host a script.
-        if spec.placement is None or kind_of(spec) is JobKind.COMMANDS:
+        if spec.placement is None or spec.is_batch:
             allowed = [peer for peer in offers if self.may_help(peer, spec)]
         else:
             allowed = self._script_hosts(spec, spec.placement, notes)
@@ -248,7 +249,7 @@ class Placer:
         """Return those of `peers` that have not failed to start such a job, the best one first."""
         spec = held.spec
         causes = [each.why for each in restarts.read_note(held.notes).latest]
-        avoids_rests = causes.count(restarts.RESTED) >= restarts.RESTS_MAX
+        avoids_rests = decide(SCRIPT, Cause.RESTED, causes.count(Cause.RESTED)) is MOVE
         submitter = first_leader(spec)
         # Jobs with the same `trial_key` need the same software and sandbox to start.
         key = trial_key(spec)

@@ -30,12 +30,10 @@ from grid.protocol import queueing
 from grid.protocol.job import (
     CANCELLED,
     FINISHED,
-    JobKind,
     JobSpec,
     Outcome,
     Placement,
     first_leader,
-    kind_of,
 )
 from grid.protocol.lifecycle import BEGUN, Phase
 from grid.scheduler.obstacles import in_words
@@ -69,7 +67,7 @@ async def report(held: HostedJob, script_on: str, placer: Placer, queries: JobQu
         while held.life.phase is Phase.STARTING:
             await held.output.updated.park()
     with trio.move_on_after(CRASH_S):
-        while held.life.phase in BEGUN and kind_of(held.spec) is JobKind.SCRIPT:
+        while held.life.phase in BEGUN and held.spec.is_script:
             await held.output.updated.park()
     notes = _placement_notes(placer, held, script_on)
     if placer.awaited(held):
@@ -129,7 +127,7 @@ def _ending(held: HostedJob, outcome: Outcome) -> str:
 def _placement_notes(placer: Placer, held: HostedJob, script_on: str) -> list[str]:
     """Return the lines that tell a detached script's user where it can't run, and why."""
     spec, waits = held.spec, held.life.phase is Phase.QUEUED
-    if kind_of(spec) is not JobKind.SCRIPT:
+    if not spec.is_script:
         text = "--script-on doesn't say where commands run. To choose a machine, use --tag"
         return [warning_note(text)] if script_on == "here" else []
     # Find out whether `--script-on any` would help, so that it is suggested only then.

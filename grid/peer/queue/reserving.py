@@ -181,7 +181,7 @@ class Reserving:
     def _measure(self, reservation: Reservation) -> None:
         """Measure the job's script, if one runs here. A batch job has no such script."""
         run = self.profile.jobs.run_of(JobId(reservation.party.job))
-        if run is None or run.script is None or not queueing.is_placed_script(run.spec):
+        if run is None or run.script is None or not run.spec.is_placed_script:
             return
         driver = run.script.driver
         # The script's parent is the job's fork server, which also adopts the script's orphans.

@@ -11,13 +11,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import trio
-
 from grid.ipc.phrases import last_line, series
 from grid.peer.takeover.leader_log import YES
 from grid.protocol import queueing, remarks
-from grid.protocol.job import FAILED, JobKind, JobSpec, Outcome, kind_of
+from grid.protocol.attempts import FAIL, SCRIPT, Cause, decide
+from grid.protocol.job import FAILED, JobSpec, Outcome
 from grid.replication.state.events import Noted
+from grid.scheduler.resigning import carry_out
 
 if TYPE_CHECKING:
     from grid.peer.queue.placement import Placer
@@ -27,14 +27,14 @@ if TYPE_CHECKING:
 
 def lacking_here(spec: JobSpec, services: Services) -> str:
     """Name the submitter's shared folders that this machine lacks for a script, or return ""."""
-    if not queueing.is_placed_script(spec):
+    if not spec.is_placed_script:
         return ""
     return series(queueing.missing_shares(spec.placement, [each.text for each in services.shares]))
 
 
 async def note_start(run: ReplicatedRun, services: Services) -> None:
     """Bring the job's remarks up to date, because its script is about to start here."""
-    if not queueing.is_placed_script(run.spec):
+    if not run.spec.is_placed_script:
         return
     text = ""
     if folders := lacking_here(run.spec, services):
@@ -44,7 +44,7 @@ async def note_start(run: ReplicatedRun, services: Services) -> None:
 
 async def note_end(run: ReplicatedRun, placer: Placer) -> None:
     """Bring the remarks of a batch job up to date, because all its commands have ended."""
-    if kind_of(run.spec) is not JobKind.COMMANDS or run.scheduler is None or run.is_ending:
+    if not run.spec.is_batch or run.scheduler is None or run.is_ending:
         return
     machines = [peer for peer, tally in run.scheduler.tallies.items() if tally.done]
     lacking = {peer: placer.capacities.missing_shares(peer, run.spec) for peer in machines}
@@ -68,20 +68,23 @@ async def _set_remarks(run: ReplicatedRun, absent_folders: str) -> None:
 async def requeue_if_lacking(run: ReplicatedRun, outcome: Outcome, placer: Placer) -> None:
     """Return unless the job goes back to the queue. That ends the run, and cancels this call."""
     services = placer.services
-    is_first_failure = (
-        outcome.state == FAILED and queueing.RETURNED_NOTE not in run.replica.job_state.notes
-    )
+    if outcome.state != FAILED or run.is_ending:
+        return
     folders = lacking_here(run.spec, services)
-    if run.is_ending or not (
-        is_first_failure and folders and placer.has_member_with_shares(run.spec)
-    ):
+    decision = decide(
+        SCRIPT,
+        Cause.SHARES_MISSING if folders else Cause.ERROR,
+        times=2 if queueing.RETURNED_NOTE in run.replica.job_state.notes else 1,
+        has_better_machine=placer.has_member_with_shares(run.spec),
+    )
+    if decision is FAIL:
         return
     output = run.execution.script_output
     said = last_line(output.last_stderr) if output else ""
     error = outcome.error or said or f"exit status {outcome.exit_code}"
     text = remarks.failed_once(run.job, "the script", services.name, folders, error)
     run.execution.files.discard(outcome.files)
-    await run.end_attempt(f"lacked {folders}")
+    await run.note_end(f"lacked {folders}")
     await run.log.commit(
         [
             Noted(queueing.RETURNED_NOTE, YES),
@@ -90,6 +93,4 @@ async def requeue_if_lacking(run: ReplicatedRun, outcome: Outcome, placer: Place
             *run.log.notice(queueing.RETURNED_NOTE, [text]),
         ]
     )
-    # A script starts only once in each term, so the job needs a new one.
-    run.replica.resign()
-    await trio.sleep_forever()
+    await carry_out(run.replica, decision)

@@ -44,7 +44,7 @@ from grid.peer.takeover.readiness import PREPARING, READY, trial_key
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.successors import ANSWER_S, PAUSE_S_MIN, RECRUIT_S, SILENT_S
 from grid.protocol import limits, queueing
-from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, kind_of
+from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.protocol.lifecycle import BEGUN, Phase
 from grid.protocol.messages import Prepare, Prepared
 from grid.scheduler.obstacles import in_words
@@ -154,7 +154,7 @@ class Starts:
         # `spec.placement` is set only if the queue may choose the machine that leads the job.
         if spec.placement is None or machine == placer.services.me:
             return False
-        if kind_of(spec) is not JobKind.COMMANDS:
+        if not spec.is_batch:
             return True
         # A batch job's commands can run there without its leader, so the job moves only to a
         # machine that is likely to stay available. That excludes the submitter's machine, and any
@@ -181,7 +181,7 @@ class Starts:
             elif machine is None:
                 # The warning says that the script runs here. It is left out if a start here has
                 # failed too, or is still being tried (`is_in_doubt`).
-                if kind_of(run.spec) is JobKind.SCRIPT and not run.readiness.is_in_doubt(run.job):
+                if run.spec.is_script and not run.readiness.is_in_doubt(run.job):
                     text = UNRESERVED.format(self.placer.services.name)
                     if notice := run.log.notice("unreserved", [text]):
                         await run.log.commit(notice)
@@ -196,7 +196,7 @@ class Starts:
             # aside. A peer of an older release grants requests without doing so. Giving up such a
             # grant would free nothing, but would make that peer seem to have room for another job.
             is_reserved = machine is not None and self.placer.offers.takes_reservations(machine)
-            is_batch_job = kind_of(run.spec) is JobKind.COMMANDS
+            is_batch_job = run.spec.is_batch
             with trio.move_on_after(UNUSED_S if is_reserved and is_batch_job else math.inf):
                 await self._keep_reservation(run, machine)
         finally:
@@ -316,7 +316,7 @@ class Starts:
         `grid.peer.takeover.kept_scripts`).
         """
         pause = _pauses()
-        is_script = kind_of(run.spec) is not JobKind.COMMANDS
+        is_script = not run.spec.is_batch
         while not run.awaits_machine and not _has_slot(run):
             # After an election, a new run on this peer may have adopted the same process.
             next_run = self.jobs.run_of(run.job)
@@ -359,7 +359,7 @@ def _pauses() -> Callable[[], Awaitable[None]]:
 
 def _needs_reservation(spec: JobSpec) -> bool:
     """Return True for a queued script that has asked for more than a core."""
-    return queueing.is_placed_script(spec) and bool(in_words(queueing.needs_of(spec)))
+    return spec.is_placed_script and bool(in_words(queueing.needs_of(spec)))
 
 
 def _is_over(run: ReplicatedRun) -> bool:

@@ -37,7 +37,6 @@ from grid.peer.rest.reasons import Pause, Reason, Reasons
 from grid.peer.rest.scripts import Scripts
 from grid.peer.takeover.orderly_stop import running_script
 from grid.peer.takeover.replicated_run import ReplicatedRun
-from grid.protocol.job import JobKind, kind_of
 from grid.protocol.messages import Resting
 
 if TYPE_CHECKING:
@@ -230,7 +229,7 @@ class RestController:
         staying = [
             Named(run.job.hex(), run.spec.name)
             for run in self._jobs.runs()
-            if isinstance(run, ReplicatedRun) and kind_of(run.spec) is JobKind.SCRIPT
+            if isinstance(run, ReplicatedRun) and run.spec.is_script
             if running_script(run) and (self.scripts.stays(run) or not self._gives_scripts_up)
         ]
         task_slots = sum(runner.busy for runner in self._slots.runners)

@@ -26,7 +26,7 @@ from dht.supervision import Nursery
 from grid.peer.rest.neighbours import Neighbours
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.successors import Search
-from grid.protocol import restarts
+from grid.protocol.attempts import Cause
 from grid.protocol.job import JobId, JobSpec
 
 ELECTED_S: Final = 5.0
@@ -95,19 +95,19 @@ class Scripts:
         candidates = replace(run.candidates, may_run=partial(self._is_better, run))
         search = Search(candidates, run.replica)
         is_stopped = False
-        while not (run.abandoned or run.is_ending or run.life.outcome):
+        while not (run.abandoned or run.is_over):
             await search.ask()
             works_again = while_resting and not neighbours.profile.slots.rests_because
             if search.is_exhausted or (works_again and not is_stopped):
                 break
             ready = {peer: neighbours.reluctance(peer, run.spec) for peer in search.ready_voters}
             if ready and while_resting and not is_stopped:
-                is_stopped = await run.stop_script(restarts.RESTED)
+                is_stopped = await run.stop_script(Cause.RESTED)
             if ready and not run.is_ending:
                 await run.log.hand_over(
                     [peer for peer in ready if ready[peer] == min(ready.values())]
                 )
             await search.pause()
         # The successor has gone while the script was being stopped, so it starts here again.
-        if is_stopped and not (run.abandoned or run.is_ending):
-            run.replica.resign()
+        if is_stopped:
+            run.restart_if_stopped(Cause.RESTED)

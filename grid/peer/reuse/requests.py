@@ -194,7 +194,7 @@ class ReuseRequests:
             # A batch job (one of shell commands) keeps all its finished commands. A script keeps
             # all its calls only with `--keep-finished`. Without it, `names` is empty, and the calls
             # are judged one by one.
-            is_commands = kind_of(spec) is JobKind.COMMANDS
+            is_commands = spec.is_batch
             names = tuple(stage.name for stage in earlier.stages if kept_functions)
             kept_functions = (book.EVERY_PROGRAM,) if is_commands else names
         else:

@@ -56,11 +56,13 @@ from grid.peer.asking import for_each
 from grid.peer.jobs.queries import recently_live
 from grid.peer.steps.inheritance import SHOWN_MAX, Ended, Inheritance
 from grid.protocol import codec, features, limits, listing, queueing
+from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.protocol.errors import PeerError, RefusedError, cause_of
 from grid.protocol.job import FAILED, FINAL, FINISHED, BlobRef, JobId, Outcome, Step, Stored
 from grid.protocol.messages import Inherited, InheritedWanted
 from grid.replication import minority
 from grid.replication.state.events import Noted
+from grid.scheduler.resigning import carry_out
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BlobId, StoreFull
 from grid.storage.blobs.manifest import Manifest
@@ -176,8 +178,7 @@ class _Wait:
                 "The job will try again. Check the disk of its leader with: grid doctor"
             )
             await trio.sleep(limits.JOB_FORGET_S)
-            self._run.replica.resign()
-            await trio.sleep_forever()
+            await carry_out(self._run.replica, decide(SCRIPT, Cause.INHERITANCE_FAILED))
 
     async def _wait_and_log(self) -> None:
         """Wait for the dependencies and log the result, unless an earlier leader has done so.
@@ -224,9 +225,8 @@ class _Wait:
 
     async def _logged_result(self) -> _WaitResult | None:
         """Return what an earlier leader has noted, unless the lists that it names are lost."""
-        try:
-            result = codec.decode(self._run.replica.job_state.notes[NOTE], _WaitResult)
-        except (KeyError, codec.CodecError):
+        result = codec.decode_note(self._run.replica.job_state.notes, NOTE, _WaitResult)
+        if result is None:
             return None
         for ref in (result.inherited.inputs, result.inherited.layout) if result.inherited else ():
             # Asking for one byte downloads the whole blob, if any peer has it.

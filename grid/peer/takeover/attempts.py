@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -18,7 +17,8 @@ from msgspec.structs import replace
 from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.protocol import codec, restarts
-from grid.protocol.errors import NotLeadingError
+from grid.protocol.attempts import Cause
+from grid.scheduler.restart_record import RestartRecord
 
 if TYPE_CHECKING:
     from grid.replication.state.job_state import JobState
@@ -32,7 +32,6 @@ RENEW_S_MAX: Final = 300.0
 """The note is renewed after a tenth of the attempt's age, within these bounds."""
 SAVE_S: Final = 5.0
 """The time that the other replicas get to store why the script was stopped."""
-DEPOSED: Final = "lost the job's leadership"
 
 
 class _Attempt(codec.Struct, frozen=True):
@@ -60,8 +59,7 @@ class Attempts:
 
     def begin(self, *, is_adopted: bool) -> None:
         """Record the start of the script, unless its process has survived from an earlier term."""
-        with suppress(KeyError, codec.CodecError):
-            earlier = codec.decode(self._state.notes[NOTE], _Attempt)
+        if earlier := codec.decode_note(self._state.notes, NOTE, _Attempt):
             if is_adopted:
                 self._attempt = earlier
             else:
@@ -77,10 +75,12 @@ class Attempts:
             "the script",
             earlier.seen_s,
             self._services.name_of(machine),
-            earlier.why or (DEPOSED if was_up else restarts.LOST),
+            earlier.why or (Cause.DEPOSED if was_up else Cause.LOST),
             0.0 if state.has_calls else max(earlier.seen_s - earlier.began_s, 0.0),
         )
-        self._recorder.note(restarts.NOTE, restarts.recorded(state.notes, restart))
+        record = RestartRecord(self._recorder, state.notes)
+        record.add(restart)
+        record.save()
         # A replay of calls loses no work, and promises the same stderr as an uninterrupted run. The
         # job's status and summary tell it all the same.
         if not state.has_calls:
@@ -105,8 +105,8 @@ class Attempts:
         """Record that this machine has ended the attempt, and why."""
         self._attempt = replace(self._attempt, why=why)
         self._renew()
-        with trio.move_on_after(SAVE_S), suppress(NotLeadingError):
-            await self._recorder.flushed(patient=False)
+        with trio.move_on_after(SAVE_S):
+            await self._recorder.try_flush(patient=False)
 
     def _renew(self) -> None:
         self._recorder.note(NOTE, codec.encode(replace(self._attempt, seen_s=time.time())))

@@ -27,15 +27,14 @@ stop (`await_other_leaders`). One that has the majority takes the folder (`take_
 from __future__ import annotations
 
 import secrets
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from grid.protocol import features, limits
-from grid.protocol.errors import NotLeadingError
-from grid.protocol.job import JobKind, kind_of
+from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.replication.state.events import Restarted
+from grid.scheduler.resigning import carry_out
 from grid.scheduler.tasks.fence import Fence
 from grid.worker.in_place.marker import LAST_RUN, Marker
 
@@ -68,7 +67,7 @@ RESTARTED: Final = (
 
 def always_starts_afresh(spec: JobSpec) -> bool:
     """Return True for a job in which no result may outlast a change of leader."""
-    return spec.in_place is not None and kind_of(spec) is not JobKind.COMMANDS
+    return spec.in_place is not None and not spec.is_batch
 
 
 async def await_other_leaders(marker: Marker, me: bytes = b"") -> None:
@@ -123,8 +122,6 @@ async def take_folder(
     recorder.note(LAST_RUN, run_name, is_urgent=True)
     if must_drop:
         # This scheduler has loaded the old results, so hand over to ourselves in a new term.
-        with suppress(NotLeadingError):
-            await recorder.flushed()
-        replica.resign([scheduler.me])
-        await trio.sleep_forever()
+        await recorder.try_flush()
+        await carry_out(replica, decide(SCRIPT, Cause.RESULTS_DROPPED))
     nursery.start_soon(fence.run)

@@ -28,7 +28,6 @@ import trio
 from grid.peer.takeover import in_place
 from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.protocol.limits import HEARTBEAT_S
-from grid.protocol.queueing import is_placed_script
 from grid.replication import minority
 from grid.replication.stop_reason import StopReason
 from grid.scheduler.recorder import recorded_leaders
@@ -95,8 +94,7 @@ class KeptScripts:
         finishes its running tasks as a helper of the next leader.
         """
         scheduler, script = run.scheduler, run.script
-        is_over = run.is_ending or run.life.outcome or self.services.refusal(run.spec)
-        if is_over or script is None or scheduler is None:
+        if run.is_over or self.services.refusal(run.spec) or script is None or scheduler is None:
             return
         tenancy = script.tenancy
         if not tenancy.is_open or tenancy.place.runner.closed:
@@ -186,4 +184,4 @@ def _may_keep(script: Script, replica: Replica, epoch: int) -> bool:
     has_failed_alone = script.driver.status and minority.unmet(replica, ())
     # Only a script that the queue has placed has a reservation that brings the job back here.
     # It is independent until it asks the scheduler for something, such as running a task.
-    return is_placed_script(replica.spec) and script.is_independent and not has_failed_alone
+    return replica.spec.is_placed_script and script.is_independent and not has_failed_alone

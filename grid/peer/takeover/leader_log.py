@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Final
 from dht.core.identity import PeerId
 from grid.peer.takeover.detach_wait import DURABLE_S
 from grid.protocol import remarks
+from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.protocol.errors import NotLeadingError
 from grid.replication.state.events import JobEvent, Noted, Told
+from grid.scheduler.resigning import resign
 
 if TYPE_CHECKING:
     from grid.replication.replica import Replica
@@ -48,10 +50,10 @@ class LeaderLog:
         with suppress(NotLeadingError):
             await self.replica.committed(self.replica.propose(events))
 
-    def propose(self, events: Sequence[JobEvent]) -> None:
+    def propose(self, events: Sequence[JobEvent], *, patient: bool = False) -> None:
         """Append events without waiting for their commit, unless the leadership has ended."""
         with suppress(NotLeadingError):
-            self.replica.propose(events)
+            self.replica.propose(events, patient=patient)
 
     def notice(self, key: str, lines: Iterable[str]) -> list[JobEvent]:
         """Return the event that adds lines to the job's stderr while no script runs.
@@ -93,4 +95,4 @@ class LeaderLog:
             if progress.match == raft.log.last_index
         }
         if successors := [peer for peer in voters if peer in caught_up_peers]:
-            replica.resign(successors)
+            resign(replica, decide(SCRIPT, Cause.DEPOSED), successors)

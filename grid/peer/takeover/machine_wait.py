@@ -33,14 +33,15 @@ by the job's *marker* in it, which is removed when the job ends.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from grid.ipc.answers.jobs import Reason
 from grid.peer.takeover import in_place
 from grid.peer.takeover.leader_log import LeaderLog
 from grid.peer.takeover.readiness import PREPARING, READY, Readiness
 from grid.peer.takeover.successors import Candidates, Search
-from grid.protocol import queueing
+from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.protocol.job import (
     FAILED,
     Outcome,
@@ -48,6 +49,7 @@ from grid.protocol.job import (
 )
 from grid.protocol.messages import Prepared
 from grid.replication import minority
+from grid.scheduler.resigning import resign
 from grid.scheduler.waiting import leaderless
 from grid.storage.blobs.blob import BlobId
 from grid.worker.in_place import marker
@@ -56,7 +58,8 @@ if TYPE_CHECKING:
     from grid.worker.workspace import Services
 
 
-class FailedAttempts(NamedTuple):
+@dataclass
+class FailedAttempts:
     """The record of this machine's failed attempts to run a job in the present epoch."""
 
     has_used_log: bool = False
@@ -100,10 +103,8 @@ class MachineWait:
         replica = self._replica
         search = self._search
         while True:
-            readiness = self._readiness.check(
-                self._replica.job, self._replica.spec, self._replica.key
-            )
-            self._own_readiness = None if self._services.refusal(self._replica.spec) else readiness
+            readiness = self._readiness.check(replica.job, replica.spec, replica.key)
+            self._own_readiness = None if self._services.refusal(replica.spec) else readiness
             if readiness == READY and not self._failed.has_used_log:
                 search.stop_recruiting()
                 return None
@@ -114,7 +115,7 @@ class MachineWait:
                 # The script has already started once in this epoch. The log and the peers that run
                 # tasks expect only one start per epoch, so we force a new election. The winner
                 # either starts the job or hands it back to this machine.
-                replica.resign([self._services.me])
+                resign(replica, decide(SCRIPT, Cause.MACHINE_RECOVERED))
             elif readiness != PREPARING and search.is_exhausted:
                 if search.untested_voters:
                     # Untested voters run an older release, so they can't be asked whether they are
@@ -160,7 +161,7 @@ class MachineWait:
         is_submitter_away = submitter != me and mesh.hello(submitter) is None
         has_files = all(store.has(BlobId(blob)) for blob, _ in self._replica.info.blobs)
         if (
-            queueing.queues(self._replica.spec)
+            self._replica.spec.queues
             and is_submitter_away
             and not (has_files or self._is_startable())
         ):

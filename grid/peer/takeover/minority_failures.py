@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from grid.peer.takeover.leader_log import YES, LeaderLog
-from grid.protocol.job import JobKind, kind_of
+from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.protocol.limits import HEARTBEAT_S
 from grid.replication import minority
 from grid.replication.state.events import Noted
+from grid.scheduler.resigning import carry_out
 
 if TYPE_CHECKING:
     from grid.protocol.branches import Branch
@@ -86,12 +87,11 @@ class MinorityFailures:
             # Machines have returned, just now or since some tasks failed. Reopen the failed tasks,
             # and force an election, because a script starts only once in each epoch.
             # A command's exit status is a result and no failed task, so it is not reopened.
-            if kind_of(replica.spec) is not JobKind.COMMANDS or any(replica.job_state.failures()):
+            if not replica.spec.is_batch or any(replica.job_state.failures()):
                 recorder.tell("in-doubt", FAILED_IN_DOUBT)
             await recorder.drain()
             await self.log.commit(minority.second_attempt(replica))
-            replica.resign()
-            await trio.sleep_forever()
+            await carry_out(replica, decide(SCRIPT, Cause.FAILED_IN_MINORITY))
         if not unmet_groups:
             return None
         if replica.branch.name:

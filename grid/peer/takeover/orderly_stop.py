@@ -8,6 +8,7 @@ nothing if it is killed at once, because the job's log has the results of its ca
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -16,7 +17,7 @@ from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.peer.asking import for_each, try_request
 from grid.protocol import features
-from grid.protocol.job import JobKind, grace_of, kind_of
+from grid.protocol.job import grace_of
 from grid.protocol.messages import Nothing, StopCommands
 from grid.worker import stopping
 from grid.worker.processes.channel import ChildGone
@@ -46,18 +47,10 @@ async def stop_script(run: JobRun, services: Services) -> bool:
         return False
     reservation = services.slots.reservations.by_job.get(run.job)
     lease = reservation.lease if reservation else None
-    slots = services.slots
-    grace = stopping.Grace(slots, grace_of(run.spec), lambda: slots.keeps_owner_waiting(lease))
-
-    async def stop_within(left_s: float) -> None:
-        await script.stop(left_s)
-        nursery.cancel_scope.cancel()
-
-    async with trio.open_nursery() as nursery:
-        while not nursery.cancel_scope.cancel_called:
-            if (left_s := grace.shorten()) is not None:
-                nursery.start_soon(stop_within, left_s)
-            await trio.sleep(stopping.LOOK_S)
+    is_urgent = partial(services.slots.keeps_owner_waiting, lease)
+    stop = stopping.OrderlyStop(services.slots, grace_of(run.spec), is_urgent, script.terminate)
+    await stop.wait(lambda: not script.driver.exited.is_set())
+    script.driver.kill("stopped")
     with trio.move_on_after(LAST_OUTPUT_S):
         await served.wait()
     return True
@@ -65,7 +58,7 @@ async def stop_script(run: JobRun, services: Services) -> bool:
 
 async def stop_job(run: JobRun, services: Services, mesh: Mesh) -> None:
     """Stop all programs of a job that is being ended, and wait until it has what they have left."""
-    if await stop_script(run, services) or kind_of(run.spec) is not JobKind.COMMANDS:
+    if await stop_script(run, services) or not run.spec.is_batch:
         return
     script, scheduler, served = running_script(run), run.scheduler, run.execution.served
     if script is None or scheduler is None:

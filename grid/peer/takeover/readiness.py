@@ -38,9 +38,10 @@ from dht.supervision import Nursery
 from grid.peer.job_registry import JobRegistry
 from grid.peer.wiring import Wiring
 from grid.protocol import limits
+from grid.protocol.attempts import MOVE, SCRIPT, Cause, decide
 from grid.protocol.env_encryption import decrypt_env
 from grid.protocol.errors import RefusedError
-from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, kind_of
+from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.protocol.messages import Prepare, Prepared
 from grid.scheduler.job_run import reason_for
 from grid.storage.disk_health import has_room, require_room
@@ -53,11 +54,6 @@ RETRY_S_MIN: Final = 10.0
 """The pause after the first failed trial. It is long enough for a brief network outage to end."""
 RETRY_S_MAX: Final = 300.0
 """The longest pause between trials. It bounds how long a job waits after a machine is repaired."""
-INTERRUPTIONS_MAX: Final = 3
-"""A machine gives a job up after this many interruptions. An interruption means that the job's
-script is already running when its workers stop starting, or when it runs out of disk space. The
-machine passes a trial after each one, so repeated interruptions are probably due to the job.
-"""
 TRIAL_VALID_S: Final = 60.0
 """The time for which a successful trial stands for those of similar jobs."""
 REASON_CHARS_MAX: Final = 1_000
@@ -86,13 +82,14 @@ class _StartAttempts:
     """The scope of the trial that is running, if there is one."""
     interruptions: int = 0
     """The number of times that the job's script had to stop because of this machine."""
+    has_given_up: bool = False
 
 
 def trial_key(spec: JobSpec) -> Hashable:
     """Return a value that is equal for jobs whose trials test the same things."""
     software = spec.python, spec.lock, spec.wheels, spec.needs, spec.platforms
     # The `argv` of a batch job lists the programs of its commands.
-    program = spec.argv if kind_of(spec) is JobKind.COMMANDS else (spec.code, spec.inputs)
+    program = spec.argv if spec.is_batch else (spec.code, spec.inputs)
     sandbox = spec.options.network, spec.options.tags, spec.in_place
     return spec.submitter, software, program, sandbox
 
@@ -181,16 +178,17 @@ class Readiness:
         # job, and hand it to the other. The growing pause slows that cycle down.
         record.retry_at_s = trio.current_time() + record.backoff.take()
 
-    def interrupted(self, job: JobId) -> None:
+    def interrupted(self, job: JobId, cause: Cause) -> None:
         """Count a failure that stopped the job's running script. Call this after `failed`."""
         record = self._records[job]
         record.interruptions += 1
-        if self.has_given_up(job):
+        if decide(SCRIPT, cause, record.interruptions) is MOVE:
+            record.has_given_up = True
             record.retry_at_s = math.inf
 
     def has_given_up(self, job: JobId) -> bool:
         """Return True if the job was interrupted here so often that it gets no further trial."""
-        return job in self._records and self._records[job].interruptions >= INTERRUPTIONS_MAX
+        return job in self._records and self._records[job].has_given_up
 
     def _forget_if_over(self, job: JobId) -> None:
         entry = self.jobs.announced(job)

@@ -16,7 +16,7 @@ from __future__ import annotations
 import errno
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -34,15 +34,14 @@ from grid.peer.takeover.minority_failures import MinorityFailures
 from grid.peer.takeover.readiness import REASON_CHARS_MAX, Readiness
 from grid.peer.takeover.successors import Candidates
 from grid.protocol import codec, queueing
-from grid.protocol.errors import NotLeadingError, PeerError, cause_of
+from grid.protocol.attempts import FAIL, SCRIPT, Cause, decide
+from grid.protocol.errors import PeerError, cause_of
 from grid.protocol.job import (
     CANCELLED,
     FAILED,
     RUNNING,
     JobId,
-    JobKind,
     Outcome,
-    kind_of,
 )
 from grid.protocol.lifecycle import Event, Phase
 from grid.protocol.messages import Claims, Completed, Message
@@ -50,6 +49,7 @@ from grid.replication import minority
 from grid.replication.state.events import Noted
 from grid.scheduler.job_run import JobRun, Links, reason_for
 from grid.scheduler.output import snapshots
+from grid.scheduler.resigning import resign
 from grid.scheduler.summary import logged_progress
 from grid.scheduler.waiting import PEERS_MAX, leaderless
 from grid.storage.blobs.blob import StoreFull
@@ -253,11 +253,10 @@ class ReplicatedRun(JobRun):
                     if self.abandoned:
                         self._kept.bequeath(self, self.replica)
         except Exception as error:
-            is_over = self.is_ending or self.life.outcome is not None
-            if is_over or not self._is_machines_fault(error):
+            cause = self._cause_of(cause_of(error))
+            if self.is_over or decide(SCRIPT, cause) is FAIL:
                 raise
             reason = reason_for(self.job, error)
-            cause = cause_of(error)
         await self._give_up_attempt(reason, cause, was_startable)
         return None
 
@@ -275,7 +274,7 @@ class ReplicatedRun(JobRun):
         """Remove replicas that are too old, and record in which term a queued script starts."""
         lines = await minimum_version.enforce(self.replica, self.copies, self.candidates)
         events = self.log.notice(key="floor", lines=lines)
-        if queueing.is_placed_script(self.spec) and self.script is None:
+        if self.spec.is_placed_script and self.script is None:
             term = Term(self._services.me, self.replica.branch.name, self.epoch)
             events.append(Noted(kept_scripts.NOTE, codec.encode(term)))
         if events:
@@ -290,8 +289,7 @@ class ReplicatedRun(JobRun):
         if not (is_noted or self._was_running):
             self._started_s = admitted_s
             note = codec.encode(queueing.StartedNote(admitted_s))
-            with suppress(NotLeadingError):
-                self.replica.propose([Noted(queueing.STARTED_NOTE, note)], patient=True)
+            self.log.propose([Noted(queueing.STARTED_NOTE, note)], patient=True)
 
     def _replicas_have(self, feature: str) -> bool:
         """Return True if every connected replica supports this feature of the protocol."""
@@ -323,14 +321,13 @@ class ReplicatedRun(JobRun):
         """Run the script. Raises DiskError if it or a task has failed because of this disk."""
         execution = self.execution
         if timeout_s := self.spec.options.timeout_s:
-            # The time under earlier leaders counts too.
-            elapsed_s = max(0.0, time.time() - self.began_s) if self.epoch > 1 else 0.0
-            execution.nursery.start_soon(self._time_out, timeout_s, elapsed_s)
+            # If earlier time counts too, the timer of `_start_timer` is running and fires first.
+            execution.nursery.start_soon(self._time_out, timeout_s, 0.0)
 
         async def has_written() -> bool:
             return self.script is not None and await snapshots.has_files(place, self.script.root)
 
-        if kind_of(self.spec) is JobKind.SCRIPT and (recorder := execution.recorder):
+        if self.spec.is_script and (recorder := execution.recorder):
             state, mesh = self.replica.job_state, self.candidates.mesh
             self._attempts = Attempts(state, recorder, self._services, mesh)
             self._attempts.begin(is_adopted=self.script is not None)
@@ -347,7 +344,7 @@ class ReplicatedRun(JobRun):
             failure = f"{outcome.error}\n{written.last_stderr.decode(errors='replace')}"
             if error := blame(failure):
                 execution.files.discard(outcome.files)
-                self._failed = self._failed._replace(exit_code=outcome.exit_code)
+                self._failed.exit_code = outcome.exit_code
                 raise error
         return outcome
 
@@ -363,11 +360,11 @@ class ReplicatedRun(JobRun):
         else:
             self._scope.cancel()
 
-    async def stop_script(self, why: str) -> bool:
+    async def stop_script(self, cause: Cause) -> bool:
         """Stop a script without calls in order, because this machine gives the job up.
 
-        `why` says what the machine does, such as `restarts.RESTED`. If True is returned, the run
-        stands still, and the caller must see to it that the leadership ends.
+        If True is returned, the run stands still. The caller then hands the leadership over, or
+        calls `restart_if_stopped`.
         """
         if self.is_ending or not orderly_stop.running_script(self):
             return False
@@ -375,65 +372,59 @@ class ReplicatedRun(JobRun):
         if is_stopped:
             self._services.slots.reservations.take_back(self.job)
             self._services.slots.fill()
-        await self.end_attempt(why)
+        await self.note_end(cause)
         return is_stopped
 
-    async def end_attempt(self, why: str) -> None:
-        """Record why the script is going to start again."""
+    def restart_if_stopped(self, cause: Cause) -> None:
+        """Have the script start again, if `stop_script` has signalled it and the run goes on."""
+        if self.script and self.script.is_stopped and not (self.abandoned or self.is_ending):
+            resign(self.replica, decide(SCRIPT, cause))
+
+    async def note_end(self, why: str) -> None:
+        """Record why the script is going to start again, in the form of `Restart.why`."""
         if self._attempts is not None:
             await self._attempts.end(why)
 
     # ---- failures of this machine ----
 
-    async def _give_up_attempt(
-        self, reason: str, cause: BaseException, was_startable: bool
-    ) -> None:
+    async def _give_up_attempt(self, reason: str, cause: Cause, was_startable: bool) -> None:
         """Record that this machine has failed to run the job, and discard the attempt.
 
-        The kind of failure decides whether the attempt has proved the job to be startable, and
-        whether it counts towards the few tries after which this machine gives the job up:
+        The cause decides whether the attempt has proved the job to be startable, and whether it
+        counts towards the few tries after which this machine gives the job up:
 
-            failure                               proves it startable    counts as a try
-            the `--in-place` folder is away       yes                    no
-            the setup, before the script          no                     no
-            the workers can't start               no                     yes
-            the disk, while the script runs       yes                    unless it stays full
+            cause             proves it startable    counts as a try
+            FOLDER_AWAY       yes                    no
+            SETUP_FAILED      no                     no
+            WORKERS_FAILED    no                     yes
+            DISK_FAILED       yes                    unless the disk stays full
+
+        If the disk is still full without the job's workspace, the job didn't fill it.
         """
         self.readiness.failed(self.job, reason)
         had_script = self.script is not None
-        if isinstance(cause, marker.Interruption):
-            # The folder of a job with `--in-place` is unavailable for now, which is not the job's
-            # fault.
-            await self._undo_start(is_startable=True)
-            if had_script:
-                self._tell_stopped(reason)
-        elif not had_script:
-            # The setup has failed, for example the installation of the job's packages.
-            await self._undo_start(is_startable=was_startable)
-        elif isinstance(cause, WorkerStartError):
-            # A script without workers doesn't prove that the job can start. `interrupted` counts
-            # the attempt as a try.
-            self.readiness.interrupted(self.job)
-            await self._undo_start(is_startable=was_startable)
-        else:
-            # The disk has failed or filled up while the script ran. If it is still full without
-            # the job's workspace, the job didn't fill it, and the attempt is not counted.
-            if has_room(self._services.store):
-                self.readiness.interrupted(self.job)
-            await self._undo_start(is_startable=True)
-            self._failed = self._failed._replace(error_code=DiskError.code)
+        is_disk = cause is Cause.DISK_FAILED
+        is_proof = is_disk or cause is Cause.FOLDER_AWAY
+        if cause is Cause.WORKERS_FAILED or (is_disk and has_room(self._services.store)):
+            self.readiness.interrupted(self.job, cause)
+        await self._undo_start(is_startable=was_startable or is_proof)
+        if is_disk:
+            self._failed.error_code = DiskError.code
+        if is_proof and had_script:
             self._tell_stopped(reason)
         self._discard_execution()
 
-    def _is_machines_fault(self, error: Exception) -> bool:
-        """Return True if the job might avoid this error on another machine."""
-        cause = cause_of(error)
-        if self.script is None or isinstance(cause, WorkerStartError):
-            return True
-        return self._can_move and (
-            isinstance(cause, DiskError | StoreFull | OSError)
-            or isinstance(cause.__cause__, StoreFull)
-        )
+    def _cause_of(self, error: BaseException) -> Cause:
+        """Return the fault of this machine that `error` shows, or else `Cause.ERROR`."""
+        is_folder_away = isinstance(error, marker.Interruption)
+        if self.script is None:
+            return Cause.FOLDER_AWAY if is_folder_away else Cause.SETUP_FAILED
+        if isinstance(error, WorkerStartError):
+            return Cause.WORKERS_FAILED
+        is_disk = isinstance(error, DiskError | StoreFull | OSError)
+        if self._can_move and (is_disk or isinstance(error.__cause__, StoreFull)):
+            return Cause.FOLDER_AWAY if is_folder_away else Cause.DISK_FAILED
+        return Cause.ERROR
 
     def _tell_stopped(self, reason: str) -> None:
         """Say on the job's stderr why the script has stopped, once for each machine."""
@@ -449,7 +440,7 @@ class ReplicatedRun(JobRun):
             return
         if recorder := self.execution.recorder:
             recorder.lose()
-        self._failed = self._failed._replace(has_used_log=True)
+        self._failed.has_used_log = True
         self._discard_execution()
         # Once this note is committed, all earlier events are committed too. We must wait for that,
         # because the job's outcome records the length of the script's output. That length is read

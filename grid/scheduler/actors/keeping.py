@@ -27,10 +27,12 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from grid.protocol import features
+from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.protocol.codec import BlobSizes
 from grid.protocol.job import FAILED, BlobRef, Stored
 from grid.scheduler.extension import DeleteBlobs, Extension, Run
 from grid.scheduler.recorder import EventRecorder, Recorder
+from grid.scheduler.resigning import carry_out
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import StoreFull
 
@@ -50,12 +52,6 @@ interval, because the replicas may have changed.
 """
 QUIET_TRIES_MAX: Final = 60
 """The number of failed attempts to fetch a volume before the user is notified."""
-EPOCHS_MAX: Final = 100
-"""From this epoch (Raft term) on, a lost blob fails the job instead of making the leader resign.
-
-This ends a job that loses a blob in every run. The log can't count the losses, because the event
-that needs the blob blocks it. Each resignation starts a new epoch, so we count those instead.
-"""
 
 
 class ActorKeeping(Extension):
@@ -161,12 +157,8 @@ async def _replicate_or_resign(run: Run, blobs: BlobSizes) -> None:
     """
     if run.replica is None or await _replicate(run.copies, run.replica, blobs):
         return
-    if run.epoch >= EPOCHS_MAX:
-        run.end(FAILED, None, "the data of an actor's call was lost: submit the job again")
-        return
-    run.replica.resign()
-    # When this peer loses the leadership, it stops running the job, which cancels this call.
-    await trio.sleep_forever()
+    await carry_out(run.replica, decide(SCRIPT, Cause.CALL_DATA_LOST, run.epoch))
+    run.end(FAILED, None, "the data of an actor's call was lost: submit the job again")
 
 
 async def _replicate(copies: CopyManager, replica: Replica, blobs: BlobSizes) -> bool:

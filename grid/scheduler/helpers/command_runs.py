@@ -17,7 +17,6 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -25,6 +24,8 @@ import msgspec
 
 from dht.core.identity import PeerId
 from grid.protocol import codec, limits, restarts
+from grid.protocol.attempts import COMMAND, MOVE, Cause, decide
+from grid.scheduler.restart_record import RestartRecord
 
 if TYPE_CHECKING:
     from grid.ipc import wire
@@ -52,8 +53,6 @@ LINES_MAX: Final = 500
 """The most lines that one leader tells. Each takes one of the log's limited keys."""
 ERROR_CHARS_MAX: Final = 80
 """A retry's line quotes this much of the error."""
-STOPPED: Final = "stopped it"
-"""The cause if the machine neither rests nor is gone, as when it was short of memory."""
 
 
 class _Run(msgspec.Struct, array_like=True):
@@ -92,14 +91,12 @@ class CommandRuns:
         self._inherited: list[Run] = []
         """The commands that this machine still runs from an earlier term of leadership."""
         self._rested = Counter[tuple[int, int]]()
-        self._notes = dict(scheduler.notes)
-        """The job's notes, with the restarts that the log may not have committed yet."""
-        self._has_unsaved_restarts = False
+        self._restarts = RestartRecord(scheduler.recorder, scheduler.notes)
         self._lines = 0
         self._noted: tuple[bytes, float] = codec.encode(([], [])), 0.0
         """The content of the latest `NOTE`, and its time."""
-        with suppress(KeyError, codec.CodecError):
-            self._inherit(codec.decode(scheduler.notes[NOTE], _Noted))
+        if noted := codec.decode_note(scheduler.notes, NOTE, _Noted):
+            self._inherit(noted)
 
     def _inherit(self, noted: _Noted) -> None:
         for run in noted.runs:
@@ -110,7 +107,7 @@ class CommandRuns:
 
     def _count_rests(self, task: Task, count: int) -> None:
         self._rested[task] += count
-        if self._rested[task] >= restarts.RESTS_MAX:
+        if decide(COMMAND, Cause.RESTED, self._rested[task]) is MOVE:
             self._retries.prefer_steady(task)
 
     def heard(self, peer: PeerId, running: Iterable[Run]) -> None:
@@ -123,7 +120,7 @@ class CommandRuns:
                 run.ended_s = None
             elif run.ended_s is None:
                 run.ended_s, run.is_stopped = time.time(), True
-                run.why = run.why or STOPPED
+                run.why = run.why or Cause.STOPPED
         for task in listed:
             if (earlier := self._runs.get(task)) and earlier.ended_s is not None:
                 self._tell_interruption(earlier)
@@ -150,7 +147,7 @@ class CommandRuns:
         """If a machine rests or is about to leave, make that the cause of its runs' ends."""
         if (state := self._facts.state_of(peer)) and state.rests:
             for run in self._runs_on(peer):
-                run.why = restarts.LEFT if state.departs else restarts.RESTED
+                run.why = Cause.LEFT if state.departs else Cause.RESTED
 
     def requeued(self, works: Iterable[TaskRange]) -> None:
         """Tell the restarts among tasks that are about to be queued again."""
@@ -175,16 +172,16 @@ class CommandRuns:
         if self._scheduler.is_over(*run.task):
             return
         peer = PeerId(run.peer)
-        why = run.why or restarts.LOST
+        why = run.why or Cause.LOST
         ended_s = run.ended_s or time.time()
         lost_s = max(0.0, ended_s - run.began_s)
         # A machine may repeat a command's beginning for its own ends, as in a plain copy of its
         # folder. That is no news unless it has cost time.
-        if why != STOPPED or lost_s >= SHORT_S:
+        if why != Cause.STOPPED or lost_s >= SHORT_S:
             self._tell(run.task, peer, why, ended_s, lost_s)
         if run.has_files:
             self._scheduler.recorder.tell(*restarts.RESUMABLE_HINT)
-        if why == restarts.RESTED and not self._scheduler.runner.is_resumable:
+        if why == Cause.RESTED and not self._scheduler.runner.is_resumable:
             self._count_rests(run.task, 1)
 
     def _tell(self, task: Task, peer: PeerId, why: str, at_s: float, lost_s: float) -> None:
@@ -195,23 +192,17 @@ class CommandRuns:
         is_resumable = self._scheduler.runner.is_resumable
         machine = self._facts.name_of(peer)
         restart = restarts.Restart(what, at_s, machine, why, 0.0 if is_resumable else lost_s)
-        self._notes[restarts.NOTE] = restarts.recorded(self._notes, restart)
-        self._has_unsaved_restarts = True
-        count = restarts.read_note(self._notes).count
+        self._restarts.add(restart)
+        count = self._restarts.total.count
         if is_resumable:
             # The next attempt has its own line, in the right place among the program's output.
-            self._save_restarts()
+            self._restarts.save()
         elif count <= SHORT_LINES_MAX or (lost_s >= SHORT_S and self._lines < LINES_MAX):
             self._lines += 1
-            self._save_restarts()
+            self._restarts.save()
             recorder.tell(f"{NOTE} {count} {task}", restarts.sentence(restart))
         else:
             recorder.tell(NOTE, "not all further restarts get a line, but grid status counts them")
-
-    def _save_restarts(self) -> None:
-        if self._has_unsaved_restarts:
-            self._has_unsaved_restarts = False
-            self._scheduler.recorder.note(restarts.NOTE, self._notes[restarts.NOTE])
 
     def sweep(self) -> None:
         """Find the runs that have ended, and update the notes. Call this once per heartbeat."""
@@ -227,7 +218,7 @@ class CommandRuns:
                 del self._runs[task]
             elif is_queued and run.ended_s is not None:
                 self._tell_interruption(run)
-        self._save_restarts()
+        self._restarts.save()
         self._save_runs()
 
     def changed_here(self) -> None:
@@ -255,8 +246,7 @@ class CommandRuns:
         runs = [
             run
             for run in self._runs.values()
-            if now_s - run.began_s >= limits.HEARTBEAT_S
-            or run.why in (restarts.LEFT, restarts.RESTED)
+            if now_s - run.began_s >= limits.HEARTBEAT_S or run.why in (Cause.LEFT, Cause.RESTED)
         ]
         rested = [(task, count) for task, count in self._rested.items() if not is_over(*task)]
         noted = _Noted(now_s, runs[:NOTED_MAX], rested[:NOTED_MAX])

@@ -3,7 +3,8 @@
 **The problem.** A machine on which everything crashes is the first to ask for more. Under plain
 work stealing, it would take most tasks, and then use up their retries.
 
-**The approach.** A task that runs again gets a *preference*: the machines that should run it.
+**The approach.** `grid.protocol.attempts` decides whether a task runs again, and whether it should
+move. Such a task gets a *preference*: the machines that should run it.
 
 - A retry prefers machines on which the task has not failed.
 - SIGILL usually means that a processor is too old for a program. The task then gets one *trial* on
@@ -33,7 +34,6 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Container, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -44,6 +44,7 @@ from grid.ipc import wire
 from grid.ipc.phrases import LINE_CHARS_MAX
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import codec, limits, remarks
+from grid.protocol.attempts import COMMAND, MOVE, RETRY, Cause, decide
 from grid.worker.task_queue import STEAL_RANGES_MAX
 
 if TYPE_CHECKING:
@@ -123,7 +124,7 @@ class Retries:
         wake_idle_peers: Callable[[], None],
         nursery: trio.Nursery,
     ) -> None:
-        self.banned: list[PeerId] = []
+        self.banned = codec.decode_note(scheduler.notes, NOTE, list[PeerId]) or []
         self.shunned: list[PeerId] = []
         """The machines that are banned or have reached `TRIALS_MAX`, while another can work."""
         self.parked: dict[Task, None] = {}
@@ -142,44 +143,45 @@ class Retries:
         """The number of open trials that each machine has caused."""
         self._covered: set[Resources] = set()
         """The needs of the tasks that the `shunned` machines don't get."""
-        with suppress(KeyError, codec.CodecError):
-            self.banned = [*map(PeerId, codec.decode(scheduler.notes[NOTE], list[bytes]))]
+        if self.banned:
             nursery.start_soon(self._survey, _Preference())
 
     # ---- runs that end ----
 
     def excuses(self, peer: PeerId, task: Task, failure: wire.Failed) -> bool:
         """Return True if a failure may be the machine's fault, and so uses up no retry."""
-        if self._is_sigill(failure):
-            return self._can_move(peer, task)
-        return failure.kind != wire.DIED and self._lacks_shares(peer, task[0])
+        return self._moves(peer, task, self._cause_of(failure))
 
-    def _lacks_shares(self, peer: PeerId, stage: int) -> bool:
-        """Return True if `peer` lacks shared folders that another machine for this stage has."""
-        is_movable = self._runner.runs_commands and self._scheduler.gate.allows_referrals
-        if not (is_movable and self._facts.missing_shares(peer)):
+    def _cause_of(self, failure: wire.Failed) -> Cause:
+        """Return the cause of a task's failure. This is the only place that reads its text."""
+        if failure.kind == wire.DIED:
+            is_sigill = _WORKER_SIGILL in failure.message
+            return Cause.ILLEGAL_INSTRUCTION if is_sigill else Cause.KILLED
+        if self._runner.runs_commands and _COMMAND_SIGILL.match(failure.message):
+            return Cause.ILLEGAL_INSTRUCTION
+        return Cause.ERROR
+
+    def _moves(self, peer: PeerId, task: Task, cause: Cause) -> bool:
+        """Return True if a task that has failed on `peer` gets a second chance elsewhere."""
+        runner = self._runner
+        if cause is Cause.ERROR and runner.runs_commands and self._facts.missing_shares(peer):
+            cause = Cause.SHARES_MISSING
+        is_machines_fault = cause in (Cause.ILLEGAL_INSTRUCTION, Cause.SHARES_MISSING)
+        if not (is_machines_fault and self._scheduler.gate.allows_referrals):
             return False
         self._look_at_machines()
-        return bool(self._with_shares(self._fitting(self._runner.store.stages[stage].needs)))
+        needs = runner.store.stages[task[0]].needs
+        others = [each for each in self._fitting(needs) if each != peer]
+        if cause is Cause.SHARES_MISSING:
+            others = self._with_shares(others)
+        # Crashes count once for each machine, because a helper may have passed the task back to
+        # one on which it has crashed before. Those on a shunned machine don't count.
+        crashed_on = self._preferences.get(task, _Preference()).crashed_on
+        times = 1 if self.shuns(peer, needs) else len({peer, *crashed_on})
+        return decide(COMMAND, cause, times, has_better_machine=bool(others)) is MOVE
 
     def _with_shares(self, peers: list[PeerId]) -> list[PeerId]:
         return [peer for peer in peers if not self._facts.missing_shares(peer)]
-
-    def _is_sigill(self, failure: wire.Failed) -> bool:
-        if failure.kind == wire.DIED:
-            return _WORKER_SIGILL in failure.message
-        return self._runner.runs_commands and bool(_COMMAND_SIGILL.match(failure.message))
-
-    def _can_move(self, peer: PeerId, task: Task) -> bool:
-        """Return True if a task that has died of SIGILL on `peer` can have its trial."""
-        if not self._scheduler.gate.allows_referrals:
-            return False
-        self._look_at_machines()
-        needs = self._runner.store.stages[task[0]].needs
-        crashed_on = self._preferences.get(task, _Preference()).crashed_on
-        # A helper may have passed the task back to the machine on which it has crashed before.
-        is_first = all(each == peer for each in crashed_on) or self.shuns(peer, needs)
-        return is_first and any(each != peer for each in self._fitting(needs))
 
     def ask(self, peer: PeerId, question: wire.MayRetry, post: Post) -> None:
         """Tell a failed command on `peer` whether it will run again. See `wire.MayRetry`."""
@@ -199,17 +201,18 @@ class Retries:
         is_granted = scheduler.granted.allows(peer, index, number, number + 1)
         if not is_granted or index not in scheduler.ledger:
             return False
-        if question.is_sigill and self._can_move(peer, task):
-            return True
-        if not question.is_sigill and self._lacks_shares(peer, index):
-            self._tell_lack(peer, question)
+        cause = Cause.ILLEGAL_INSTRUCTION if question.is_sigill else Cause.ERROR
+        if self._moves(peer, task, cause):
+            if not question.is_sigill:
+                self._tell_lack(peer, question)
             return True
         preference = self._preferences.get(task)
         if preference is None or not (preference.crashed_on or preference.wants_shares):
             return False
         # A trial has raised the command's attempt number, but has used no retry.
         stage = scheduler.ledger.stage(index)
-        if stage.attempts.get(number, 0) < stage.options.retries:
+        times = stage.attempts.get(number, 0) + 1
+        if decide(COMMAND, Cause.ERROR, times, retries=stage.options.retries) is RETRY:
             return True
         # The failure will arrive as a result, which must not be mistaken for a success.
         preference.has_failed = True
@@ -227,7 +230,7 @@ class Retries:
 
     def failed(self, peer: PeerId, task: Task, failure: wire.Failed) -> None:
         """Give a preference to a task that is about to be queued again after a failure."""
-        is_sigill = self._is_sigill(failure)
+        is_sigill = self._cause_of(failure) is Cause.ILLEGAL_INSTRUCTION
         # The crashes of a shunned machine need no further trials.
         if is_sigill and self.shuns(peer, self._runner.store.stages[task[0]].needs):
             return

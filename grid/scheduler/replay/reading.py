@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.identity import short_hash
+from grid.protocol.attempts import Cause
 from grid.replication.state.job_state import JobState
 from grid.scheduler.history.volumes import read_volume
-from grid.scheduler.lost_blobs import DISCARDED_NEEDED
 from grid.scheduler.replay import changed_files
 from grid.scheduler.replay.matching import RecordMatcher
 from grid.scheduler.replay.record import JobRecord
@@ -38,7 +38,9 @@ class Recorded:
     def __init__(self, job_state: JobState, record: JobRecord | None = None) -> None:
         self.matcher = RecordMatcher(job_state, record)
         self.first_mixed = changed_files.first_mixed(job_state)
-        self.needs_discarded = any(key.startswith(DISCARDED_NEEDED) for key in list(job_state.told))
+        self.needs_discarded = any(
+            key.startswith(Cause.DISCARDED_DATA_NEEDED) for key in list(job_state.told)
+        )
         """True if an earlier run needed a blob that the script had already discarded. This replay
         must then compute discarded blobs again.
         """

@@ -27,7 +27,6 @@ A task is *settled* once it is done, has failed for good or is cancelled. It the
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, Protocol
@@ -80,11 +79,9 @@ class Reruns:
 
         Their stages are not in the ledger yet, so the attempt numbers change only in `opened`.
         """
-        with contextlib.suppress(codec.CodecError):
-            runs = codec.decode(notes[NOTE], list[Run]) if NOTE in notes else []
-            for stage, task, attempt in runs:
-                self._begun.setdefault(stage, {})[task] = attempt
-                self._presumed_lost.add((stage, task, attempt))
+        for stage, task, attempt in codec.decode_note(notes, NOTE, list[Run]) or ():
+            self._begun.setdefault(stage, {})[task] = attempt
+            self._presumed_lost.add((stage, task, attempt))
 
     def opened(self, stage: int) -> None:
         """Set the attempt numbers in a stage that has just been added to the ledger.

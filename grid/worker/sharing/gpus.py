@@ -177,6 +177,10 @@ class Gpus:
                 return self._condition(device).report
         return None
 
+    def evicts(self, lease: Lease, is_resumable: bool = False) -> Device | None:
+        """Return the device that the lease's program must be stopped to give back, if any."""
+        return self.wanted_back(lease) if is_resumable or self.stops_all_programs else None
+
     def offers(self, lease: Lease) -> bool:
         """Return True if all devices of the lease are still offered to its job."""
         is_offered = all(device in self.devices for device in lease.devices)

@@ -21,6 +21,7 @@ async def test_failure_shows_the_scripts_error_and_not_the_grids_remarks(
     tmp_path: Path, remarks: list[str]
 ) -> None:
     held = Mock()
+    held.spec.is_script = False
     held.life.outcome = Outcome(FAILED, 1)
     held.output.stderr = JobLog(tmp_path / "stderr")
     lines = ["Traceback (most recent call last):", ERROR, *remarks, ""]

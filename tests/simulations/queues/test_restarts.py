@@ -5,6 +5,7 @@ import trio
 from msgspec.structs import replace
 
 from grid.protocol import restarts
+from grid.protocol.attempts import Cause
 from grid.scheduler.helpers import command_runs
 from grid.scheduler.helpers.machines import MachineFacts
 from grid.scheduler.helpers.retries import Retries
@@ -114,7 +115,7 @@ def test_trial_waits_for_a_member_that_is_off():
 
 
 def test_check_finds_a_job_that_the_old_machine_has_eaten(monkeypatch):
-    monkeypatch.setattr(Retries, "_can_move", lambda *_: False)
+    monkeypatch.setattr(Retries, "_moves", lambda *_: False)
 
     async def plot(world, *hosts):
         await world.submit()
@@ -180,7 +181,7 @@ def test_hundreds_of_tiny_retries_get_few_lines(fails, told):
 @pytest.mark.parametrize("script_on", ["here", ""], ids=["on a helper", "on the leader"])
 @pytest.mark.parametrize(
     ("event", "why"),
-    [("pause", restarts.RESTED), ("leave", restarts.LEFT), ("kill", restarts.LOST)],
+    [("pause", Cause.RESTED), ("leave", Cause.LEFT), ("kill", Cause.LOST)],
 )
 def test_only_the_command_that_had_begun_is_told(told, event, why, script_on):
     async def plot(world, *hosts):
@@ -225,7 +226,7 @@ def test_restart_on_a_helper_of_an_earlier_release_is_inferred(monkeypatch, told
         await trio.sleep(5)
         await helper.ask("resume", {})
         await finish(world)
-        assert [each.why for each in told] == [restarts.RESTED]
+        assert [each.why for each in told] == [Cause.RESTED]
 
     tell(plot, [LAPTOP, NEW], [replace(COMMAND, script_on="here")], drains=False)
 
@@ -245,7 +246,7 @@ def test_command_that_rests_have_stopped_twice_waits_for_a_steady_machine(monkey
             await desk.ask("resume", {})
         await finish(world)
         assert hosts_of(world) == [desk, desk, server]
-        assert [each.why for each in told] == [restarts.RESTED] * 2
+        assert [each.why for each in told] == [Cause.RESTED] * 2
 
     jobs = [replace(COMMAND, mean_s=10.0), replace(COMMAND, tags=("ssd",), mean_s=40.0)]
     tell(plot, [NEW, replace(NEW, tags=("ssd",))], jobs, drains=False)
