@@ -20,7 +20,7 @@ from cli.download import damaged, fetch
 from cli.early_files import EarlyFiles
 from cli.errors import GRID_FAILED, WRONG_USE, Failure
 from cli.local_names import LocalNames
-from grid.ipc.answers.following import File, Snapshot
+from grid.ipc.answers.following import File, FolderPage
 from grid.ipc.control_client import Client, typed
 from grid.ipc.phrases import plural
 from grid.ipc.sweeps import names_inside
@@ -78,7 +78,7 @@ def _current_files(client: Client, job: str, local: LocalNames) -> list[File]:
         if event != "snapshot":
             progress.take(event, data)
             continue
-        left_out += typed(Snapshot, data).left_out
+        left_out += typed(FolderPage, data).left_out
         try:
             all_versions += listing.unpack_page(page)
         except ValueError as error:

@@ -85,7 +85,7 @@ async def _goes_on_alone(scene: Scene, job: SimJob, host: Host) -> None:
             return False
         replica = peer.replicas.get(JobId(bytes.fromhex(job.id)))
         is_running = replica is not None and not replica.empty and not replica.job_state.outcome
-        return is_running and not replica.leads()  # type: ignore[union-attr]
+        return is_running and not replica.has_lease()  # type: ignore[union-attr]
 
     may_wait = job.spec.strict or any(each.kind in DELAYING for each in scene.scenario.fault)
     if not may_wait and not await scene.until(lambda: not waits(), ALONE_S):
@@ -103,7 +103,11 @@ def _runs_elsewhere(scene: Scene, job: SimJob, host: Host) -> bool:
             if known.life.outcome.exit_code == 0:
                 return True
         # A branch that was opened after a pause, and has shown nothing, adopts an earlier failure.
-        elif replica is not None and replica.leads() and replica.position[0] == replica.branch.name:
+        elif (
+            replica is not None
+            and replica.has_lease()
+            and replica.position[0] == replica.branch.name
+        ):
             return True
     return False
 

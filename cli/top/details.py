@@ -23,7 +23,7 @@ from cli.top.job_rows import holds
 from cli.top.page import HELP_KEY, JOB_KEYS, Page
 from cli.top.rows import TASKS
 from cli.top.widgets import Graph, Pane, Table
-from cli.ui.readers import TAIL_BYTES, JobReader, Snapshot
+from cli.ui.readers import TAIL_BYTES, GridView, JobReader
 from grid.ipc.answers.jobs import Description, Explanation, JobRow
 from grid.ipc.answers.machines import Machine
 from grid.ipc.control_client import Client
@@ -54,7 +54,7 @@ class MachinePage(_Detail):
     def __init__(
         self,
         machine: Machine,
-        latest: Callable[[], Snapshot],
+        latest: Callable[[], GridView],
         history: History,
         warning: Callable[[], str],
     ) -> None:
@@ -92,7 +92,7 @@ class JobPage(_Detail):
     AUTO_FOCUS = "Table"
     BINDINGS = [("tab", "app.focus_next", "next"), *JOB_KEYS]
 
-    def __init__(self, job: JobRow, latest: Callable[[], Snapshot]) -> None:
+    def __init__(self, job: JobRow, latest: Callable[[], GridView]) -> None:
         super().__init__()
         self._latest = latest
         self._job = job

@@ -23,7 +23,7 @@ from cli.top.job_rows import JOBS_MAX, job_columns, recent_failures, summary
 from cli.top.page import HELP_KEY, JOB_KEYS, Page
 from cli.top.rows import MachineRows
 from cli.top.widgets import Graph, Pane, Table, as_text
-from cli.ui.readers import GridReader, Snapshot
+from cli.ui.readers import GridReader, GridView
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client
@@ -56,7 +56,7 @@ class Overview(Page):
     def __init__(self) -> None:
         super().__init__()
         self._reader = GridReader(JOBS_MAX)
-        self._snapshot = Snapshot(Status("", ""), {}, paused=False)
+        self._snapshot = GridView(Status("", ""), {}, paused=False)
         self._history = History()
         self._rate = Rate()
         self._jobs = Table("jobs")
@@ -74,7 +74,7 @@ class Overview(Page):
     def expire(self) -> None:
         self._reader.expire()
 
-    def read(self, client: Client) -> tuple[Snapshot, list[JobRow], Line]:
+    def read(self, client: Client) -> tuple[GridView, list[JobRow], Line]:
         """Return the grid's state, its jobs in the order of the table, and the headline."""
         snapshot = self._reader.snapshot(client)
         status = snapshot.status
@@ -87,7 +87,7 @@ class Overview(Page):
             headline = [(links.alone_warning(status.alone), "red")]
         return snapshot, by_urgency(status.jobs, overview.FAILED_FIRST_MOST), headline
 
-    def show(self, result: tuple[Snapshot, list[JobRow], Line]) -> Line:
+    def show(self, result: tuple[GridView, list[JobRow], Line]) -> Line:
         was_paused = self._snapshot.paused
         self._snapshot, jobs, headline = result
         status = self._snapshot.status

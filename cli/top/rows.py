@@ -18,7 +18,7 @@ from cli.display.jobs import drop_common_arguments, job_label, owner_of
 from cli.display.text import WIDE, Cells, fit, short, without
 from cli.records import TaskRun
 from cli.top.history import History
-from cli.ui.readers import Snapshot
+from cli.ui.readers import GridView
 from grid.ipc.answers.machines import Machine
 from grid.ipc.phrases import format_size
 
@@ -64,7 +64,7 @@ TASKS: Final = Columns(
 class MachineRows:
     """The machines' cells for one snapshot."""
 
-    def __init__(self, snapshot: Snapshot, history: History) -> None:
+    def __init__(self, snapshot: GridView, history: History) -> None:
         self._snapshot = snapshot
         self._history = history
         status = snapshot.status

@@ -50,7 +50,7 @@ TAIL_BYTES: Final = 64 << 10
 NO_PULSE: Final = Pulse({}, {}, [], paused=False)
 
 
-class Snapshot(NamedTuple):
+class GridView(NamedTuple):
     """The grid at one moment. Nothing changes it or its rows after it was returned."""
 
     status: Status
@@ -83,7 +83,7 @@ class GridReader:
         loads = plain(snapshot.loads)
         return {"status": status, "jobs": status["jobs"], "loads": loads, "paused": snapshot.paused}
 
-    def snapshot(self, client: Client) -> Snapshot:
+    def snapshot(self, client: Client) -> GridView:
         """Return the grid's machines, their loads and its jobs."""
         with self._lock:
             # `expire` only sets a flag. If it reset the times itself, a thread that is in this
@@ -129,7 +129,7 @@ class GridReader:
                 jobs=rows[: self._jobs_max],
                 jobs_known=max(len(rows), self._status.jobs_known),
             )
-            return Snapshot(status, pulse.loads, pulse.paused)
+            return GridView(status, pulse.loads, pulse.paused)
 
     def _read_machines(self, client: Client, pulse: Pulse) -> None:
         """Fetch the machines, and keep as silent those that have dropped out of the list.

@@ -396,7 +396,7 @@ class Group:
         """Survey the other peers whenever necessary and act on the answers, until cancelled."""
         while True:
             is_changing_members = (
-                self.replica is not None and self.replica.leads() and not self.replica.complete
+                self.replica is not None and self.replica.has_lease() and not self.replica.complete
             )
             # Trio's clock stops while the machine is suspended, so a suspend does not count as time
             # without a leader.
@@ -415,7 +415,7 @@ class Group:
                 0.0 if replica.loop.hears_leader() else self._leaderless_s + waited_s
             )
             # A follower that hears its leader surveys only when woken.
-            if woken or self._leaderless_s or replica.leads():
+            if woken or self._leaderless_s or replica.has_lease():
                 await self._survey_and_act(replica)
 
     async def _survey_and_act(self, replica: CatalogueReplica) -> None:
@@ -432,7 +432,7 @@ class Group:
         old voters answer. If it can't reach some running member (`cut_off`), it may resign.
         """
         # A leader sends its standing with the survey, from which the others learn who leads.
-        statuses = await self._peers.survey(replica.standing if replica.leads() else None)
+        statuses = await self._peers.survey(replica.standing if replica.has_lease() else None)
         our_standing = replica.standing
         standings = leader_claims.believed(statuses, self._peers.may_submit)
         # A peer can falsely claim to lead. A leader is *credible* only if enough peers support it
@@ -463,7 +463,7 @@ class Group:
                 elif _should_branch(replica, standings):
                     await self._branch(replica)
         # The rest is the leader's upkeep.
-        if replica.leads():
+        if replica.has_lease():
             replica.united = all(
                 each.standing.history == our_standing.history
                 for each in statuses.values()
@@ -600,7 +600,7 @@ async def _repair_members(replica: CatalogueReplica, peers: Peers, statuses: Sta
     """
     raft = replica.raft
     config = replica.raft.log.config
-    if not (membership.is_settled(raft) and replica.leads()):
+    if not (membership.is_settled(raft) and replica.has_lease()):
         return False
     # Rank the peers that may join, by the description of themselves in their handshake (`hello`).
     # Once small files share blobs (packs), only releases that can read those may.

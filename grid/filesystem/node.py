@@ -305,7 +305,7 @@ class FileNode:
         """Wait up to `SETTLE_S` until `ready` returns True, or until this peer stops leading."""
         replica = self.group.replica
         with trio.move_on_after(SETTLE_S):
-            while replica is not None and replica.leads() and not ready():
+            while replica is not None and replica.has_lease() and not ready():
                 self.group.wake()
                 await trio.sleep(CHANGING_S)
 
@@ -322,13 +322,13 @@ class FileNode:
             # A merging peer sends `Seen`, so that query must not wait for the merge.
             lambda: replica is None or replica.united or isinstance(query, asked.Seen)
         )
-        if replica is None or not replica.applied or not (query.stale or replica.leads()):
+        if replica is None or not replica.applied or not (query.stale or replica.has_lease()):
             raise NoAnswer("this peer does not lead the catalogue")
         # A follower answers from its whole log (`latest`), including uncommitted entries.
-        state = replica.state if replica.leads() else replica.latest()
+        state = replica.state if replica.has_lease() else replica.latest()
         # The answer is flagged as possibly outdated if it comes from a follower, or if the
         # catalogue has split off without a majority. `awaited` then lists its old voters.
-        stale = bool(state.awaited) or not replica.leads()
+        stale = bool(state.awaited) or not replica.has_lease()
         match query:
             case asked.List():
                 return self._listings.page(state, query, stale, self.peers.knows_packs(peer))

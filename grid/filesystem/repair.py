@@ -73,10 +73,10 @@ async def run(group: Group, peers: Peers) -> None:
     """Run rounds of repairs whenever this peer leads the catalogue, until cancelled."""
     while True:
         await trio.sleep(ROUND_S)
-        if (replica := group.replica) is not None and replica.leads():
+        if (replica := group.replica) is not None and replica.has_lease():
             repair = Repair(group, replica, peers)
             with suppress(NoAnswer):
-                while replica.leads():
+                while replica.has_lease():
                     if not await repair.round():
                         await trio.sleep(ROUND_S)
 
@@ -286,7 +286,7 @@ class Repair:
             async for blobs in _Batches(plan.drop[peer]):
                 # A deposed leader's plan may be outdated. `at_s` is the time of the survey on the
                 # peer's clock, which lets the peer keep a copy that a writer has asked for since.
-                if self._replica.leads():
+                if self._replica.has_lease():
                     await self._peers.ask(peer, Release(blobs, inventoried_peers[peer].at_s))
 
         await each(plan.drop, release)

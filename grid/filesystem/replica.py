@@ -102,7 +102,7 @@ class CatalogueReplica:
         """Calls of `commit` wait here until entries are applied or the leadership ends."""
         self._running = trio.CancelScope()
 
-    def leads(self) -> bool:
+    def has_lease(self) -> bool:
         """Return whether this replica is the leader, has applied the entries of all earlier terms,
         and has recently heard from a majority.
         """
@@ -142,7 +142,7 @@ class CatalogueReplica:
         Raises NoAnswer if this replica is not the leader or stops being the leader. In the second
         case the event may still take effect. Raises ValueError if the event is too large.
         """
-        if not self.leads():
+        if not self.has_lease():
             raise NoAnswer("this peer does not lead the catalogue")
         term = self._own_term
         self._batch.add([event], boot_time_s())

@@ -11,8 +11,8 @@ an attempt gets. Both refer to a snapshot by its `worked_s`, which they call its
 
 Machines with release 0.13.0 take part in the same jobs. Their leader deletes each blob that is in
 none of the snapshots `newest`, `spare`, `safe` and `fallbacks`, so no other field may name one.
-Their worker drops the fields after `Snapshot.job` and `Progress.warning`, so each of those needs a
-default that is safe.
+Their worker drops the fields after `ProgramSnapshot.job` and `Progress.warning`, so each of
+those needs a default that is safe.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def blobs_of(pieces: list[Piece]) -> dict[bytes, int]:
     return {piece.data: SALT_BYTES + piece.size for piece in pieces if piece.digest}
 
 
-class Snapshot(msgspec.Struct, array_like=True, frozen=True):
+class ProgramSnapshot(msgspec.Struct, array_like=True, frozen=True):
     """The changes in a program's folder at one instant."""
 
     listing: list[Piece]
@@ -106,15 +106,15 @@ class Progress(msgspec.Struct, array_like=True):
     err: list[Piece] = []
     opens: list[tuple[str, str, int]] = []
     """The log of how the program has opened its files, which tells appends from overwrites."""
-    newest: Snapshot | None = None
+    newest: ProgramSnapshot | None = None
     """The snapshot that the latest attempt has taken last, or else the one that it started from."""
-    spare: Snapshot | None = None
+    spare: ProgramSnapshot | None = None
     """The last quiet snapshot before `newest`, if possible of an earlier generation. If the latest
     attempt has none, this is the one that it started from.
     """
-    safe: Snapshot | None = None
+    safe: ProgramSnapshot | None = None
     """The last snapshot that two machines have. It may be `newest`."""
-    fallbacks: list[Snapshot] = []
+    fallbacks: list[ProgramSnapshot] = []
     """All other snapshots that are kept, oldest first."""
     has_fallen_back: bool = False
     """True from a failure for which a snapshot may be to blame until the next attempt's start."""
@@ -143,13 +143,13 @@ class Progress(msgspec.Struct, array_like=True):
     unsaved_path: str = ""
     """A file outside of the folder to which the program seems to save its state, if any."""
 
-    def snapshots(self) -> list[Snapshot]:
+    def snapshots(self) -> list[ProgramSnapshot]:
         """Return each kept snapshot once, from the latest to the earliest."""
         kept = filter(None, (self.newest, self.safe, self.spare, *self.fallbacks))
         by_key = {snapshot.worked_s: snapshot for snapshot in kept}
         return [by_key[key] for key in sorted(by_key, reverse=True)]
 
-    def find(self, key: float | None) -> Snapshot | None:
+    def find(self, key: float | None) -> ProgramSnapshot | None:
         """Return the snapshot with this key, if it is still kept."""
         return next((each for each in self.snapshots() if each.worked_s == key), None)
 

@@ -28,7 +28,7 @@ from grid.protocol.job import (
     SignedSpec,
     Step,
 )
-from grid.protocol.lifecycle import WAITING, Event, Phase, Role
+from grid.protocol.lifecycle import ASLEEP, WAITING, Event, Phase, Role
 from grid.scheduler.job_life import JobLife
 from grid.scheduler.summary import describe, logged_progress, summary
 from grid.storage.disk import write_file
@@ -45,7 +45,7 @@ class HostedJob:
     """A job whose log has a replica on this peer, or is about to have one.
 
     The replica of a waiting job may be *dormant*: it is closed and exists only on disk, so that a
-    long queue needs no heartbeats. `replica` is then None, and `dormant` summarizes it.
+    long queue needs no heartbeats. `replica` is then None, and `closed_replica` summarizes it.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class HostedJob:
         self.life = JobLife(folder)
         self.output = self.life.output
         self.replica: Replica | None = None
-        self.dormant: Dormant | None = None
+        self.closed_replica: Dormant | None = None
         """The record of the replica while that is closed."""
         self.waits_for = list(reversed(spec.after))
         """The dependencies that no leader on this peer has seen end, the latest first."""
@@ -85,7 +85,7 @@ class HostedJob:
     def attach(self, replica: Replica | None, dormant: Dormant | None) -> None:
         """Record that the job's replica is open, or that it is dormant."""
         self.replica = replica
-        self.dormant = dormant
+        self.closed_replica = dormant
         self._row = None
         self.life.advance(Event.OPENED if dormant is None else Event.CLOSED)
         if dormant is not None:
@@ -123,8 +123,12 @@ class HostedJob:
         On the leader, these are only the committed ones.
         """
         if self.replica is None:
-            return self.dormant.notes if self.dormant is not None else {}
-        return self.replica.job_state.notes if self.replica.leads() else self.replica.latest_notes()
+            return self.closed_replica.notes if self.closed_replica is not None else {}
+        return (
+            self.replica.job_state.notes
+            if self.replica.has_lease()
+            else self.replica.latest_notes()
+        )
 
     def follow(self) -> None:
         """Take the job's phase from its log and its announcement, unless this peer leads it."""
@@ -156,7 +160,7 @@ class HostedJob:
 
         The row is cached, because thousands of jobs may be queued.
         """
-        if self.dormant is None:
+        if self.life.role not in ASLEEP:
             return None
         # A dependency can end without a change of phase, so a row that names one is rebuilt.
         if self._row is None or self._row.phase != self.life.phase or self._row.waits_for:
@@ -190,7 +194,7 @@ class HostedJob:
                 replica.branch.name.hex(),
                 list(replica.job_state.needs),
             )
-        elif (dormant := self.dormant) is not None:
+        elif (dormant := self.closed_replica) is not None:
             description.epoch, description.leader = dormant.term, (dormant.leader or b"").hex()
             description.replicas = [peer.hex() for peer in dormant.members]
         description.phase = self.life.phase.value

@@ -249,8 +249,8 @@ class JobRegistry:
         """Return the runs of all jobs that are led here."""
         return list(self._led.values())
 
-    def leads(self, job: JobId) -> bool:
-        """Return True if the job has a run here."""
+    def has_run(self, job: JobId) -> bool:
+        """Return True if the job has a run here. One from `grid.connect` has a run and no role."""
         return job in self._led
 
     def hosted_job(self, job: JobId) -> HostedJob | None:
@@ -419,7 +419,8 @@ class JobRegistry:
         sole_replica_jobs += [
             hosted
             for hosted in self._hosted.values()
-            if hosted.dormant and not any(peer in connected for peer in hosted.dormant.members)
+            if hosted.closed_replica
+            and not any(peer in connected for peer in hosted.closed_replica.members)
         ]
         return sole_replica_jobs, [run for run in runs if run.replica is None]
 

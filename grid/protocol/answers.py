@@ -19,7 +19,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from grid.ipc.answers.following import Ending, File, Snapshot
+from grid.ipc.answers.following import Ending, File, FolderPage
 from grid.ipc.answers.jobs import Cancelled, Description, Explanation, JobRow, Stage
 from grid.ipc.answers.values import Count, Hash, Hex
 from grid.protocol.codec import CodecError
@@ -109,7 +109,7 @@ _SHAPES: Final[dict[str, Any]] = {
     "poll": Poll,
     "files": list[_PlacedFile],
     "finished_files": FinishedFiles,
-    "snapshot": Snapshot,
+    "snapshot": FolderPage,
     "credentials": None,
     "reusable": None,
     "forget": dict[str, Any],

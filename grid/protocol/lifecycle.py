@@ -38,6 +38,8 @@ class Role(Enum):
 
     DORMANT = auto()
     """The job is waiting, and its replica here is closed (see `grid.replication.dormant`)."""
+    WAKING = auto()
+    """The dormant replica is being opened."""
     OPENING = auto()
     FOLLOWER = auto()
     LEADER = auto()
@@ -71,6 +73,8 @@ WAITING: Final = Phase.AWAITING_DEPENDENCIES, Phase.QUEUED, Phase.AWAITING_MACHI
 BEGUN: Final = Phase.RUNNING, Phase.INTERRUPTED, Phase.FINISHING
 """Announcements and the JSON key `state` call these phases running, and earlier ones pending."""
 _LIVE: Final = *WAITING, Phase.STARTING, *BEGUN
+ASLEEP: Final = Role.DORMANT, Role.WAKING
+"""The roles in which this peer knows only what its replica had when it was closed."""
 _OPEN: Final = Role.FOLLOWER, Role.LEADER
 """The roles in which this peer's replica takes part in Raft."""
 
@@ -92,13 +96,13 @@ PHASES: Final[dict[Event, dict[Phase, Phase]]] = {
     Event.ARCHIVED: dict.fromkeys(_LIVE, Phase.ENDED),
 }
 ROLES: Final[dict[Event, dict[Role, Role]]] = {
-    Event.WOKEN: {Role.DORMANT: Role.OPENING},
-    Event.OPENED: dict.fromkeys((Role.DORMANT, Role.OPENING, Role.CLOSING), Role.FOLLOWER),
-    Event.ELECTED: dict.fromkeys((Role.OPENING, Role.FOLLOWER), Role.LEADER),
+    Event.WOKEN: {Role.DORMANT: Role.WAKING},
+    Event.OPENED: dict.fromkeys((*ASLEEP, Role.OPENING, Role.CLOSING), Role.FOLLOWER),
+    Event.ELECTED: dict.fromkeys((Role.WAKING, Role.OPENING, Role.FOLLOWER), Role.LEADER),
     Event.DEPOSED: {Role.LEADER: Role.FOLLOWER},
     Event.PUT_TO_SLEEP: dict.fromkeys(_OPEN, Role.CLOSING),
     # A peer that starts finds the records of its dormant replicas, and doesn't open them.
-    Event.CLOSED: dict.fromkeys((Role.CLOSING, Role.OPENING), Role.DORMANT),
+    Event.CLOSED: dict.fromkeys((Role.CLOSING, Role.WAKING, Role.OPENING), Role.DORMANT),
     Event.ARCHIVED: dict.fromkeys(Role, Role.ARCHIVED),
 }
 WITHOUT_EFFECT: Final[dict[Event, tuple[Phase | Role, ...]]] = {

@@ -178,7 +178,7 @@ class BranchChoice:
         if replica.empty:
             return
         if replica.branch.name == branch.name:
-            if replica.leads() or not self.may_end(peer, replica):
+            if replica.has_lease() or not self.may_end(peer, replica):
                 raise RefusedError(
                     "this peer already has a replica, and only its leader may replace it"
                 )

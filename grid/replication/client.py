@@ -336,7 +336,7 @@ async def collect_endorsements(
                 publish()
 
     publish()
-    while replica.term == term and replica.voters == voters and replica.leads():
+    while replica.term == term and replica.voters == voters and replica.has_lease():
         async with trio.open_nursery() as nursery:
             for peer in voters:
                 if peer not in endorsements:

@@ -18,7 +18,7 @@ from dht.core.identity import PeerId
 from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.replication import dormant, membership, placement
 from grid.replication.client import ReplicaClient
-from grid.replication.environment import Admission, Environment
+from grid.replication.environment import Environment, ReplicaChecks
 from grid.replication.raft.limits import DOUBT_S
 from grid.replication.replica import Hooks, Replica
 from grid.replication.stop_reason import StopReason
@@ -37,7 +37,7 @@ class Dormancy:
     client: ReplicaClient
     hooks: Hooks
     environment: Environment
-    admission: Admission
+    admission: ReplicaChecks
 
     def __post_init__(self) -> None:
         self.records: dict[JobId, dormant.Dormant] = {}
@@ -76,7 +76,7 @@ class Dormancy:
             if peer_features is not None and not (is_current and feature in peer_features):
                 return
         # The list of members must be committed too.
-        is_settled = replica.leads() and membership.is_settled(raft)
+        is_settled = replica.has_lease() and membership.is_settled(raft)
         if is_settled and self.may_sleep(replica) and len(self.records) < DORMANT_MAX:
             self.close(replica)
             for follower in raft.progress:

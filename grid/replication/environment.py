@@ -35,7 +35,7 @@ class Environment:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Admission:
+class ReplicaChecks:
     """The checks that decide which jobs this peer accepts, and which peers may hold them."""
 
     check: Callable[[SignedSpec], tuple[JobId, JobSpec]]

@@ -35,7 +35,7 @@ from grid.replication import placement
 from grid.replication.branch_choice import BranchChoice
 from grid.replication.client import ReplicaClient
 from grid.replication.dormancy import Dormancy
-from grid.replication.environment import Admission, Environment
+from grid.replication.environment import Environment, ReplicaChecks
 from grid.replication.journal.journal import (
     ReplicaInfo,
 )
@@ -84,7 +84,7 @@ class Founder:
     knowledge: Knowledge
     needs: NeedTable
     environment: Environment
-    admission: Admission
+    admission: ReplicaChecks
 
     def __post_init__(self) -> None:
         self.me = self.identity.id
@@ -130,7 +130,7 @@ class Founder:
         initial_commit = replica.raft.commit
 
         def has_majority() -> bool:
-            return replica.leads() or replica.raft.commit > initial_commit
+            return replica.has_lease() or replica.raft.commit > initial_commit
 
         try:
             with trio.move_on_after(FOUND_S):

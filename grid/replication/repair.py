@@ -130,15 +130,15 @@ class GroupRepair:
             now_s = self._clock()
             self._running_s += min(now_s - last_s, 2 * UPKEEP_S)
             last_s = now_s
-            if self._replica.leads():
+            if self._replica.has_lease():
                 self._confirm_branch()
             if self._replica.job_state.outcome is not None:
                 self._dissolve()
-            elif self._replica.leads() and membership.is_settled(self._replica.raft):
+            elif self._replica.has_lease() and membership.is_settled(self._replica.raft):
                 await self._change_members(
                     now_s, needs_minimum_version=features.MINIMUM_VERSION in needs
                 )
-            elif not self._replica.leads():
+            elif not self._replica.has_lease():
                 self._being_removed = None
 
     async def _change_members(self, now_s: float, *, needs_minimum_version: bool) -> None:
@@ -329,7 +329,7 @@ class GroupRepair:
             # The minimum version was raised while the request was under way, so the peer is not
             # added. Its new replica stays empty, and an empty replica stops by itself.
             return
-        may_change = replica.leads() and membership.is_settled(replica.raft)
+        may_change = replica.has_lease() and membership.is_settled(replica.raft)
         if incarnation is not None and may_change and peer not in replica.members:
             learner = NodeId(peer, incarnation)
             replica.change(membership.with_learner(replica.raft.log.config, learner))
@@ -342,7 +342,7 @@ class GroupRepair:
         now_s = self._clock()
         replica = self._replica
         self._ended_s = self._ended_s if self._ended_s is not None else now_s
-        if not replica.leads():
+        if not replica.has_lease():
             if now_s - self._ended_s > ORPHAN_S:
                 replica.stop(StopReason.OVER)
             return

@@ -13,7 +13,7 @@ replicas in the peer, and `Hooks` reports to the rest of it what happens to them
   majority of the voters must also have signed a statement that it is the leader.
 - A leader may act only during its lease. The lease ends an election timeout after a majority last
   answered. When a laptop wakes from sleep, any trio task may run before the timer that ends the
-  lease. `leads` therefore reads a clock on every call, and that clock keeps running during sleep.
+  lease. `has_lease` therefore reads a clock on every call, one that keeps running during sleep.
 
 A member becomes the acting leader in three steps, which `_lose` undoes:
 
@@ -125,7 +125,7 @@ class Hooks(Protocol):
         """Prepare for a snapshot that discards the applied events. This runs in a disk thread."""
 
     def took_over(self, replica: Replica, term: int) -> None:
-        """Start to lead the job. By now `replica.leads()` is true and `replica.proof` is set."""
+        """Start to lead the job. By now `replica` has its lease and its `proof`."""
 
     def stepped_down(self, replica: Replica, why: str) -> None:
         """Stop leading the job."""
@@ -283,7 +283,7 @@ class Replica:
         provisional = self.job_state.provisional
         if provisional is None:
             return True
-        if not self.leads() and provisional.met(self.voters, self.revoked()):
+        if not self.has_lease() and provisional.met(self.voters, self.revoked()):
             return True
         return any(isinstance(event, events.Confirmed) for event in self._unapplied_events())
 
@@ -380,7 +380,7 @@ class Replica:
         """True if the job's spec or its log keeps out the releases before 0.10.0."""
         return features.MINIMUM_VERSION in (*self.spec.needs, *self.job_state.needs)
 
-    def leads(self) -> bool:
+    def has_lease(self) -> bool:
         """Return whether this member may act as the leader at this moment.
 
         It may if it has applied all events of earlier leaders and its lease is still valid. Call
@@ -427,7 +427,7 @@ class Replica:
         batched with later ones. Raises NotLeadingError, or ValueError if an event is too large.
         """
         # A patient event is merely queued, and Raft checks the lease before it takes the queue.
-        if not (self._leading_term if patient else self.leads()):
+        if not (self._leading_term if patient else self.has_lease()):
             raise NotLeadingError("this peer does not lead the job any more")
         due_s = self._batch.due_s()
         number = self._batch.add(proposed, self._clock(), patient)
@@ -471,7 +471,7 @@ class Replica:
 
     def take_over(self, term: int, proof: LeaderProof) -> None:
         """Start to act as the leader of `term`, or update `proof` if this replica already does."""
-        if self.raft.term != term or not self.leads():
+        if self.raft.term != term or not self.has_lease():
             return
         self.proof = proof
         if self._active_term == term:
@@ -575,7 +575,7 @@ class Replica:
             ):
                 self._leading_term = entry.term
                 self._collect(self, entry.term)
-            elif entry.kind is Kind.CONFIG and self.leads():
+            elif entry.kind is Kind.CONFIG and self.has_lease():
                 self._collect(self, self.raft.term)
         self.progress.unpark_all()
 

@@ -60,7 +60,7 @@ from grid.replication import dormant, membership, placement, returning
 from grid.replication.branch_choice import BranchChoice, surveyed
 from grid.replication.client import ReplicaClient
 from grid.replication.dormancy import Dormancy
-from grid.replication.environment import Admission, Environment
+from grid.replication.environment import Environment, ReplicaChecks
 from grid.replication.former import FormerReplicas
 from grid.replication.founding import Founder
 from grid.replication.raft.messages import NodeId
@@ -73,7 +73,7 @@ from grid.replication.supervision import ReplicaSupervisor
 from grid.replication.survey import RECOVERY_S
 from grid.transport.mesh import Mesh
 
-__all__ = ["Admission", "Environment", "ReplicaManager"]
+__all__ = ["Environment", "ReplicaChecks", "ReplicaManager"]
 
 
 class ReplicaManager:
@@ -87,7 +87,7 @@ class ReplicaManager:
         hooks: Hooks,
         knowledge: Knowledge,
         environment: Environment,
-        admission: Admission,
+        admission: ReplicaChecks,
         name: NameOf = short_id,
     ) -> None:
         self.me = identity.id
@@ -249,7 +249,7 @@ class ReplicaManager:
         if mail.data == dormant.NOTICE:
             if sender == replica.raft.leader and self._dormancy.may_sleep(replica):
                 self._dormancy.close(replica)
-        elif replica.leads() and not is_member and membership.is_settled(replica.raft):
+        elif replica.has_lease() and not is_member and membership.is_settled(replica.raft):
             # The list of members is committed, so the removal is final.
             self._client.dismiss(mail.job, mail.branch, sender)
         # A replica that hears its leader ignores strangers. One without a leader listens to

@@ -33,7 +33,7 @@ from grid.protocol.job import JobId, JobSpec
 from grid.replication import aside, dormant
 from grid.replication.branch_choice import BranchChoice
 from grid.replication.client import ReplicaClient, collect_endorsements
-from grid.replication.environment import Admission, Environment
+from grid.replication.environment import Environment, ReplicaChecks
 from grid.replication.former import FormerReplicas
 from grid.replication.journal.journal import Journal, JournalDamaged, JournalTooNew, ReplicaInfo
 from grid.replication.raft.log import InvariantError
@@ -71,7 +71,7 @@ class ReplicaSupervisor:
     hooks: Hooks
     needs: NeedTable
     environment: Environment
-    admission: Admission
+    admission: ReplicaChecks
     new_recovery: Callable[[Replica, bool, float], QuorumRecovery]
     """Called with a replica, whether it was loaded from disk, and the time of this peer's start."""
     on_dormant: Callable[[dormant.Dormant], None]

@@ -34,7 +34,7 @@ from dht.core.identity import PeerId
 from grid.ipc import progress, wire
 from grid.ipc.answers.jobs import Description, Remark
 from grid.ipc.phrases import LINE_CHARS_MAX, format_duration
-from grid.ipc.progress import NOTE, Progress, Snapshot, notes_in
+from grid.ipc.progress import NOTE, ProgramSnapshot, Progress, notes_in
 from grid.protocol import codec, remarks
 from grid.protocol.errors import NotLeadingError, PeerError
 from grid.protocol.job import BlobRef
@@ -82,7 +82,7 @@ class _Program:
     """True while a request is being served. Others are ignored meanwhile, and will come again."""
     request: tuple[bytes, int] = (b"", 0)
     """The sender and the id of the request that has begun the latest attempt."""
-    safe: Snapshot | None = None
+    safe: ProgramSnapshot | None = None
     """The newest snapshot that has been seen with its copy."""
 
     def blobs(self) -> dict[bytes, int]:
@@ -253,7 +253,7 @@ class ProgramCheckpoints(Extension):
                 copies.add(blob, size, copies=2, vital=blob in output, holders=holders)
         return record
 
-    def _uncopied_bytes(self, snapshot: Snapshot | None, writer: bytes) -> int:
+    def _uncopied_bytes(self, snapshot: ProgramSnapshot | None, writer: bytes) -> int:
         blobs = snapshot.blobs if snapshot is not None else {}
         is_copied = self._copies.is_copied
         return sum(size for blob, size in blobs.items() if not is_copied(blob, PeerId(writer)))
@@ -331,5 +331,5 @@ def _unsaved_warning(path: str) -> str:
     )
 
 
-def _age(snapshot: Snapshot) -> str:
+def _age(snapshot: ProgramSnapshot) -> str:
     return format_duration(max(0, round(time.time() - snapshot.taken_s)))

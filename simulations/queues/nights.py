@@ -31,7 +31,7 @@ from grid.api.commands.resumable import retention, trial
 from grid.api.commands.resumable.saver import STALLED_S
 from grid.ipc import progress, wire
 from grid.ipc.control_client import ControlError
-from grid.ipc.progress import Progress, Snapshot
+from grid.ipc.progress import ProgramSnapshot, Progress
 from simulations import world
 from simulations.doubles import children
 from simulations.doubles.processes import SimChild
@@ -177,7 +177,7 @@ class _Worker(children._Worker):
             with suppress(TaskFailedError, OSError):
                 shared = shared or await self._store(record.salt + b"log of %d" % attempt)
                 blobs = shared | await self._store(record.salt + b"hour %d" % hours)
-                snapshot = Snapshot([], blobs, 2, 0, hours, True, host.name, 0.0, worked_s)  # noqa: FBT003
+                snapshot = ProgramSnapshot([], blobs, 2, 0, hours, True, host.name, 0.0, worked_s)  # noqa: FBT003
                 retention.add(record, snapshot)
                 await self._save(record, attempt)
         record.has_succeeded = not self.is_stopped
@@ -209,7 +209,7 @@ class _Worker(children._Worker):
         self.child.say(wire.Unlink(path))
         return attempt, record
 
-    async def _reachable(self, record: Progress) -> Snapshot | None:
+    async def _reachable(self, record: Progress) -> ProgramSnapshot | None:
         for _ in range(SEARCHES_MAX if record.snapshots() else 0):
             for snapshot in trial.choices(record):
                 with suppress(TaskFailedError, OSError):

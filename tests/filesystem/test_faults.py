@@ -222,7 +222,9 @@ async def test_a_last_copy_does_not_wait_for_the_others_to_come_back(
 ) -> None:
     hosts = await world.add(5)
     await hosts[0].put({"x": b"precious"})
-    for host in [host for host in hosts if host.held and not host.node.group.replica.leads()][:2]:
+    for host in [host for host in hosts if host.held and not host.node.group.replica.has_lease()][
+        :2
+    ]:
         host.kill()
     await trio.sleep(ROUND_S + 1)
     assert sum(host.held for host in hosts if host.running) == 2

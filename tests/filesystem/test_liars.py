@@ -41,7 +41,7 @@ async def grid_with_liar(world: World, replica: bool) -> tuple[Host, Host]:
     hosts = await world.add(3 if replica else 6, workers=True)
     await hosts[0].put(FILES)
     leader = next(
-        host for host in hosts if host.node.group.replica and host.node.group.replica.leads()
+        host for host in hosts if host.node.group.replica and host.node.group.replica.has_lease()
     )
     return leader, next(
         host for host in hosts if host is not leader and bool(host.node.group.replica) == replica
@@ -81,7 +81,7 @@ async def test_a_worker_does_not_lead_by_its_own_word(
         with pytest.raises(NoAnswer):
             await liar.node.peers.ask(victim, release)
     await trio.sleep(3)
-    assert true.leads()
+    assert true.has_lease()
     assert claim not in leader_claims.believed(
         await leader.node.peers.survey(), leader.node.peers.may_submit
     )

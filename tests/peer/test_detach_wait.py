@@ -25,7 +25,7 @@ async def test_report_that_has_begun_is_sent_whole(autojump_clock, monkeypatch):
     monkeypatch.setattr(detach_wait, "_copy", copy)
     replica = SimpleNamespace(
         voters=[b"me", b"other"],
-        leads=lambda: True,
+        has_lease=lambda: True,
         progress=trio.lowlevel.ParkingLot(),
         info=SimpleNamespace(blobs=()),
         spec=SimpleNamespace(options=SimpleNamespace(strict=False)),

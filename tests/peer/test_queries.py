@@ -111,7 +111,7 @@ class Peer:
             Any,
             SimpleNamespace(
                 job_state=JobState(),
-                leads=lambda: True,
+                has_lease=lambda: True,
                 term=1,
                 leader=None,
                 voters=tuple(IDS[:3]),

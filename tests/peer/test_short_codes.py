@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from grid.ipc.control_client import ControlError
-from grid.peer.members.admission import Admission
+from grid.peer.members.admission import MemberAdmission
 from grid.peer.members.short_codes import JOIN_S, ShortCodes
 from grid.transport.codes.code import ShortCode
 from grid.transport.codes.redeem import redeem
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 async def test_the_invite_is_revoked_if_the_machine_never_joins(autojump_clock: Any) -> None:
     world, grid = World(memory=True), Grid()
     async with peers(world, grid, 1) as (peer,), trio.open_nursery() as nursery:
-        admission = create_autospec(Admission, instance=True)
+        admission = create_autospec(MemberAdmission, instance=True)
         admission.invite.return_value = invite_to(grid, peer.address).encode()
         admission.uses.return_value = []
         profile = Mock(listening=peer.address, hosts=list, addresses=tuple)

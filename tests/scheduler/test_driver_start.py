@@ -33,7 +33,7 @@ async def test_failed_start_closes_both_ends_of_the_pipes(monkeypatch):
     )
     monkeypatch.setattr(os, "pipe", recorded_pipe)
     with pytest.raises(OSError, match="fork server"):
-        await start_driver(place, SimpleNamespace(stdin=None, placement=None))
+        await start_driver(place, SimpleNamespace(stdin=None, is_placed_script=False))
     assert len(opened) == 4
     for descriptor in opened:
         with pytest.raises(OSError, match="Bad file descriptor"):

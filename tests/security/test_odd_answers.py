@@ -243,7 +243,7 @@ async def test_an_entry_that_nobody_could_list_stays_out_of_the_catalogue(lab: L
     leader, liar = (machine.peer.files.node for machine in machines)
     sources.here.set(machines[0])
     await leader.catalogue.ensure()
-    await lab.soon(leader.group.replica.leads)
+    await lab.soon(leader.group.replica.has_lease)
     for path, modified_s in (("caf\udce9", 1.0), ("nan", float("nan")), ("good", 1.0)):
         write = Write(((path, bytes(32)),), (Content(bytes(32), 1),), modified_s)
         with suppress(NoAnswer):

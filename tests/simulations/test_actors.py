@@ -76,7 +76,7 @@ def test_next_leader_reads_the_scripts_answers_and_the_actors_calls_from_volumes
         table = await answered(one, story, 110)
         assert len(table.volumes) > 2
         assert not reads, "a first run has looked for its callers on the disk"
-        leader = next(host for host in story.hosts if replica_on(host, story).leads())
+        leader = next(host for host in story.hosts if replica_on(host, story).has_lease())
         await leader.kill(power=True)
         await story.finishes(one if leader is two else two)
 
@@ -91,7 +91,7 @@ def test_job_waits_for_the_only_machine_that_still_has_a_volume():
         await story.detach()
         table = await answered(hosts[1], story, 110)
         first = next(blob for blob, volume in table.volumes.items() if volume.script)
-        leader = next(host for host in hosts if replica_on(host, story).leads())
+        leader = next(host for host in hosts if replica_on(host, story).has_lease())
         others = [host for host in hosts if host is not leader]
         await leader.kill()
         for host in others:

@@ -55,7 +55,7 @@ class Story(test_takeover.Story):
 
     def leads(self, host):
         replica = host.peer.replicas.get(self.id)
-        return replica is not None and replica.leads()
+        return replica is not None and replica.has_lease()
 
     async def ends_everywhere(self, state, *hosts):
         """Check that the job ends, and that every host then reports this state."""

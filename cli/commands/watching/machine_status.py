@@ -10,7 +10,7 @@ from typing import Any
 from cli.display.console import console
 from cli.display.machine import machine_lines
 from cli.display.text import Lines, listed, short, wrap_line
-from cli.ui.readers import GridReader, Snapshot
+from cli.ui.readers import GridReader, GridView
 from grid.ipc.answers.machines import Machine
 from grid.ipc.control_client import Client
 
@@ -37,7 +37,7 @@ def machine_view(client: Client, text: str) -> Callable[[int], tuple[list[Any], 
     return partial(_describe, client, reader, matching_ids[0])
 
 
-def wait_for_loads(first: Snapshot) -> None:
+def wait_for_loads(first: GridView) -> None:
     """Wait until another snapshot can end the measurements that the `first` one has begun."""
     time.sleep(min(MEASURE_S + MEASURE_S_PER_MACHINE * len(first.status.peers), MEASURE_S_MAX))
 

@@ -56,7 +56,7 @@ _RETURNS_CONSTANT: Final = (
 """The instructions of `lambda: 1`, in the various versions of Python."""
 
 
-class Snapshot(NamedTuple):
+class ValueSnapshot(NamedTuple):
     """The contents of a value, which can be compared with a later snapshot of the same value.
 
     It has two halves, because only a change in `plain` is certain enough to be an error. A change
@@ -76,7 +76,7 @@ class Snapshot(NamedTuple):
 
 def snapshot(
     value: Any, opaque: Iterable[Any] = (), visible: Callable[[Any], Any] | None = None
-) -> Snapshot:
+) -> ValueSnapshot:
     """Return a snapshot of a value.
 
     Functions, classes, most library objects and the objects in `opaque` are recorded only by their
@@ -84,7 +84,7 @@ def snapshot(
     the attributes to include.
     """
     # The value is pickled in two passes. During the first, `reduce` sets aside here what belongs in
-    # `Snapshot.frames`. The second pickles this list.
+    # `ValueSnapshot.frames`. The second pickles this list.
     frame_contents: list[Any] = []
     opaque = list(opaque)
 
@@ -95,7 +95,7 @@ def snapshot(
         placeholder, and `NotImplemented` pickles the object as usual.
         """
         kind: Any = type(obj)
-        # Merely reading a missing key adds an empty entry, so only `Snapshot.frames` counts those.
+        # Merely reading a missing key adds an empty entry, so only `frames` counts those.
         if kind is defaultdict and (factory := obj.default_factory) in _EMPTY_BY_DEFAULT:
             frame_contents.append(len(obj))
             filled_items = (
@@ -131,7 +131,9 @@ def snapshot(
             # the items, because a `View` puts the parts that it reads into a new list each time.
             return tuple(map(id, value)) if type(value) is list else id(value)
 
-    return Snapshot(fingerprint(value), fingerprint(frame_contents) if frame_contents else None)
+    return ValueSnapshot(
+        fingerprint(value), fingerprint(frame_contents) if frame_contents else None
+    )
 
 
 def _column_values(column: Any) -> Any:
@@ -249,7 +251,7 @@ class View:
     def watch(self, get: Callable[[], Any], is_plain: bool = False) -> Callable[[], bool]:
         """Return a function that tells whether the view of `get()` has changed since now.
 
-        If `is_plain` is true, only `Snapshot.plain` counts.
+        If `is_plain` is true, only `ValueSnapshot.plain` counts.
         """
 
         caches = _Caches()

@@ -37,7 +37,7 @@ from grid.api.pickling.functions import dump_function, load_function, load_state
 from grid.api.pickling.own_variables import Variable
 from grid.api.settings import attributes
 from grid.api.settings.modules import MODULES
-from grid.api.settings.process import PROCESS, Snapshot
+from grid.api.settings.process import PROCESS, ProcessSnapshot
 
 SETUPS_MAX: Final = 1000
 """The maximum number of set-ups in one process. All of them are sent with each function, and each
@@ -90,7 +90,7 @@ class Setups:
         """In a worker, the task that registered `_steps`."""
         self._received: list[Step] = []
         """The set-ups that came with the running task."""
-        self._snapshots: dict[str, Snapshot] = {}
+        self._snapshots: dict[str, ProcessSnapshot] = {}
         """The settings before each of `_steps`. They can't be pickled until the script has a
         session, because only their differences from a fresh worker are sent.
         """
@@ -157,7 +157,9 @@ class Setups:
         if key not in self._snapshots:
             self._register(step, snapshot, None)
 
-    def _begin(self, key: str, name: str, module: str, pickled: bytes) -> tuple[Step, Snapshot]:
+    def _begin(
+        self, key: str, name: str, module: str, pickled: bytes
+    ) -> tuple[Step, ProcessSnapshot]:
         """Capture the globals, modules and settings just before a set-up is called."""
         if len(self._called) >= SETUPS_MAX:
             raise GridError(
@@ -174,7 +176,7 @@ class Setups:
         states |= MODULES.history()
         return Step(key, name, module, wrap(pickled, states)), PROCESS.snapshot()
 
-    def _register(self, step: Step, snapshot: Snapshot, code: types.CodeType | None) -> None:
+    def _register(self, step: Step, snapshot: ProcessSnapshot, code: types.CodeType | None) -> None:
         """Append a set-up, and mark the earlier ones that it redefines with `may_fail`."""
         with self._lock:
             steps = [

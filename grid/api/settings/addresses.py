@@ -26,7 +26,7 @@ from typing import Any, Final, TypeAlias
 from grid.api.call_types import SCALARS
 from grid.api.pickling import paths
 from grid.api.settings import contents
-from grid.api.settings.module_snapshot import Snapshot
+from grid.api.settings.module_snapshot import ModuleSnapshot
 from grid.api.settings.object_graph import (
     CONSTANT,
     DEFINITION,
@@ -268,7 +268,7 @@ def hash_of_constant(constant: Any) -> int:
 
 
 def constants_in(
-    snapshots: dict[str, Snapshot], targets: Iterable[Target], is_data_only: bool = False
+    snapshots: dict[str, ModuleSnapshot], targets: Iterable[Target], is_data_only: bool = False
 ) -> dict[Target, int]:
     """Return a hash of the value that the import gave each variable, if it can be compared.
 

@@ -31,7 +31,7 @@ from grid.api.settings.change_groups import value_named
 from grid.api.settings.contents import Contents, Kept
 from grid.api.settings.diffs import Values
 from grid.api.settings.module_history import ImportLog
-from grid.api.settings.module_snapshot import Snapshot
+from grid.api.settings.module_snapshot import ModuleSnapshot
 from grid.api.settings.object_graph import GONE, PLAIN, Node
 from grid.api.settings.update_format import Diff, History, Import, Update, View
 from grid.api.settings.watched_values import Target, WatchedValue, label_of, module_of
@@ -49,8 +49,8 @@ class _Edit:
     """One change that can be undone: to the value of a name, or to the contents of an object.
 
     `subject` is that name or object. `access` has the functions `read` and `write` for it: it is a
-    `Snapshot` for a name, and the module `contents` for an object. `target` is the variable to
-    which it belongs.
+    `ModuleSnapshot` for a name, and the module `contents` for an object. `target` is the variable
+    to which it belongs.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class AppliedChanges:
         self,
         updates: list[Update],
         history: History,
-        snapshots: dict[str, Snapshot],
+        snapshots: dict[str, ModuleSnapshot],
         log: ImportLog,
         warn: Callable[[str], None],
         overwritten: Counter[Target],

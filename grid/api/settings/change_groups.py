@@ -11,7 +11,13 @@ from collections.abc import Container, Hashable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from grid.api.settings import contents, hashed_keys
-from grid.api.settings.module_snapshot import NOT_REBOUND, Change, Changes, Snapshot, graphs_of
+from grid.api.settings.module_snapshot import (
+    NOT_REBOUND,
+    Change,
+    Changes,
+    ModuleSnapshot,
+    graphs_of,
+)
 from grid.api.settings.object_graph import DEFINITION, GONE, OPAQUE, PLAIN, original
 from grid.api.settings.watched_values import QUICK_BYTES_MAX, Target, WatchedValue, module_of
 
@@ -53,13 +59,13 @@ class _Partition:
         self._parents[self.find(element)] = self.find(other)
 
 
-def value_at(snapshots: dict[str, Snapshot], target: Target) -> WatchedValue | None:
+def value_at(snapshots: dict[str, ModuleSnapshot], target: Target) -> WatchedValue | None:
     """Return the value that was first found through a variable, if there is one."""
     value = value_named(snapshots, target)
     return value if value is not None and value.target == target else None
 
 
-def value_named(snapshots: dict[str, Snapshot], target: Target) -> WatchedValue | None:
+def value_named(snapshots: dict[str, ModuleSnapshot], target: Target) -> WatchedValue | None:
     """Return the value that the import gave a variable, even if another variable had it first.
 
     Which variable comes first depends on the order of imports, which may differ in a worker.
@@ -73,7 +79,7 @@ def is_in_place(change: Change) -> bool:
     return change.version is not None or change.bound is NOT_REBOUND
 
 
-def small_neighbours(snapshots: dict[str, Snapshot], changes: Changes) -> Iterator[Target]:
+def small_neighbours(snapshots: dict[str, ModuleSnapshot], changes: Changes) -> Iterator[Target]:
     """Yield the small values of each module or class in which one has changed in place.
 
     A worker resets those too. The script may have cleared a table that depends on its change. That
@@ -86,7 +92,7 @@ def small_neighbours(snapshots: dict[str, Snapshot], changes: Changes) -> Iterat
                 yield value.target
 
 
-def plain_values(snapshots: dict[str, Snapshot], modules: list[str]) -> Iterator[Target]:
+def plain_values(snapshots: dict[str, ModuleSnapshot], modules: list[str]) -> Iterator[Target]:
     """Yield the first values of these modules that hold no library's object, within the limits."""
     wanted = set(modules)
     chosen = [each for owner, each in list(snapshots.items()) if module_of(owner) in wanted]
@@ -174,7 +180,7 @@ def lenders_to(change: Change) -> dict[WatchedValue, None]:
 
 
 def divide(
-    snapshots: dict[str, Snapshot],
+    snapshots: dict[str, ModuleSnapshot],
     changes: Changes,
     required: Container[Target],
     excluded: Container[Target],

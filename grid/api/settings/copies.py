@@ -21,7 +21,7 @@ from grid.api.settings import contents, diffs
 from grid.api.settings.addresses import Address
 from grid.api.settings.contents import Kept
 from grid.api.settings.diffs import Edit, Origin, Values, Writer
-from grid.api.settings.module_snapshot import Snapshot
+from grid.api.settings.module_snapshot import ModuleSnapshot
 from grid.api.settings.object_graph import DEFINITION, OPAQUE, Node, checksum_of
 from grid.api.settings.watched_values import Target
 
@@ -31,7 +31,7 @@ class Copy(NamedTuple):
 
     values: Values
     origins: list[Origin]
-    snapshots: dict[str, Snapshot]
+    snapshots: dict[str, ModuleSnapshot]
     unpickler: object = None
     """This holds all new objects, of which a weak container may be the only other holder."""
 
@@ -40,10 +40,10 @@ class Copy(NamedTuple):
         return [target for _, (target, _), _ in self.origins]
 
 
-Loader: TypeAlias = Callable[[bytes, dict[str, Snapshot]], Copy]
+Loader: TypeAlias = Callable[[bytes, dict[str, ModuleSnapshot]], Copy]
 
 
-def load(data: bytes, snapshots: dict[str, Snapshot]) -> Copy:
+def load(data: bytes, snapshots: dict[str, ModuleSnapshot]) -> Copy:
     """Unpickle a copy. This raises whatever unpickling raises."""
     unpickler = pickle.Unpickler(io.BytesIO(data))
     values, _, origins = unpickler.load()

@@ -30,7 +30,7 @@ from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.settings import contents, hashed_keys
 from grid.api.settings.addresses import Address, address_of, is_bulk
 from grid.api.settings.contents import Contents, Kept
-from grid.api.settings.module_snapshot import Snapshot
+from grid.api.settings.module_snapshot import ModuleSnapshot
 from grid.api.settings.object_graph import DEFINITION, GONE, ORIGINALS, PLAIN, ROLES, Node
 from grid.api.settings.watched_values import Target, WatchedValue
 
@@ -82,7 +82,7 @@ class Writer:
     """
 
     def __init__(
-        self, address_of: Callable[[Any], Address | None], snapshots: dict[str, Snapshot]
+        self, address_of: Callable[[Any], Address | None], snapshots: dict[str, ModuleSnapshot]
     ) -> None:
         self.address_of = address_of
         self._snapshots = snapshots

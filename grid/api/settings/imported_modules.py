@@ -20,7 +20,7 @@ from grid.api.settings.module_history import ImportLog
 from grid.api.settings.module_snapshot import (
     MISSING,
     Changes,
-    Snapshot,
+    ModuleSnapshot,
     take_snapshots,
 )
 from grid.api.settings.object_graph import original
@@ -44,9 +44,9 @@ class ImportedModules:
         self._received_by_caller = received_by_caller
         self.importing: list[str] = []
         """The modules whose imports are under way."""
-        self.snapshots: dict[str, Snapshot] = {}
+        self.snapshots: dict[str, ModuleSnapshot] = {}
         """The snapshot taken at each import, by owner: a module's name or "module:Class"."""
-        self.by_module: dict[str, list[Snapshot]] = {}
+        self.by_module: dict[str, list[ModuleSnapshot]] = {}
         self._unrecorded: list[tuple[types.ModuleType, dict[str, Any]]] = []
         """The modules whose package is still being imported, each with its globals at its end."""
         self._fresh: set[str] = set()

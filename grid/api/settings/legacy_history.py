@@ -25,7 +25,7 @@ from grid.api.settings.change_groups import value_at
 from grid.api.settings.copies import Copy, Loader
 from grid.api.settings.diffs import Origin, Values
 from grid.api.settings.module_history import ImportLog
-from grid.api.settings.module_snapshot import Snapshot
+from grid.api.settings.module_snapshot import ModuleSnapshot
 from grid.api.settings.object_graph import IMMUTABLE, PLAIN, ROLES, Node
 from grid.api.settings.sources import SOURCES
 from grid.api.settings.update_format import Diff, History, Import, Update, View
@@ -36,7 +36,7 @@ _Path: TypeAlias = tuple[Any, ...]
 
 
 def dump(
-    updates: list[Update], history: History, snapshots: dict[str, Snapshot], log: ImportLog
+    updates: list[Update], history: History, snapshots: dict[str, ModuleSnapshot], log: ImportLog
 ) -> Entry:
     """Return the entry with which a worker of 0.12.0 updates the variables' own objects in place,
     and imports each module with the numbers and strings of its time.
@@ -77,7 +77,7 @@ def load(state: bytes | None, entry: Entry | None) -> tuple[list[Update], Histor
         numbers,
     )
 
-    def load_copy(data: bytes, snapshots: dict[str, Snapshot]) -> Copy:
+    def load_copy(data: bytes, snapshots: dict[str, ModuleSnapshot]) -> Copy:
         values, sources = pickle.loads(data)
         SOURCES.run(SOURCES.sent or sources)
         return Copy(values, _origins(values, places, snapshots), snapshots)
@@ -108,7 +108,7 @@ def _view(changes: Values) -> View:
 
 
 def _origins(
-    values: Values, places: dict[Any, Any], snapshots: dict[str, Snapshot]
+    values: Values, places: dict[Any, Any], snapshots: dict[str, ModuleSnapshot]
 ) -> list[Origin]:
     origins: dict[int, Origin] = {}
     for (target, path), ((origin_target, origin_path), _) in places.items():

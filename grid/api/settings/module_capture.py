@@ -24,7 +24,7 @@ from grid.api.settings.module_snapshot import (
     Change,
     Changes,
     LazyImport,
-    Snapshot,
+    ModuleSnapshot,
     are_same,
     peek,
 )
@@ -258,7 +258,7 @@ class ModuleCapture:
         ]
 
 
-def _left_behind(imported: dict[str, Snapshot]) -> Values:
+def _left_behind(imported: dict[str, ModuleSnapshot]) -> Values:
     """Return the imported names and the base classes that date from before a module's reload.
 
     Suppose that module `b` has run `from a import f`, and the caller then reloads `a`. The caller's

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from grid.api.settings.module_snapshot import Changes, Snapshot, are_same, graphs_of
+from grid.api.settings.module_snapshot import Changes, ModuleSnapshot, are_same, graphs_of
 from grid.api.settings.object_graph import Node, original
 from grid.api.settings.unsent_changes import UnsentChanges
 from grid.api.settings.watched_values import Target, WatchedValue, module_of
@@ -74,7 +74,7 @@ class ImportLog:
         self.has_changes = False
         """True if any comparison has found a change."""
         self._unsent = unsent
-        self._by_depth: list[dict[str, list[Snapshot]]] = []
+        self._by_depth: list[dict[str, list[ModuleSnapshot]]] = []
         """The snapshots of each module, for each number of dots in the modules' names."""
         self._costs: dict[str, int] = {}
         self._latest = Moment({})
@@ -86,7 +86,7 @@ class ImportLog:
         self._small_bytes_left = SMALL_BYTES_MAX
         self._large_bytes_left = LARGE_BYTES_MAX
 
-    def add(self, module: str, snapshots: list[Snapshot]) -> None:
+    def add(self, module: str, snapshots: list[ModuleSnapshot]) -> None:
         """Record a module whose import or reload has ended."""
         depth = module.count(".")
         self._by_depth += [{} for _ in range(len(self._by_depth), depth + 1)]
@@ -170,7 +170,7 @@ class ImportLog:
             self._latest = moment
         return self._latest
 
-    def _affordable(self, fresh: set[str]) -> Iterator[tuple[str, list[Snapshot]]]:
+    def _affordable(self, fresh: set[str]) -> Iterator[tuple[str, list[ModuleSnapshot]]]:
         """Yield the modules that the allowance covers, each with its snapshots."""
         self._small_bytes_left += BYTES_PER_COMPARISON
         skipped = 0
@@ -191,7 +191,7 @@ class ImportLog:
             except RuntimeError:
                 return
 
-    def _cost(self, module: str, snapshots: list[Snapshot]) -> int:
+    def _cost(self, module: str, snapshots: list[ModuleSnapshot]) -> int:
         return sum(snapshot.cost() for snapshot in snapshots) + self._unsent.cost(module)
 
 

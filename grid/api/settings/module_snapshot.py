@@ -95,7 +95,7 @@ def are_same(changes: Changes, others: Changes) -> bool:
     )
 
 
-class Snapshot:
+class ModuleSnapshot:
     """A snapshot of the attributes of a module or of one of its classes.
 
     An *owner* is a name such as "config" or "config:Model", and its *holder* is the module or class
@@ -247,9 +247,9 @@ class Snapshot:
         return _SNAPSHOT_BYTES + _ATTRIBUTE_BYTES * len(self.values) + small_bytes
 
 
-def take_snapshots(module: types.ModuleType) -> list[Snapshot]:
+def take_snapshots(module: types.ModuleType) -> list[ModuleSnapshot]:
     """Return a snapshot of a module, followed by those of the classes that it defines."""
-    snapshots = [Snapshot(module.__name__, module)]
+    snapshots = [ModuleSnapshot(module.__name__, module)]
     for snapshot in snapshots:
         prefix = "" if snapshot.holder is module else f"{snapshot.holder.__qualname__}."
         for name, kind in snapshot.classes.items():
@@ -257,7 +257,7 @@ def take_snapshots(module: types.ModuleType) -> list[Snapshot]:
             is_named = kind.__qualname__ == prefix + name
             # A class may refer to any other class, but only a nested one belongs to it.
             if is_local and (is_named or not prefix):
-                snapshots.append(Snapshot(f"{snapshot.owner}:{name}", kind))
+                snapshots.append(ModuleSnapshot(f"{snapshot.owner}:{name}", kind))
             # Pickle can't find such a class by its name, but it can be found as an original.
             if not prefix and ((is_local and not is_named) or "<" in kind.__qualname__):
                 snapshot.watch(name, kind)
@@ -267,12 +267,14 @@ def take_snapshots(module: types.ModuleType) -> list[Snapshot]:
             owner = f"{module.__name__}:{kind.__qualname__}"
             if all(each.holder is not kind for each in snapshots):
                 namesakes = sum(each.owner.partition("#")[0] == owner for each in snapshots)
-                snapshots.append(Snapshot(f"{owner}#{namesakes}" if namesakes else owner, kind))
+                snapshots.append(
+                    ModuleSnapshot(f"{owner}#{namesakes}" if namesakes else owner, kind)
+                )
                 MADE_BY_IMPORTS[snapshots[-1].owner] = kind
     return snapshots
 
 
-def _anonymous_classes(snapshot: Snapshot, module: types.ModuleType) -> list[type]:
+def _anonymous_classes(snapshot: ModuleSnapshot, module: types.ModuleType) -> list[type]:
     """Return the user's classes that were first found inside a snapshot's values, and that have no
     name in a module. A function has made them during the import.
     """

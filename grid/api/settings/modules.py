@@ -37,7 +37,7 @@ from grid.api.settings import compiled, contents
 from grid.api.settings.imported_modules import ImportedModules
 from grid.api.settings.module_snapshot import (
     MISSING,
-    Snapshot,
+    ModuleSnapshot,
 )
 from grid.api.settings.object_graph import ORIGINALS
 from grid.api.settings.prototypes import PROTOTYPES
@@ -85,7 +85,7 @@ class Modules:
         """This is made at the first call, since its imports are not light."""
 
     @property
-    def snapshots(self) -> dict[str, Snapshot]:
+    def snapshots(self) -> dict[str, ModuleSnapshot]:
         return self.imported.snapshots
 
     @property

@@ -19,7 +19,7 @@ from grid.api.settings.addresses import Address
 from grid.api.settings.change_groups import by_new_objects, lenders_to
 from grid.api.settings.diffs import Edit, Writer, is_raw
 from grid.api.settings.module_history import ImportLog, LoggedImport, Moment, is_unknown
-from grid.api.settings.module_snapshot import NOT_REBOUND, Change, Changes, Snapshot
+from grid.api.settings.module_snapshot import NOT_REBOUND, Change, Changes, ModuleSnapshot
 from grid.api.settings.object_graph import DEFINITION, GONE, Graph, Node
 from grid.api.settings.update_format import Diff, Import, View
 from grid.api.settings.updates import edit_of, shared_address
@@ -33,7 +33,7 @@ PAST_BYTES_MAX: Final = 1 << 20
 class PastViews:
     """Makes the views of one process. Its `snapshots` and its `log` stay up to date."""
 
-    def __init__(self, snapshots: dict[str, Snapshot], log: ImportLog) -> None:
+    def __init__(self, snapshots: dict[str, ModuleSnapshot], log: ImportLog) -> None:
         self._snapshots = snapshots
         self._log = log
         self._diffs: dict[tuple[int, ...], Diff | None] = {}

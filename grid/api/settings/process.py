@@ -73,7 +73,7 @@ _UNKNOWN = b""
 _OVERRIDDEN = "overridden"
 """The name under which `effects.Overridden` is sent among the settings."""
 
-Snapshot = tuple[Values, Overridden]
+ProcessSnapshot = tuple[Values, Overridden]
 """A process's settings without the effects of its set-ups, as `Effects.without` returns them.
 
 `Overridden` lists, for each set-up, what the process has changed since that set-up ran. In those
@@ -265,7 +265,7 @@ class Process:
             reading.state = self.pack(self._effects.without(reading.values))
         return reading.state
 
-    def pack(self, snapshot: Snapshot) -> bytes | None:
+    def pack(self, snapshot: ProcessSnapshot) -> bytes | None:
         """Return a pickle of a snapshot's differences from the baseline, or None if it has none."""
         values, overridden = snapshot
         differences = {name: value for name, value in values.items() if value != self._base[name]}
@@ -282,7 +282,7 @@ class Process:
         """Return what `capture` would if the setting `name` had this value."""
         return self.pack(self._effects.without(self._refresh().values | {name: value}))
 
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> ProcessSnapshot:
         """Return the current settings. Unlike `capture`, this works before `begin`."""
         return self._effects.without(self.read_all())
 
@@ -475,7 +475,7 @@ class Process:
 
     # ---- changing ----
 
-    def _load(self, data: bytes, base: Values) -> Snapshot:
+    def _load(self, data: bytes, base: Values) -> ProcessSnapshot:
         """Unpickle `data`, a result of `_dump`, and return all its settings.
 
         The operating system's settings are also applied at once.

@@ -32,7 +32,7 @@ from grid.api.errors import tell
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import contents
 from grid.api.settings.advice import use_setup
-from grid.api.settings.module_snapshot import Snapshot
+from grid.api.settings.module_snapshot import ModuleSnapshot
 from grid.api.settings.object_graph import IMMUTABLE, OPAQUE, PLAIN, ROLES, Graph, Node, is_constant
 from grid.api.settings.watched_values import QUICK_BYTES_MAX, Target, module_of
 
@@ -75,7 +75,7 @@ class _Holder:
         }
 
     def share_received(
-        self, snapshot: Snapshot, is_received: Callable[[Target, Any], bool]
+        self, snapshot: ModuleSnapshot, is_received: Callable[[Target, Any], bool]
     ) -> None:
         """Have a snapshot watch each variable that `is_received`, under a name such as "f.rate"."""
         for key in self._mutable:
@@ -149,7 +149,10 @@ class UnsentChanges:
         """The ids of the objects that were examined already."""
 
     def add(
-        self, module: str, snapshots: list[Snapshot], is_received: Callable[[Target, Any], bool]
+        self,
+        module: str,
+        snapshots: list[ModuleSnapshot],
+        is_received: Callable[[Target, Any], bool],
     ) -> None:
         """Watch the variables of a module. `snapshots` are those of the module and its classes.
 

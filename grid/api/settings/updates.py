@@ -41,7 +41,7 @@ from grid.api.settings.module_snapshot import (
     NOT_REBOUND,
     Change,
     Changes,
-    Snapshot,
+    ModuleSnapshot,
     are_same,
     graphs_of,
 )
@@ -90,7 +90,7 @@ class Updates:
     """
 
     def __init__(
-        self, snapshots: dict[str, Snapshot], touched: dict[Target, dict[Node, None]]
+        self, snapshots: dict[str, ModuleSnapshot], touched: dict[Target, dict[Node, None]]
     ) -> None:
         self._snapshots = snapshots
         self._touched = touched

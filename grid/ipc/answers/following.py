@@ -160,7 +160,7 @@ class File(Struct, kw_only=True):
         self.whole = self.whole or self.size
 
 
-class Snapshot(Struct):
+class FolderPage(Struct):
     """An event of "snapshots". Its body is a page with a running job's files on one machine."""
 
     left_out: Count = 0

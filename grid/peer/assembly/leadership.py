@@ -55,13 +55,13 @@ from grid.peer.queue.placement import Placer
 from grid.peer.queue.reserving import Reserving
 from grid.peer.rest.controller import RestController
 from grid.peer.reuse.requests import ReuseRequests
-from grid.peer.reuse.retries import Retries
+from grid.peer.reuse.retries import RetrySpecs
 from grid.peer.steps.waiting import Dependencies
 from grid.peer.takeover.readiness import Readiness
 from grid.peer.takeover.successors import Candidates
 from grid.protocol.job import JobSpec, open_spec
 from grid.protocol.messages import Offer, Reserve
-from grid.replication.replicas import Admission, Environment, ReplicaManager
+from grid.replication.replicas import Environment, ReplicaChecks, ReplicaManager
 from grid.storage.copies import KEPT_SHARE, CopyHolder
 from grid.storage.disk_health import has_room
 from grid.worker.workspace import Services
@@ -140,7 +140,7 @@ class Leadership:
             local.home.path / "jobs.cancelled", self.queries, nursery
         )
         self.reuse: ReuseRequests = ReuseRequests(self.queries, store, net.fetcher, membership)
-        self.retries = Retries(self.reuse)
+        self.retries = RetrySpecs(self.reuse)
         self.job_list = JobList(
             local.rows,
             net.node,
@@ -186,7 +186,7 @@ class Leadership:
         # them.
         self.holdings = Holdings(jobs, local.archive, local.profile, mesh, net.node, net.fetcher)
         self.dependencies = Dependencies(self.queries, self.holdings, self.job_list)
-        self.admission: admission.Admission = admission.Admission(
+        self.admission: admission.JobAdmission = admission.JobAdmission(
             self.dependencies, self.led.kept, self.rest_controller.scripts, self.job_queue
         )
         self.adoption = Adoption(self.hosted, self.holdings, net.access)
@@ -259,7 +259,7 @@ class Leadership:
                 wall=machine.wall_s,
                 at=machine.at,
             ),
-            admission=Admission(
+            admission=ReplicaChecks(
                 check=lambda signed: open_spec(signed, self._check, local.membership.grid),
                 has_left=net.node.has_left,
                 runs=self._may_replicate,

@@ -114,7 +114,7 @@ class Work:
             net.outgoing,
             net.supervisor,
             local.rng,
-            jobs.leads,
+            jobs.has_run,
         )
         # A peer that was killed may have left the working folders of its jobs behind.
         trees.remove(home.workspaces)

@@ -56,7 +56,7 @@ from grid.protocol import answers, codec, features, limits, listing
 from grid.protocol.answers import FinishedFiles, Poll, TaskLog
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import CANCELLED, FINAL, RUNNING, JobId, JobSpec, Outcome, grace_of
-from grid.protocol.lifecycle import WAITING
+from grid.protocol.lifecycle import ASLEEP, WAITING
 from grid.protocol.messages import Announcement, Answer, Ask, Question
 from grid.protocol.transcript import digest as digest_of
 from grid.scheduler.job_life import JobLife
@@ -186,7 +186,7 @@ class JobAnswers:
         hosted = self.jobs.hosted_job(job)
         if (
             hosted
-            and hosted.dormant
+            and hosted.life.role in ASLEEP
             and (self.may_be_behind(hosted) or method not in DORMANT_METHODS)
         ):
             await self.wake(job)
@@ -402,7 +402,7 @@ class JobAnswers:
             case "show":
                 return self._show(hosted.job), b""
             # A dormant job has no leader on purpose, so the reason is its place in the queue.
-            case "explain" if hosted.dormant is not None and not self.why_leaderless(hosted.job):
+            case "explain" if hosted.life.role in ASLEEP and not self.why_leaderless(hosted.job):
                 for_progress = bool(params.get("for_progress"))
                 return Explanation(await self._why_queued(hosted, for_progress)), b""
             case "explain":

@@ -53,7 +53,11 @@ class Leading:
 
     async def begun(self, hosted: HostedJob, replica: Replica) -> None:
         """If this peer leads a job, wait until its run is registered."""
-        while replica.leads() and not self.jobs.leads(hosted.job) and hosted.life.outcome is None:
+        while (
+            replica.has_lease()
+            and not self.jobs.has_run(hosted.job)
+            and hosted.life.outcome is None
+        ):
             # Nothing wakes this loop if another peer becomes the leader, so it checks periodically.
             with trio.move_on_after(limits.HEARTBEAT_S):
                 await self._run_changed.park()
@@ -71,7 +75,7 @@ class Leading:
         if hosted is None:
             return
         async with self._run_locks.setdefault(replica.job, trio.Lock()):
-            if replica.leads() and replica.term == term:
+            if replica.has_lease() and replica.term == term:
                 if replica.job_state.outcome is None:
                     with contained(f"leading job {short_id(replica.job)}") as faults:
                         await self._lead_now(hosted, replica, term)
@@ -102,7 +106,7 @@ class Leading:
         run = self.led.new_run(replica, term, hosted.life)
         self.jobs.add_run(run)
         # If the leadership was lost during step 1, `stepped_down` found no run to abandon.
-        if not replica.leads() or replica.term != term:
+        if not replica.has_lease() or replica.term != term:
             run.abandon()
         run.announce()
         self._run_changed.unpark_all()

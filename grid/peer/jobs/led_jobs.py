@@ -206,7 +206,7 @@ class LedJobs:
         """Return the object through which the run hands out tasks to other peers."""
         assert run.scheduler is not None
         members = self.verification.members(run.spec)
-        may_lead = run.replica.leads if run.replica is not None else (lambda: True)
+        may_lead = run.replica.has_lease if run.replica is not None else (lambda: True)
         policy = HelperPolicy(
             may_lead=may_lead,
             is_barred=members.is_barred,

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.identity import peer_from_hex
-from grid.ipc.answers.following import Snapshot
+from grid.ipc.answers.following import FolderPage
 from grid.ipc.control_client import ControlError
 from grid.peer.asking import for_each
 from grid.protocol import listing
@@ -43,20 +43,20 @@ class Snapshots:
     services: Services
     _lock: trio.Lock = field(default_factory=trio.Lock, init=False)
 
-    async def answer(self, job: JobId) -> tuple[Snapshot, bytes]:
+    async def answer(self, job: JobId) -> tuple[FolderPage, bytes]:
         """Return a snapshot and the page that lists its files. Raises ControlError."""
         async with self._lock:
             workspace = self.services.open.get(job)
             run = self.jobs.running(job)
             if workspace is None:
-                return Snapshot(), listing.pack_page([])
+                return FolderPage(), listing.pack_page([])
             root = run.execution.script_root() if run is not None else None
             try:
                 files, left_out = await snapshots.take(workspace, root, self.services.store)
             except (OSError, ValueError, StoreFull, trees.TooDeepError) as error:
                 raise ControlError("output", in_one_line(error)) from None
         helpers = run.scheduler.claims.peers() if run and run.scheduler else ()
-        return Snapshot(left_out, [peer.hex() for peer in helpers]), listing.pack_page(files)
+        return FolderPage(left_out, [peer.hex() for peer in helpers]), listing.pack_page(files)
 
 
 async def send_all(call: Call, queries: JobQueries, job: JobId) -> None:

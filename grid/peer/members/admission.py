@@ -71,7 +71,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass
-class Admission:
+class MemberAdmission:
     """This peer's invites, and its handler for machines that join."""
 
     membership: Membership

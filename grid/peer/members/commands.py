@@ -32,7 +32,7 @@ from grid.peer.members import recovery
 
 if TYPE_CHECKING:
     from dht.node import Node
-    from grid.peer.members.admission import Admission
+    from grid.peer.members.admission import MemberAdmission
     from grid.peer.members.directory import Directory
     from grid.peer.members.sync import RosterSync
     from grid.peer.policy.trust import TrustList
@@ -46,7 +46,7 @@ class MemberCommands:
     membership: Membership
     node: Node
     sync: RosterSync
-    admission: Admission
+    admission: MemberAdmission
     directory: Directory
     trust: TrustList
 

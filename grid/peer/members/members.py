@@ -39,7 +39,7 @@ from dht.supervision import Supervisor
 from grid.ipc.control_client import ControlError
 from grid.peer.asking import for_each
 from grid.peer.home import ConfigError, Home
-from grid.peer.members.admission import Admission
+from grid.peer.members.admission import MemberAdmission
 from grid.peer.members.commands import MemberCommands
 from grid.peer.members.directory import Directory
 from grid.peer.members.invite_addresses import for_invite
@@ -110,7 +110,7 @@ class Members:
         )
         # The peers whose disagreement about the members has been reported to the user.
         self._disagreeing: set[PeerId] = set()
-        self.admission = Admission(
+        self.admission = MemberAdmission(
             membership,
             self.node,
             sync,

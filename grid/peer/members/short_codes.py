@@ -33,7 +33,7 @@ from grid.transport.join.failures import PRIVATE_NETWORKS
 
 if TYPE_CHECKING:
     from grid.peer.control import Call
-    from grid.peer.members.admission import Admission
+    from grid.peer.members.admission import MemberAdmission
     from grid.peer.members.profile import Profile
     from grid.transport.codes.offers import Offers, OpenCode
 
@@ -66,7 +66,7 @@ class ShortCodes:
     """The handler of the method "invite_short"."""
 
     offers: Offers
-    admission: Admission
+    admission: MemberAdmission
     profile: Profile
 
     async def invite_short(self, call: Call) -> Joined:

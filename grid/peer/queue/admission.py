@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Admission:
+class JobAdmission:
     """Admits the jobs that this peer leads."""
 
     dependencies: Dependencies

@@ -32,7 +32,7 @@ from dht.core.identity import PeerId
 from grid.peer.jobs.queries import recently_live
 from grid.protocol import features
 from grid.protocol.job import JobId
-from grid.protocol.lifecycle import WAITING, Role
+from grid.protocol.lifecycle import ASLEEP, WAITING, Role
 
 if TYPE_CHECKING:
     from grid.peer.hosted_job import HostedJob
@@ -71,7 +71,7 @@ class Dormancy:
         That is its last known leader if that is reachable, or else the reachable member with the
         lowest id. Members that see the same peers thus agree without an election.
         """
-        if (group := held.replica or held.dormant) is None:
+        if (group := held.replica or held.closed_replica) is None:
             return None
         me = self.hosted.jobs.me
         present = [peer for peer in group.members if peer == me or peer in self._connected_s]
@@ -84,13 +84,13 @@ class Dormancy:
         queue the job is, a connection to any member of the group counts. On other members, only the
         connection to that peer counts.
         """
-        if held.dormant is None:
+        if held.closed_replica is None:
             return False
         queue_peer = self.queued_on(held)
         # A member that was disconnected may have missed a waking of the rest of the group.
         return any(
             self._connected_s.get(peer, -math.inf) > held.life.role_since_s
-            for peer in held.dormant.members
+            for peer in held.closed_replica.members
             if queue_peer in (peer, self.hosted.jobs.me)
         )
 
@@ -105,7 +105,8 @@ class Dormancy:
             return True
         for job in (JobId(dependency.job) for dependency in held.waits_for):
             is_seen = jobs.hosts(job) or recently_live(jobs.announced(job))
-            is_due = held.dormant and trio.current_time() > held.life.role_since_s + UNSEEN_S
+            is_late = trio.current_time() > held.life.role_since_s + UNSEEN_S
+            is_due = is_late and held.life.role in ASLEEP
             if jobs.has_ended(job) or (is_due and not is_seen):
                 return True
         return not held.waits_for

@@ -51,7 +51,7 @@ from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.successors import PAUSE_S_MIN, WIDEN_S
 from grid.protocol import codec, limits, queueing, remarks
 from grid.protocol.job import JobId, first_leader
-from grid.protocol.lifecycle import BEGUN, WAITING, Phase, Role
+from grid.protocol.lifecycle import ASLEEP, BEGUN, WAITING, Phase, Role
 from grid.protocol.queueing import QueueNote
 from grid.replication.state.events import Noted
 from grid.scheduler.obstacles import in_words
@@ -244,7 +244,7 @@ class JobQueue:
         # The sweep then begins again, so that those jobs enter the queue in their proper order.
         if not self._unswept or self._sweep_began_s <= self._offers.resized_s:
             self._sweep_began_s = trio.current_time()
-            dormant = [held for held in self._jobs.hosted_jobs() if held.dormant is not None]
+            dormant = [held for held in self._jobs.hosted_jobs() if held.life.role in ASLEEP]
             dormant.sort(key=lambda held: queueing.rank_of(held.spec), reverse=True)
             self._unswept = [held.job for held in dormant]
         return [self._unswept.pop() for _ in range(min(SWEPT_MAX, len(self._unswept)))]
@@ -259,11 +259,11 @@ class JobQueue:
         """
         is_mine = self._is_responsible(held)
         has_dependencies = held.life.phase is Phase.AWAITING_DEPENDENCIES
-        if held.dormant is not None and held.life.role is Role.DORMANT:
+        if held.life.role is Role.DORMANT and (closed := held.closed_replica):
             if is_mine and has_dependencies and self._dormancy.has_news_of_dependencies(held):
                 self._dormancy.check(held, is_urgent=True)
             elif self._dormancy.may_be_behind(held) or (
-                is_mine and self._replicas.needs_repair(held.spec, held.dormant.members)
+                is_mine and self._replicas.needs_repair(held.spec, closed.members)
             ):
                 self._dormancy.check(held, is_urgent=False)
         if is_mine and not has_dependencies and held.job not in self.starts.under_way:
@@ -475,7 +475,7 @@ class JobQueue:
             # We can't write to the job's log, so only this peer's own view gets the new phase.
             held.queued(phase)
             # Without a time limit, the note can wait until the job wakes for another reason.
-            if held.dormant is not None and timeout_s and (is_overdue or is_stale):
+            if held.life.role in ASLEEP and timeout_s and (is_overdue or is_stale):
                 self._dormancy.check(held, is_urgent=True)
             return
         run = waiter.run

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 
 @dataclass
-class Retries:
+class RetrySpecs:
     """Builds the specs of the jobs that repeat ended ones."""
 
     reuse: ReuseRequests

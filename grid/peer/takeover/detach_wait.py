@@ -61,7 +61,7 @@ async def until_durable(jobs: JobRegistry, job: JobId, report_missing: Report) -
 
     async def until_deposed() -> None:
         # `copies` belongs to this leadership, and hears of no further copies once that has ended.
-        while replica.leads():
+        while replica.has_lease():
             await replica.progress.park()
         nursery.cancel_scope.cancel()
 

@@ -70,7 +70,7 @@ has started runs again on the next leader, and repeats its side effects.
 
 
 class Admitter(Protocol):
-    """The part of `grid.peer.queue.admission.Admission` that a run uses."""
+    """The part of `grid.peer.queue.admission.JobAdmission` that a run uses."""
 
     async def await_turn(self, run: ReplicatedRun) -> None:
         """Wait for the job's dependencies and its queue. The job may be passed on meanwhile."""

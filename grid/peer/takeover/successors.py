@@ -134,7 +134,7 @@ class Search:
             outsiders = []
         outsiders.sort(key=self._outsider_order)
         await for_each(self._ask, [*voters, *outsiders[:OUTSIDERS_MAX]])
-        if self._replica.leads() and (ready := self._ready()) and not self.ready_voters:
+        if self._replica.has_lease() and (ready := self._ready()) and not self.ready_voters:
             # The replica adds `recruit` to its group. The ready peers take turns, `RECRUIT_S` each.
             self._replica.recruit = ready[int(self._age_s / RECRUIT_S) % len(ready)]
 

@@ -43,7 +43,7 @@ from grid.peer.control import job_in
 from grid.protocol import codec, features
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL, JobId
-from grid.protocol.lifecycle import WAITING
+from grid.protocol.lifecycle import ASLEEP, WAITING
 from grid.protocol.messages import TracePart, TraceWanted
 from grid.protocol.reports.trace import PACKED_BYTES_MAX, TRACE_BYTES_MAX, StoredTrace, Trace
 from grid.storage.disk import write_file
@@ -150,7 +150,9 @@ class Traces:
         while True:
             await next_tick(PULL_S)
             led_jobs = [run.job for run in self._jobs.runs()]
-            awake_jobs = [each.job for each in self._jobs.hosted_jobs() if each.dormant is None]
+            awake_jobs = [
+                each.job for each in self._jobs.hosted_jobs() if each.life.role not in ASLEEP
+            ]
             for job in filter(
                 self._is_active, dict.fromkeys((*led_jobs, *awake_jobs, *self._ending))
             ):
@@ -333,7 +335,7 @@ class Traces:
         # Without `of_all`, the asker wants only this machine's lane, so start from an empty trace.
         trace = self._load(job).trace if wanted.of_all else Trace()
         # A leader packs its lane once for each of its own pulls, and not once for each replica.
-        if not self._jobs.leads(job) or not wanted.of_all:
+        if not self._jobs.has_run(job) or not wanted.of_all:
             self._add_own_lane(job, trace)
         lanes = trace.newer_than(dict(wanted.known))
         room_bytes = PACKED_BYTES_MAX

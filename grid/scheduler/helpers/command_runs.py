@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from grid.ipc import wire
     from grid.ipc.ranges import RangeSet, TaskRange
     from grid.scheduler.helpers.machines import MachineFacts
-    from grid.scheduler.helpers.retries import Retries
+    from grid.scheduler.helpers.retries import MachinePreferences
     from grid.scheduler.scheduler import Scheduler
     from grid.scheduler.tasks.reruns import Run
     from grid.storage.stored_blobs import Task
@@ -82,7 +82,9 @@ class _Noted(codec.Struct, frozen=True):
 class CommandRuns:
     """The runs of one batch job's commands, as its leader knows them."""
 
-    def __init__(self, scheduler: Scheduler, facts: MachineFacts, retries: Retries) -> None:
+    def __init__(
+        self, scheduler: Scheduler, facts: MachineFacts, retries: MachinePreferences
+    ) -> None:
         self._scheduler = scheduler
         self._facts = facts
         self._retries = retries

@@ -99,7 +99,7 @@ from grid.scheduler.helpers.placement import Placement
 from grid.scheduler.helpers.reclaim import Reclaimer, Request
 from grid.scheduler.helpers.referrals import Referrals
 from grid.scheduler.helpers.remote_calls import RemoteCalls
-from grid.scheduler.helpers.retries import Retries
+from grid.scheduler.helpers.retries import MachinePreferences
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.tasks.dispatcher import HelperHooks, NeedHandler, allow_feature
 from grid.scheduler.tasks.reruns import NOTED_MAX, Run
@@ -241,7 +241,7 @@ class Helpers:
             self._record_task_time,
         )
         self._calls = RemoteCalls(scheduler, data, outgoing, epoch)
-        self.retries = Retries(
+        self.retries = MachinePreferences(
             scheduler,
             policy.machines,
             self._placement.asked,

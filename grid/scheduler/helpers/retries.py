@@ -108,7 +108,7 @@ class _Preference:
         return self.places is not None and (not self.places or peer in self.places)
 
 
-class Retries:
+class MachinePreferences:
     """The preferences and bans of one job.
 
     `asked` has the helpers' latest requests for tasks, and `unable` has the helpers that can't run

@@ -5,7 +5,7 @@ import sys
 import time
 
 from cli.top import app, overview, page
-from cli.ui.readers import Snapshot
+from cli.ui.readers import GridView
 from grid.ipc.answers.jobs import Held, JobRow
 from grid.ipc.answers.machines import Machine, SlotUse
 from grid.ipc.answers.status import Status
@@ -45,7 +45,7 @@ def snapshot(machines, jobs, failures):
         for peer in peers
     }
     loads[peers[1].id] = MachineLoad(0.75, 1 << 32, 1 << 33, 0, 0)
-    return Snapshot(Status("grid", peers[0].id, peers, rows), loads, paused=False)
+    return GridView(Status("grid", peers[0].id, peers, rows), loads, paused=False)
 
 
 if __name__ == "__main__":

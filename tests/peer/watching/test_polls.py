@@ -74,7 +74,7 @@ def test_lists_explain_a_sleeping_queue_and_pulses_take_turns(monkeypatch):
         await world.submit()
         await trio.sleep(40)
         ids = [world.by_number[number].id for number in range(14)]
-        term = world.held(hosts[0], 12).dormant.term
+        term = world.held(hosts[0], 12).closed_replica.term
         for host in hosts:
             for listed in (await host.ask("jobs", {}), (await host.ask("status", {}))["jobs"]):
                 rows = sorted(listed, key=lambda row: ids.index(row["id"]))
@@ -88,7 +88,7 @@ def test_lists_explain_a_sleeping_queue_and_pulses_take_turns(monkeypatch):
                 held = pulse["jobs"][0].pop("held", None)
                 assert held == (None if turn else {"slots": 1, "gpus": 0, "memory_bytes": 0})
                 assert pulse["jobs"] == [rows[turn]]
-        assert world.held(hosts[0], 12).dormant.term == term
+        assert world.held(hosts[0], 12).closed_replica.term == term
 
     jobs = [SCRIPT, *[COMMAND] * 12, replace(COMMAND, gpus=1)]
     tell(plot, [Size(0), Size(1), Size(0), Size(0)], jobs, drains=False)

@@ -100,12 +100,12 @@ async def test_snapshot_never_replaces_the_last_committed_entry(peers, autojump_
 def test_leadership_ends_at_the_moment_when_the_lease_ends(now_s, leads):
     raft = Mock(role=Role.LEADER, term=1, quorum_until_s=lambda: 10.0)
     member = Mock(raft=raft, _leading_term=1, _clock=lambda: now_s)
-    assert Replica.leads(member) == RaftLoop.hears_leader(member) == leads
+    assert Replica.has_lease(member) == RaftLoop.hears_leader(member) == leads
 
 
 @pytest.mark.parametrize(("others", "takes_over"), [((), True), ((B.peer,), False)])
 async def test_own_endorsement_suffices_only_for_a_sole_voter(others, takes_over):
-    replica = Mock(job=bytes(32), voters=(LEADER.id, *others), leads=lambda: False)
+    replica = Mock(job=bytes(32), voters=(LEADER.id, *others), has_lease=lambda: False)
     replica.branch.name = b""
     await collect_endorsements(LEADER, Mock(), replica, 2)
     assert replica.take_over.called == takes_over

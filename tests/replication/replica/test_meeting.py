@@ -47,7 +47,7 @@ class Gossip:
         while True:
             for host in self.world.hosts:
                 replica = host.replica(self.job)
-                if replica is not None and replica.leads():
+                if replica is not None and replica.has_lease():
                     key = replica.branch.name, replica.term
                     self.version[key] = self.version.get(key, 0) + 1
                     news = replica.standing_branch, replica.term, self.version[key], False
@@ -90,7 +90,7 @@ async def upheaval(folder: Path, seed: int) -> None:
                     world.cut.clear()
                 for host in world.hosts:
                     replica = host.replica(job)
-                    if replica is not None and replica.leads():
+                    if replica is not None and replica.has_lease():
                         with contextlib.suppress(NotLeadingError):
                             replica.propose([output(replica.job_state.output_length[1], b"x")])
                 await trio.sleep(rng.uniform(0.1, 12))
@@ -258,7 +258,7 @@ async def test_confirmed_branch_outlives_a_rival_after_its_last_replica_has_rest
         world.cut.clear()
         world.isolate(1)
         await _confirmed_lengths(world, job, 2, 3)
-        (replica,) = [each for n in (2, 3) if (each := world[n].replica(job)).leads()]
+        (replica,) = [each for n in (2, 3) if (each := world[n].replica(job)).has_lease()]
         await world.say(replica, 1, b"shown")
         await world.kill(2, 3)
         world[3].news.clear()
@@ -324,7 +324,9 @@ async def test_leader_that_has_proposed_a_confirmation_does_not_change_sides(
     async with peers(5) as world, trio.open_nursery() as nursery:
         job, gossip = await _rivals_without_host_5(world, nursery, alone_after_s=600.0)
         await trio.sleep(1)
-        leader, follower = sorted((2, 3), key=lambda number: not world[number].replica(job).leads())
+        leader, follower = sorted(
+            (2, 3), key=lambda number: not world[number].replica(job).has_lease()
+        )
         replica = world[leader].replica(job)
 
         def has_proposed() -> bool:

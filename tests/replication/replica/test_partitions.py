@@ -33,7 +33,7 @@ async def test_a_leader_cut_off_one_way_is_fenced_and_another_leads(
                     world.cut.add((other.number, host.number))
         lost = replica.propose([output(1, b"never")])
         after, new = await world.led(job, but=host)
-        assert not replica.leads()
+        assert not replica.has_lease()
         with pytest.raises(NotLeadingError):
             await replica.committed(lost)
         with pytest.raises(NotLeadingError):
@@ -52,7 +52,7 @@ async def test_a_leader_that_slept_does_nothing_before_it_steps_down(
         host, replica = await world.led(job)
         await world.say(replica, 0, b"a")
         host.clock_offset_s += 60
-        assert not replica.leads()
+        assert not replica.has_lease()
         with pytest.raises(NotLeadingError):
             replica.propose([output(1, b"never")])
         sent: list[tuple[Host, Message]] = []
@@ -79,7 +79,7 @@ async def test_a_leader_whose_disk_hangs_is_replaced_and_follows_when_it_goes_on
         after, new = await world.led(job, HUNG_ROUND_S + 3, but=host)
         assert host.said[-1] == ("stepped down", "a majority of the voters did not answer in time")
         await trio.sleep(60)
-        assert not replica.leads()
+        assert not replica.has_lease()
         await world.say(new, new.job_state.output_length[1], b"b")
         host.disk.gate.set()
         host.disk.gate = None

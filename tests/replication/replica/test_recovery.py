@@ -163,7 +163,8 @@ async def test_both_halves_of_a_partition_branch_and_the_lower_name_wins(
         world.isolate(1)
         await world.until(
             lambda: all(
-                host.replica(job).branch.name and host.replica(job).leads() for host in world.hosts
+                host.replica(job).branch.name and host.replica(job).has_lease()
+                for host in world.hosts
             ),
             30,
         )  # type: ignore[union-attr]
@@ -193,7 +194,7 @@ async def test_a_parent_with_a_majority_beats_the_branch_of_its_minority(
         minority = others[:2]
         world.isolate(*(each.number for each in minority))
         await world.until(lambda: all(each.replica(job).branch.name for each in minority), 30)  # type: ignore[union-attr]
-        assert replica.leads()
+        assert replica.has_lease()
         assert set(replica.voters) == {host.id, others[2].id, others[3].id}
         await world.say(replica, 0, b"a")
         world.cut.clear()
@@ -223,7 +224,7 @@ async def test_news_of_a_branch_does_not_end_a_parent_that_is_led(
         host.news[job] = (branch, 1, 1, False), world[2].id, trio.current_time()
         host.replicas.heard(job, host.news[job][0])
         await trio.sleep(1)
-        assert replica.leads()
+        assert replica.has_lease()
 
 
 async def test_a_machine_that_slept_waits_anew_before_it_asks(
@@ -272,7 +273,7 @@ async def test_stale_news_of_a_dead_parent_does_not_end_the_last_copy(
         world[2].news[job] = (replica.branch, 7, 100, False), world[1].id, trio.current_time()
         world[2].replicas.heard(job, world[2].news[job][0])
         await trio.sleep(5)
-        assert branch.leads()
+        assert branch.has_lease()
 
 
 @pytest.mark.slow

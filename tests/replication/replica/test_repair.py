@@ -39,7 +39,7 @@ async def test_four_of_four_tolerate_the_next_loss_and_the_next(
         await world.until(lambda: len(replica.voters) == 3, 10)
         await world.kill(3)
         await world.say(replica, 0, b"a")
-        assert replica.leads()
+        assert replica.has_lease()
         assert not replica.branch.name
 
 

@@ -140,11 +140,11 @@ async def test_lease_ends_before_followers_that_promise_no_grace_may_vote(
         world.send = without_grace
         await trio.sleep(1)
         await stall(world, host, 1.25)
-        assert replica.leads()
+        assert replica.has_lease()
         assert replica.raft.grace_s > ELECTION_S
         world.isolate(host.number)
         await trio.sleep(ELECTION_S)
-        assert not replica.leads()
+        assert not replica.has_lease()
         # The followers wait for longer, but not once the former leader has asked for their votes.
         world.cut.clear()
         await world.led(job, 2 * ELECTION_S)
@@ -162,7 +162,7 @@ async def test_job_outlasts_a_takeover_that_silences_every_leader(
             term = replica.term
             await trio.sleep(0.5)
             await stall(world, host, 35)
-            if replica.leads() and replica.term == term:
+            if replica.has_lease() and replica.term == term:
                 break
             host, replica = await world.led(job)
         else:

@@ -32,7 +32,7 @@ from grid.protocol.messages import Dismissed, Mail, Message, decode, encode
 from grid.replication import placement
 from grid.replication.dormant import Dormant
 from grid.replication.replica import Replica
-from grid.replication.replicas import Admission, Environment, ReplicaManager
+from grid.replication.replicas import Environment, ReplicaChecks, ReplicaManager
 from grid.replication.state.events import Ended, JobEvent, Output
 from grid.transport.errors import PeerUnreachable, RemoteError
 from grid.transport.hello import Hello
@@ -104,11 +104,11 @@ class Host:
         assert replica.applied_index > 0
 
     def took_over(self, replica: Replica, term: int) -> None:
-        assert replica.leads()
+        assert replica.has_lease()
         self.said.append(("took over", replica.branch.name, term))
 
     def stepped_down(self, replica: Replica, why: str) -> None:
-        assert not replica.leads()
+        assert not replica.has_lease()
         self.said.append(("stepped down", why))
 
     def changed(self, replica: Replica) -> None:
@@ -248,7 +248,7 @@ class World:
             clock=host.clock,
             at=host.at,
         )
-        admission = Admission(
+        admission = ReplicaChecks(
             check=lambda signed: open_spec(
                 signed, lambda chain: self.membership.check(chain, NOW_S), ROOT.public
             ),
@@ -285,7 +285,7 @@ class World:
         host = self[number]
         assert host.replicas is not None
         host.replicas.hand_over()
-        await self.until(lambda: not any(replica.leads() for replica in host.replicas.all()))  # type: ignore[union-attr]
+        await self.until(lambda: not any(replica.has_lease() for replica in host.replicas.all()))  # type: ignore[union-attr]
         self.left.add(host.id)
         await self.kill(number)
 
@@ -365,7 +365,7 @@ class World:
         leading = [
             host
             for host in self.hosts
-            if (replica := host.replica(job)) is not None and replica.leads()
+            if (replica := host.replica(job)) is not None and replica.has_lease()
         ]
         return leading[0] if len(leading) == 1 else None
 

@@ -21,7 +21,7 @@ class Story(queue_world.QueueWorld):
 
     def sleeps(self, host, number):
         held = self.held(host, number)
-        return held is not None and held.dormant is not None
+        return held is not None and held.closed_replica is not None
 
     async def ask(self, host, method, number):
         return await host.ask(method, {"job": self.by_number[number].id})

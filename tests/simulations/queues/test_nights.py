@@ -32,7 +32,7 @@ def test_record_that_names_the_jobs_code_is_refused(monkeypatch):
             await self.session.ask(lambda at: wire.ResumeTask(at, stage, index))
             code = desk.peer.jobs.hosted_job(JobId(bytes.fromhex(self.setup.job))).spec.code
             for blobs in ({code.id: code.size}, {b"short": 1}, {}):
-                snapshot = progress.Snapshot([], blobs, 1, 1, 1, True, "desk", 0.0, 1.0)  # noqa: FBT003
+                snapshot = progress.ProgramSnapshot([], blobs, 1, 1, 1, True, "desk", 0.0, 1.0)  # noqa: FBT003
                 data = progress.encode(progress.Progress(b"salt", newest=snapshot))
                 try:
                     await nights._Worker._send(self, data, is_piece=False)

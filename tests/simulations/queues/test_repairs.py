@@ -26,7 +26,9 @@ async def sleeps_on(world, *hosts, job=0):
     members = {host.identity.id for host in hosts}
 
     def is_settled(host):
-        return world.sleeps(host, job) and {*world.held(host, job).dormant.members} == members
+        return (
+            world.sleeps(host, job) and {*world.held(host, job).closed_replica.members} == members
+        )
 
     await world.reach(lambda: all(map(is_settled, hosts)), 30)
 

@@ -8,7 +8,7 @@ from grid.protocol import restarts
 from grid.protocol.attempts import Cause
 from grid.scheduler.helpers import command_runs
 from grid.scheduler.helpers.machines import MachineFacts
-from grid.scheduler.helpers.retries import Retries
+from grid.scheduler.helpers.retries import MachinePreferences
 from simulations.doubles import children
 from simulations.doubles.session import TaskFailedError
 from simulations.doubles.sources import here
@@ -46,9 +46,11 @@ async def finish(world, state="finished", job=0):
 @pytest.mark.parametrize("is_command", [True, False], ids=["commands", "calls"])
 @pytest.mark.parametrize("machines", [(OLD, NEW), (NEW, OLD), (LAPTOP, OLD, NEW)])
 def test_machine_where_everything_dies_of_sigill_is_banned(monkeypatch, machines, is_command):
-    banned, ban = [], Retries._ban
+    banned, ban = [], MachinePreferences._ban
     monkeypatch.setattr(
-        Retries, "_ban", lambda *args: banned.append((args[1], trio.current_time())) or ban(*args)
+        MachinePreferences,
+        "_ban",
+        lambda *args: banned.append((args[1], trio.current_time())) or ban(*args),
     )
 
     async def plot(world, *hosts):
@@ -115,7 +117,7 @@ def test_trial_waits_for_a_member_that_is_off():
 
 
 def test_check_finds_a_job_that_the_old_machine_has_eaten(monkeypatch):
-    monkeypatch.setattr(Retries, "_moves", lambda *_: False)
+    monkeypatch.setattr(MachinePreferences, "_moves", lambda *_: False)
 
     async def plot(world, *hosts):
         await world.submit()

@@ -57,9 +57,9 @@ def test_jobs_sleep_until_their_dependencies_end_even_without_their_submitter():
     async def plot(world, laptop, server, spare):
         await world.submit()
         await world.reach(lambda: world.sleeps(server, 1) and world.sleeps(server, 2))
-        terms = [world.held(server, job).dormant.term for job in (1, 2)]
+        terms = [world.held(server, job).closed_replica.term for job in (1, 2)]
         await trio.sleep(40)
-        assert [world.held(server, job).dormant.term for job in (1, 2)] == terms
+        assert [world.held(server, job).closed_replica.term for job in (1, 2)] == terms
         await laptop.kill()
 
     jobs = [SCRIPT, replace(COMMAND, after=(0,)), replace(SCRIPT, after=(1,))]

@@ -30,7 +30,7 @@ from grid.api.commands.resumable import listing
 from grid.api.commands.resumable.listing import TICK_S, Detail, Entry, Item
 from grid.api.commands.resumable.pieces import Pieces
 from grid.api.folders import changes
-from grid.ipc.progress import Snapshot, blobs_of
+from grid.ipc.progress import ProgramSnapshot, blobs_of
 from grid.platform import holding
 
 FREE_ROUNDS: Final = 10
@@ -201,13 +201,13 @@ class ProgramFolder:
 
     def snapshot(
         self,
-        last: Snapshot | None,
+        last: ProgramSnapshot | None,
         machine: str,
         worked_s: float,
         is_quiet: bool,
         *,
         may_be_closed: bool = False,
-    ) -> Snapshot | None:
+    ) -> ProgramSnapshot | None:
         """Return the snapshot that `copy` has made, or None if it adds nothing to the `last` one.
 
         `may_be_closed` says that the program may have completed the `open_files` before it ended.
@@ -238,7 +238,7 @@ class ProgramFolder:
         )
         generation = last.generation if last else 0
         pieces = [piece for entry in entries.values() for piece in entry.pieces]
-        return Snapshot(
+        return ProgramSnapshot(
             entry_pieces,
             blobs_of(entry_pieces + detail_pieces + pieces),
             sum(not stat.S_ISDIR(entry.mode) for entry in entries.values()),
@@ -254,7 +254,7 @@ class ProgramFolder:
         )
 
     def _intact_key(self, contents: _Contents) -> float | None:
-        """Return the `Snapshot.intact_key` of a snapshot with these contents."""
+        """Return the `ProgramSnapshot.intact_key` of a snapshot with these contents."""
         intact = self._intact
         rewritten = [
             name
@@ -268,7 +268,7 @@ class ProgramFolder:
             return intact.worked_s
         return None
 
-    def restore(self, snapshot: Snapshot, *, keeps_edits: bool = False) -> list[str]:
+    def restore(self, snapshot: ProgramSnapshot, *, keeps_edits: bool = False) -> list[str]:
         """Apply a snapshot's changes to the submitted files.
 
         With `keeps_edits`, the snapshot is an earlier job's. A file that the user has edited since

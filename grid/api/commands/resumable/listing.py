@@ -19,7 +19,7 @@ import msgspec
 from grid import msgpack
 from grid.api.commands.resumable.pieces import Pieces
 from grid.api.folders import changes
-from grid.ipc.progress import Piece, Snapshot
+from grid.ipc.progress import Piece, ProgramSnapshot
 
 TICK_S: Final = 0.011
 """Two changes within one tick of the kernel's clock may get the same time."""
@@ -103,7 +103,7 @@ def store(items: list[Item], pieces: Pieces) -> tuple[list[Piece], list[Piece]]:
     return listing, details
 
 
-def read(snapshot: Snapshot, pieces: Pieces) -> list[Item]:
+def read(snapshot: ProgramSnapshot, pieces: Pieces) -> list[Item]:
     """Return a snapshot's items, sorted by name."""
     entries = [each for piece in snapshot.listing for each in _ENTRIES.decode(pieces.read(piece))]
     details = [each for piece in snapshot.details for each in _DETAILS.decode(pieces.read(piece))]

@@ -29,7 +29,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-from grid.ipc.progress import Progress, Snapshot
+from grid.ipc.progress import ProgramSnapshot, Progress
 
 SNAPSHOTS_MAX: Final = 10
 """A failure that has nothing to do with the snapshots may cost one start for each of them.
@@ -49,7 +49,7 @@ every few seconds, would get large.
 """
 
 
-def add(record: Progress, snapshot: Snapshot) -> None:
+def add(record: Progress, snapshot: ProgramSnapshot) -> None:
     """Make `snapshot` the newest, and drop others if a limit is exceeded."""
     kept = record.snapshots()
     last = record.newest
@@ -70,7 +70,7 @@ def mark_safe(record: Progress) -> None:
         _keep_within_limits(record, kept)
 
 
-def switch_to(record: Progress, snapshot: Snapshot | None) -> None:
+def switch_to(record: Progress, snapshot: ProgramSnapshot | None) -> None:
     """Let the program's next files derive from a kept snapshot or from none, and drop nothing."""
     kept = record.snapshots()
     record.newest = record.spare = snapshot
@@ -83,7 +83,7 @@ def pin_spare(record: Progress) -> None:
         record.pinned = [*record.pinned[:1], record.spare.worked_s]
 
 
-def drop_after(record: Progress, key: float, snapshot: Snapshot | None) -> None:
+def drop_after(record: Progress, key: float, snapshot: ProgramSnapshot | None) -> None:
     """Switch to `snapshot`, and drop all that were taken after the one with this key."""
     switch_to(record, snapshot)
     if record.safe is not None and record.safe.worked_s > key:
@@ -96,7 +96,7 @@ def make_room(record: Progress) -> None:
     _keep(record, [each for each in record.snapshots() if _is_needed(record, each)])
 
 
-def _extend_period(record: Progress, last: Snapshot, snapshot: Snapshot) -> None:
+def _extend_period(record: Progress, last: ProgramSnapshot, snapshot: ProgramSnapshot) -> None:
     """Record that the folder has stayed as `last` shows it until about the time of `snapshot`."""
     # What an attempt does with an older snapshot may yet be dropped.
     if record.search is not None and record.search.return_key is not None:
@@ -107,7 +107,7 @@ def _extend_period(record: Progress, last: Snapshot, snapshot: Snapshot) -> None
     record.still_periods[heir.worked_s] = began_s, snapshot.worked_s
 
 
-def _is_needed(record: Progress, snapshot: Snapshot) -> bool:
+def _is_needed(record: Progress, snapshot: ProgramSnapshot) -> bool:
     """Return True for a snapshot that is never given up."""
     search = record.search
     if search and search.return_key is not None and snapshot.worked_s <= search.last_key:
@@ -116,7 +116,7 @@ def _is_needed(record: Progress, snapshot: Snapshot) -> bool:
     return is_pinned or snapshot in (record.newest, record.spare, record.safe)
 
 
-def _keep_within_limits(record: Progress, kept: list[Snapshot]) -> None:
+def _keep_within_limits(record: Progress, kept: list[ProgramSnapshot]) -> None:
     """Keep as many of these snapshots as the limits allow. They are ordered from the latest."""
     needed = [each for each in kept if _is_needed(record, each)]
     optional = [each for each in kept if not _is_needed(record, each)]
@@ -135,7 +135,7 @@ def _keep_within_limits(record: Progress, kept: list[Snapshot]) -> None:
     _keep(record, kept)
 
 
-def _surplus(record: Progress, kept: list[Snapshot]) -> list[Snapshot]:
+def _surplus(record: Progress, kept: list[ProgramSnapshot]) -> list[ProgramSnapshot]:
     """Return the snapshots of which one must go because of `SNAPSHOTS_MAX`."""
     earlier = [each for each in kept if each.worked_s <= (record.restart_key or 0.0)]
     later = [each for each in kept if each not in earlier]
@@ -144,8 +144,12 @@ def _surplus(record: Progress, kept: list[Snapshot]) -> list[Snapshot]:
 
 
 def _least_valuable(
-    record: Progress, optional: list[Snapshot], kept: list[Snapshot], *, by_bytes: bool
-) -> Snapshot:
+    record: Progress,
+    optional: list[ProgramSnapshot],
+    kept: list[ProgramSnapshot],
+    *,
+    by_bytes: bool,
+) -> ProgramSnapshot:
     """Return the snapshot to give up. With `by_bytes`, weigh each against the bytes it frees."""
     now_s = kept[0].worked_s
     users = Counter(blob for each in kept for blob in each.blobs)
@@ -154,7 +158,7 @@ def _least_valuable(
         for name in kept[0].open_files
     ]
 
-    def value(snapshot: Snapshot) -> tuple[bool, float]:
+    def value(snapshot: ProgramSnapshot) -> tuple[bool, float]:
         key = snapshot.worked_s
         began_s, ended_s = record.still_periods.get(key, (key, key))
         # The added second orders the snapshots that have no period by their age.
@@ -166,12 +170,12 @@ def _least_valuable(
     return min(optional, key=value)
 
 
-def _bytes_of(snapshots: list[Snapshot]) -> int:
+def _bytes_of(snapshots: list[ProgramSnapshot]) -> int:
     sizes = {blob: size for each in snapshots for blob, size in each.blobs.items()}
     return sum(sizes.values())
 
 
-def _keep(record: Progress, kept: list[Snapshot]) -> None:
+def _keep(record: Progress, kept: list[ProgramSnapshot]) -> None:
     """Make these the record's snapshots. They must include its newest, spare and safe one."""
     named = record.newest, record.spare, record.safe
     record.fallbacks = [each for each in reversed(kept) if each not in named]

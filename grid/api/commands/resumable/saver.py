@@ -32,7 +32,7 @@ from grid.api.scratch import scratch
 from grid.api.session import interruptions
 from grid.api.session.current import current
 from grid.ipc import progress, wire
-from grid.ipc.progress import Progress, Snapshot
+from grid.ipc.progress import ProgramSnapshot, Progress
 from grid.platform import holding, open_log, signals
 
 SAVE_S: Final = 2.0
@@ -82,7 +82,7 @@ class Saver:
         """The part of the newest snapshot that is on its way to a second machine."""
         self._copy_began_s = self._copy_advanced_s = 0.0
 
-    def resume_from(self, snapshot: Snapshot | None) -> list[str]:
+    def resume_from(self, snapshot: ProgramSnapshot | None) -> list[str]:
         """Put one of the record's snapshots into the folder, as `ProgramFolder.restore` does."""
         edited = []
         self._trial = Trial(self.record, snapshot)
@@ -138,7 +138,7 @@ class Saver:
         """Take a snapshot of what the program has left. Its end may have cut a save short.
 
         `was_killed` says that the program has had no chance to complete the files that it was
-        writing. For `was_disturbed`, see `Snapshot`.
+        writing. For `was_disturbed`, see `ProgramSnapshot`.
         """
         if (folder := self._folder) is None:
             return
@@ -208,14 +208,14 @@ class Saver:
 
     def _snapshot(
         self, folder: ProgramFolder, *, is_quiet: bool, may_be_closed: bool = False
-    ) -> Snapshot | None:
+    ) -> ProgramSnapshot | None:
         worked_s = self._trial.began_s + time.monotonic() - self._began_s
         last, machine = self.record.newest, self._session.setup.name
         snapshot = folder.snapshot(last, machine, worked_s, is_quiet, may_be_closed=may_be_closed)
         self.record.warning = ""
         return snapshot
 
-    def _add(self, snapshot: Snapshot) -> None:
+    def _add(self, snapshot: ProgramSnapshot) -> None:
         retention.add(self.record, replace(snapshot, job=self._session.setup.job))
         self._expect_copy()
 

@@ -22,7 +22,7 @@ from grid.api.folders import changes
 from grid.api.session.current import current
 from grid.ipc import progress, wire
 from grid.ipc.phrases import first_few, format_duration, format_moment, format_size, plural
-from grid.ipc.progress import SALT_BYTES, Progress, Snapshot
+from grid.ipc.progress import SALT_BYTES, ProgramSnapshot, Progress
 
 NAMES_MAX: Final = 5
 SEARCH_S_MIN: Final = 10.0
@@ -106,7 +106,7 @@ def _can_fetch(blobs: Mapping[bytes, int]) -> bool:
     return False
 
 
-def _reachable_snapshot(saver: Saver) -> Snapshot | None:
+def _reachable_snapshot(saver: Saver) -> ProgramSnapshot | None:
     """Download the best snapshot that can be had, and return it."""
     snapshots = trial.choices(saver.record)
     # Without a newest one, an earlier attempt has already waited in vain for any that are kept.
@@ -127,7 +127,7 @@ def _reachable_snapshot(saver: Saver) -> Snapshot | None:
     return None
 
 
-def _origin(record: Progress, snapshot: Snapshot | None, loss: str, root: str) -> list[str]:
+def _origin(record: Progress, snapshot: ProgramSnapshot | None, loss: str, root: str) -> list[str]:
     """Return the sentences that say with which files the attempt starts.
 
     `loss` is the reason why it has no record, if any.
@@ -158,7 +158,7 @@ def _origin(record: Progress, snapshot: Snapshot | None, loss: str, root: str) -
     return sentences
 
 
-def _reason(record: Progress, snapshot: Snapshot | None, root: str) -> str:
+def _reason(record: Progress, snapshot: ProgramSnapshot | None, root: str) -> str:
     """Return why the attempt starts from this snapshot, or "" if that needs no explanation."""
     wanted = next(iter(trial.choices(record)), None)
     if wanted is not None and snapshot != wanted:
@@ -180,9 +180,9 @@ def _names(names: list[str], root: str) -> str:
     return first_few([os.path.relpath(f"{root}/{name}") for name in names], NAMES_MAX)
 
 
-def _named(snapshot: Snapshot) -> str:
+def _named(snapshot: ProgramSnapshot) -> str:
     return f"the snapshot that {snapshot.machine} took at {format_moment(snapshot.taken_s)}"
 
 
-def _extent(snapshot: Snapshot) -> str:
+def _extent(snapshot: ProgramSnapshot) -> str:
     return f"{plural(snapshot.files, 'file')} with {format_size(snapshot.size)}"

@@ -30,7 +30,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from grid.api.commands.resumable import retention
-from grid.ipc.progress import Progress, Search, Snapshot
+from grid.ipc.progress import ProgramSnapshot, Progress, Search
 
 PROBATION_S: Final = 600.0
 """A program that has run for this long has evidently been able to use its snapshot."""
@@ -68,7 +68,7 @@ def _search_among_older(record: Progress) -> Search | None:
     return None if newest is not None and newest.worked_s > outlasted_key else search
 
 
-def choices(record: Progress) -> list[Snapshot]:
+def choices(record: Progress) -> list[ProgramSnapshot]:
     """Return the snapshots from which the next attempt may start, the best one first."""
     tried = record.search.tried if record.search is not None else []
     ranked = sorted(record.snapshots(), key=lambda each: _rank(each, tried))
@@ -81,7 +81,7 @@ def choices(record: Progress) -> list[Snapshot]:
     return first + [each for each in ranked if each not in first]
 
 
-def _missed(record: Progress) -> Snapshot | None:
+def _missed(record: Progress) -> ProgramSnapshot | None:
     """Return a snapshot that was out of reach, if it still has more work than the newest one."""
     if record.missed is None or _search_among_older(record):
         return None
@@ -90,14 +90,14 @@ def _missed(record: Progress) -> Snapshot | None:
     return None if is_overtaken else record.find(key)
 
 
-def _rank(snapshot: Snapshot, tried: list[float]) -> tuple[bool, bool]:
+def _rank(snapshot: ProgramSnapshot, tried: list[float]) -> tuple[bool, bool]:
     return snapshot.worked_s in tried, snapshot.intact_key is not None
 
 
 class Trial:
     """One attempt, which starts from the snapshot `origin`, or from the submitted files."""
 
-    def __init__(self, record: Progress, origin: Snapshot | None) -> None:
+    def __init__(self, record: Progress, origin: ProgramSnapshot | None) -> None:
         self._record = record
         self._origin = origin
         self._has_passed = False
@@ -126,7 +126,7 @@ class Trial:
         if origin is not None and origin.worked_s not in record.origins:
             record.origins = [*record.origins, origin.worked_s][-ORIGINS_MAX:]
 
-    def _note_unreachable(self, wanted: Snapshot | None) -> None:
+    def _note_unreachable(self, wanted: ProgramSnapshot | None) -> None:
         """Remember the first choice if the attempt has had to start from other files."""
         record, origin = self._record, self._origin
         if (search := _search_among_older(record)) is not None:
@@ -173,7 +173,7 @@ class Trial:
             record.has_fallen_back = not self._is_repetition or self._go_back(search)
         return record.has_fallen_back
 
-    def _repeat(self, search: Search, origin: Snapshot, ran_s: float) -> bool:
+    def _repeat(self, search: Search, origin: ProgramSnapshot, ran_s: float) -> bool:
         """Count a failure with the newest files, and return True if they get another attempt."""
         search.failures += 1
         search.failed_after_s = ran_s

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from grid.api.commands.resumable import attempt, retention, trial
 from grid.api.commands.resumable.trial import Trial
 from grid.ipc import progress, wire
-from grid.ipc.progress import Progress, Snapshot
+from grid.ipc.progress import ProgramSnapshot, Progress
 
 GB = 1 << 30
 
@@ -31,7 +31,7 @@ class Program:
         generation = (self.record.newest.generation if self.record.newest else 0) + is_new
         sizes = dict.fromkeys(blobs.encode().split(), size)
         key = self.trial.began_s + self.ran_s
-        snapshot = Snapshot([], sizes, 1, 1, generation, is_quiet, "desk", 0.0, key, **more)
+        snapshot = ProgramSnapshot([], sizes, 1, 1, generation, is_quiet, "desk", 0.0, key, **more)
         retention.add(self.record, snapshot)
         retention.mark_safe(self.record)
         self.trial.review(self.ran_s)
