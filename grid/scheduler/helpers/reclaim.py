@@ -27,7 +27,6 @@ from msgspec.structs import replace
 
 from dht.core.backoff import Backoff
 from dht.core.identity import BadSignature, PeerId, short_id
-from grid.ipc.ranges import TaskRange
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import PeerError
@@ -147,16 +146,18 @@ class Reclaimer:
             return 0
 
     def _take(self, victim: PeerId, give: Give) -> int:
-        """Check and acknowledge a helper's grant, queue its tasks, and return their number."""
+        """Accept or decline a helper's grant, and return the number of tasks that were queued."""
         scheduler = self._scheduler
         grant, task_ranges = check_grant(
             give.grant, victim, scheduler.me, scheduler.job, self._epoch
         )
-        taken = 0
-        for work in task_ranges:
-            # A helper may hand back only tasks that it was really given.
-            for part in scheduler.granted.parts(victim, *work):
-                taken += scheduler.take_back(TaskRange(work.stage, *part))
+        # A helper may hand back only tasks that it is known to have been given. An honest one may
+        # have just stolen them, and its proof of that may still be on its way through a hub. It
+        # must then keep the tasks, or nobody would have them.
+        if not all(scheduler.granted.covers(victim, *work) for work in task_ranges):
+            self._outgoing.post(victim, GrantTaken(scheduler.job, grant.number, declined=True))
+            return 0
+        taken = sum(map(scheduler.take_back, task_ranges))
         scheduler.tallies[scheduler.me].stolen += taken
         self._outgoing.post(victim, GrantTaken(scheduler.job, grant.number))
         return taken

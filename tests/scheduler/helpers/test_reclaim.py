@@ -8,6 +8,7 @@ from typing import Any, cast
 import pytest
 import trio
 import trio.testing
+from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from grid.protocol import limits
@@ -65,6 +66,24 @@ async def test_tasks_settled_meanwhile_do_not_come_back(tmp_path: Path, nursery:
     team.scheduler.cancel(0, 0, 10)
     assert not await take_back(team, [])._ask_one()
     assert team.runner.queue.total == 0
+
+
+async def test_helper_keeps_the_tasks_whose_proof_has_not_come(
+    tmp_path: Path, nursery: Any
+) -> None:
+    team = Team(nursery, tmp_path, slots=1, thieves=2)
+    team.place.slots.draining = True
+    await thief_with(team, 40)
+    first, second = team.thieves
+    await team.steal(second, first)
+    second.outgoing.sent.clear()
+    stolen = second.runner.queue.total
+    steal = replace(first.remote.ask(1), bare=True)
+    give = await second.remote.steal(team.scheduler.me, steal)
+    assert isinstance(give, Give)
+    assert take_back(team, [])._take(second.id, give) == 0
+    await team.deliver()
+    assert second.runner.queue.total == stolen
 
 
 async def test_forged_grant_is_refused(tmp_path: Path, nursery: Any) -> None:
