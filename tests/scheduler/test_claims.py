@@ -13,9 +13,10 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from dht.core.identity import PeerId
 from grid.ipc.ranges import RangeSet
+from grid.peer.jobs import hubs
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
-from grid.scheduler.tasks.claims import ClaimTable
+from grid.scheduler.tasks.claims import MOVING_SWEEPS, ClaimTable
 
 A, B = PeerId(b"a" * 20), PeerId(b"b" * 20)
 BEAT = limits.HEARTBEAT_S
@@ -52,6 +53,30 @@ def test_requeued_range_has_two_more_sweeps() -> None:
     assert sweeps(claims, missing, 0.0, 2) == [(0, 0, 10)]
     assert claims.sweep(missing, {}, 2 * BEAT) == []
     assert claims.sweep(missing, {}, 3 * BEAT) == [(0, 0, 10)]
+
+
+def crowded() -> ClaimTable:
+    """Return the table of a job with hubs, in which A claims ten tasks."""
+    claims = ClaimTable()
+    claims.interval_s *= 2
+    claims.claim(A, {0: [(0, 10)]}, 0.0)
+    return claims
+
+
+def test_tasks_that_were_given_up_wait_for_a_heartbeat_that_a_hub_may_hold() -> None:
+    assert MOVING_SWEEPS * BEAT > hubs.SILENCE_S + hubs.RECEIPT_S
+    claims = crowded()
+    claims.claim(A, {0: [(0, 4)]}, 0.0)
+    missing = {0: [(0, 10)]}
+    assert sweeps(claims, missing, 0.0, MOVING_SWEEPS) == []
+    assert sweeps(claims, missing, MOVING_SWEEPS * BEAT, 2) == [(0, 4, 10)]
+
+
+def test_tasks_of_a_lost_peer_do_not_wait_for_hubs() -> None:
+    claims = crowded()
+    claims.claim(A, {0: [(0, 4)]}, 0.0)
+    claims.lose(A)
+    assert sweeps(claims, {0: [(0, 10)]}, 0.0, 2) == [(0, 0, 4)]
 
 
 def test_heartbeat_replaces_what_was_claimed_before() -> None:

@@ -30,7 +30,7 @@ def play(monkeypatch):
     monkeypatch.setattr(hubs, "HUBS_MAX", 1)
     monkeypatch.setattr(hubs.Hubs, "_carry", watched_carry)
 
-    def run(fault, verify="none"):
+    def run(fault, verify="none", seed=2):
         worlds = []
 
         class Story(world.World):
@@ -52,7 +52,7 @@ def play(monkeypatch):
 
         job = Job("sums", 200, 0.4, submitter=0, replicas=1, verify=verify)
         made = Scenario("hubs", "", PEERS, followers=1, plain_links=True, job=(job,))
-        report = world.run(made, 2, make=Story)
+        report = world.run(made, seed, make=Story)
         assert report.violations == []
         assert worlds[0].outcome["state"] == "finished"
         return worlds[0].meter.kinds
@@ -71,12 +71,13 @@ def test_the_hub_dies(play, power):
     play(lambda hub: hub.kill(power=power))
 
 
-def test_the_hub_stays_connected_but_passes_nothing_on(play, monkeypatch):
+@pytest.mark.parametrize("seed", range(1, 21))
+def test_the_hub_stays_connected_but_passes_nothing_on(play, monkeypatch, seed):
     requeued = []
     monkeypatch.setattr(Checks, "requeued", lambda it, leader, works, now_s: requeued.extend(works))
 
     async def swallow(hub):
         hub.peer.router.messages[hubs.Bundle] = lambda peer, bundle: None
 
-    play(swallow)
+    play(swallow, seed=seed)
     assert requeued == []

@@ -61,7 +61,8 @@ RECEIPT_S: Final = 0.5
 """A receipt that no message has carried is sent by itself within this time."""
 SILENCE_S: Final = 2.0
 """A hub is given up after this time without a receipt. That is well before the leader would take
-the silent helper's tasks away, since a lease lasts at least 6 s when helpers are this many.
+the silent helper's tasks away, since a lease lasts at least 6 s when helpers are this many. The
+leader also waits longer than this for tasks that move between helpers (`claims.MOVING_SWEEPS`).
 """
 OFFER_S: Final = 20.0
 """The leader renews its offer this often. An offer lapses after three times as long."""

@@ -8,6 +8,10 @@ within their stage.
 - Once per heartbeat, the leader looks for unclaimed tasks. This search is called a *sweep*. A task
   is queued again if it was unclaimed in `limits.CLAIM_MISSED_MAX` consecutive sweeps. A single miss
   might just mean that the task is moving between two peers.
+- Among many peers, heartbeats go through hubs (see `grid.peer.jobs.hubs`), and a hub may hold them
+  up for seconds. If A passes tasks to B, the leader may thus hear that A has given them up long
+  before it hears that B has them. Such tasks count as claimed for `MOVING_SWEEPS` more sweeps. The
+  tasks of a peer that is gone don't wait for that.
 - A peer loses its claims when it disconnects, or when it is silent for `limits.LEASE_HEARTBEATS`
   heartbeats.
 - Tasks count as claimed as soon as the leader *grants* (assigns) them to a peer. They are therefore
@@ -20,7 +24,9 @@ machine is suspended.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Iterable, Mapping
+from typing import Final
 
 from dht.core.identity import PeerId
 from grid.ipc.ranges import Range, RangeSet, StageRange, StageTasks
@@ -29,6 +35,9 @@ from grid.protocol.errors import RefusedError
 from grid.worker.task_queue import by_stage
 
 StageRanges = Mapping[int, Iterable[Range]]
+
+MOVING_SWEEPS: Final = 6
+"""These sweeps take 3 s. A heartbeat that a hub has swallowed is sent directly within 2.5 s."""
 
 
 class ClaimTable:
@@ -44,6 +53,8 @@ class ClaimTable:
         self._heard_s: dict[PeerId, float] = {}
         self._suspects: dict[int, list[RangeSet]] = {}
         """The unclaimed tasks of the most recent sweeps, newest first, by stage."""
+        self._moving: deque[StageTasks] = deque([{}], maxlen=MOVING_SWEEPS)
+        """The tasks that peers have given up, for each recent interval between two sweeps."""
 
     def pace(self) -> float:
         """Update and return the interval between heartbeats, which grows with the number of peers.
@@ -98,8 +109,17 @@ class ClaimTable:
                 if not 0 <= lo < hi <= limits.TASKS_MAX:
                     raise RefusedError(f"[{lo}, {hi}) is not a valid range of tasks")
                 ranges_held.add(lo, hi)
+        if self.is_crowded:
+            self._note_moving(self.table(peer), table)
         self._held[peer] = table
         self._heard_s[peer] = now_s
+
+    def _note_moving(self, before: Mapping[int, RangeSet], after: StageTasks) -> None:
+        """Record the tasks that a peer has ceased to claim, since another may have taken them."""
+        for stage, tasks in before.items():
+            kept = after.get(stage, RangeSet())
+            given_up = ((stage, *part) for lo, hi in tasks for part in kept.gaps(lo, hi))
+            by_stage(given_up, self._moving[-1])
 
     def grant(self, peer: PeerId, works: Iterable[StageRange], now_s: float) -> None:
         """Record that the peer claims the ranges that it was just granted, each (stage, lo, hi)."""
@@ -140,7 +160,7 @@ class ClaimTable:
         suspects: dict[int, list[RangeSet]] = {}
         for stage, ranges in missing.items():
             orphans = RangeSet(ranges)
-            for table in (own, *self._held.values()):
+            for table in (own, *self._held.values(), *self._moving):
                 for lo, hi in table.get(stage, ()):
                     orphans.remove(lo, hi)
             if not orphans.count:
@@ -157,4 +177,5 @@ class ClaimTable:
                     orphans.remove(lo, hi)
             suspects[stage] = recent
         self._suspects = suspects
+        self._moving.append({})
         return requeue
