@@ -71,7 +71,12 @@ def test_the_hub_dies(play, power):
     play(lambda hub: hub.kill(power=power))
 
 
-@pytest.mark.parametrize("seed", range(1, 21))
+# With seed 3, the leader takes back tasks whose proof the hub has swallowed. The hub also swallows
+# the heartbeats of helpers that have just stolen tasks.
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(seed, marks=() if seed == 3 else pytest.mark.full) for seed in range(1, 21)],
+)
 def test_the_hub_stays_connected_but_passes_nothing_on(play, monkeypatch, seed):
     requeued = []
     monkeypatch.setattr(Checks, "requeued", lambda it, leader, works, now_s: requeued.extend(works))
