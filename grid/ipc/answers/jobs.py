@@ -382,6 +382,10 @@ class Retryable(Struct):
     """The names of the job's `--env` variables, whose values are not kept."""
     edited: list[str]
     """The job's files that have changed in its folder on this machine."""
+    changed: str = ""
+    """One of the files for which a job with `--in-place` needs `--keep-finished`, if any. It is
+    looked for only if the request has a time limit.
+    """
 
 
 class Cancelled(Struct):

@@ -19,6 +19,7 @@ name under which a request pins its blobs, so that the store doesn't evict them.
 
 from __future__ import annotations
 
+import math
 import os
 import posixpath
 import secrets
@@ -34,6 +35,7 @@ import trio
 from msgspec.structs import replace
 
 from dht.core.identity import PeerId, short_id
+from dht.core.membership import Role
 from grid.ipc import patterns
 from grid.ipc.answers.jobs import Retryable
 from grid.ipc.control_client import ControlError
@@ -68,17 +70,29 @@ class RetrySpecs:
         That is the names of its `--env` variables, and the local files whose edits a retry would
         miss. The parameter "folder" is the folder on this machine from which the job was submitted,
         or is empty.
+
+        A command that only offers a retry sets "timeout_s", which limits the checks of files. It
+        also gets a file that `make` would object to.
         """
         pins = f"retry:{secrets.token_hex(8)}"
+        timeout_s = call.params.get("timeout_s")
         try:
             old = await self.reuse.find(job_in(call.params), pins)
-            paths = await self._fetch(old, pins)
-            edited = []
-            if folder := os.fsdecode(call.params["folder"]):
-                edited = await trio.to_thread.run_sync(
-                    _edited_since_submission, old.spec, paths, folder
-                )
-            return Retryable([*old.earlier.variables], edited)
+            if not self.reuse.membership.roles & Role.SUBMIT:
+                text = "this machine's membership doesn't let it submit jobs"
+                raise ControlError("role", text, "use the machine that submitted the job")
+            answer = Retryable([*old.earlier.variables], [])
+            with trio.move_on_after(math.inf if timeout_s is None else timeout_s):
+                paths = await self._fetch(old, pins)
+                if folder := os.fsdecode(call.params["folder"]):
+                    answer.edited = await trio.to_thread.run_sync(
+                        _edited_since_submission, old.spec, paths, folder, abandon_on_cancel=True
+                    )
+                keeps_results = old.spec.in_place and not in_place.always_starts_afresh(old.spec)
+                if timeout_s is not None and keeps_results:
+                    _, unnamed = await self._edited_in_place(old, paths, pins)
+                    answer.changed = min(unnamed, default="")
+            return answer
         finally:
             self.reuse.store.unpin(pins)
 
@@ -119,7 +133,15 @@ class RetrySpecs:
             spec = replace(spec, needs=tuple(sorted({*spec.needs, features.LATE_INPUTS})))
             # `--keep-finished` sets "kept", and so skips the search for edits.
             if not submission["kept"]:
-                request["edited"] = await self._edited_in_place(old, paths, pins)
+                request["edited"], unnamed = await self._edited_in_place(old, paths, pins)
+                if unnamed:
+                    raise ControlError(
+                        "not-reusable",
+                        f"the finished commands of job {short_id(old.job)} may have read what has "
+                        f"changed since: {first_few(unnamed, 5)}",
+                        "if their results are still good, add --keep-finished. "
+                        "Otherwise submit it again",
+                    )
         # `prepare` stores the book as a blob, and points `spec.reuse` at it.
         spec, book = await self.reuse.prepare(spec, request, pins)
         return spec, [*blobs, book]
@@ -159,10 +181,9 @@ class RetrySpecs:
 
     async def _edited_in_place(
         self, old: Kept, paths: Mapping[bytes, Path], pins: str
-    ) -> list[str]:
-        """Return the files in the job's folder that have changed since its results were made.
-
-        Raises ControlError if one of them is named by no command.
+    ) -> tuple[list[str], list[str]]:
+        """Return the files in the job's folder that have changed since its results were made, and
+        those among them that no command names.
         """
         # Imported here because it would slow down each peer's start.
         from grid.packing.in_place import named_by_commands
@@ -174,7 +195,7 @@ class RetrySpecs:
         # the job that it repeated, so edits count from the end of that job.
         source = await self.reuse.with_results(old, pins)
         if not any(stage.results for stage in source.earlier.stages):
-            return []
+            return [], []
         ended_s = (await self.reuse.queries.show(source.job)).ended_s or 0.0
 
         def search(folder: str, manifest: Path) -> tuple[list[str], list[str]]:
@@ -182,17 +203,9 @@ class RetrySpecs:
             named = named_by_commands(manifest, paths, folder)
             return edited, [path for path in edited if path not in named]
 
-        edited, unnamed = await trio.to_thread.run_sync(
+        return await trio.to_thread.run_sync(
             search, spec.in_place.path, paths[spec.inputs.id], abandon_on_cancel=True
         )
-        if unnamed:
-            raise ControlError(
-                "not-reusable",
-                f"the finished commands of job {short_id(old.job)} may have read what has changed "
-                f"since: {first_few(unnamed, 5)}",
-                "if their results are still good, add --keep-finished. Otherwise submit it again",
-            )
-        return edited
 
 
 def _changed_since(folder: str, time_s: float) -> Iterator[str]:
