@@ -11,9 +11,7 @@ A pipe gets `plain_jobs`, which cuts nothing. `cli.display.text` defines lines a
 from __future__ import annotations
 
 import re
-import shlex
 import time
-from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from msgspec import UNSET
@@ -84,7 +82,7 @@ def plain_jobs(jobs: Sequence[JobRow]) -> Lines:
                 str(job.failed),
                 format_age(job.submitted_s),
                 owner_of(job),
-                where(job, short(job.id), retry=retries.get(job.id, "")),
+                where(job, retry=retries.get(job.id)),
                 job.arguments or "",
             ]
             for job in jobs
@@ -92,9 +90,9 @@ def plain_jobs(jobs: Sequence[JobRow]) -> Lines:
     )
 
 
-def retries_by_job(jobs: Sequence[JobRow]) -> dict[str, str]:
-    """Map the id of each job that a later one retries, or reuses, to the id of that one."""
-    return {job.reuses: job.id for job in jobs if job.reuses}
+def retries_by_job(jobs: Sequence[JobRow]) -> dict[str, JobRow]:
+    """Map the id of each job that a later one retries, or reuses, to the newest such job."""
+    return {job.reuses: job for job in reversed(in_order(jobs)) if job.reuses}
 
 
 def in_order(jobs: Sequence[JobRow]) -> list[JobRow]:
@@ -137,7 +135,6 @@ def job_lines(
     known = max(known, len(jobs))
     # The titles take one line. If jobs are left out, their count takes another.
     shown_jobs = drop_common_arguments(jobs if known < height else jobs[: height - 2])
-    name_counts = Counter(job.name for job in jobs)
     labels = {_fitted_label(job, width) for job in shown_jobs}
     hidden_columns = {"submitted", "by"} if width < WIDE else set()
     if hidden_columns:
@@ -148,16 +145,7 @@ def job_lines(
     retries = retries_by_job(jobs)
     rows = []
     for job in shown_jobs:
-        id_ = short(job.id)
-        # `clean` makes a text from another machine safe to print in a terminal.
-        name = clean(job.name)
-        # Suggested commands use the name only if it is unique, and would not be read as the keyword
-        # "last" or as an option.
-        name_or_id = name if name_counts[name] == 1 and " " not in name else id_
-        name_or_id = (
-            id_ if name_or_id == "last" or name_or_id.startswith("-") else shlex.quote(name_or_id)
-        )
-        cells = without(job_cells(job, name_or_id, width, retries), hidden_columns)
+        cells = without(job_cells(job, width, retries), hidden_columns)
         if has_times:
             # The last column is the one that shrinks to fit the screen.
             last = cells.pop("where")
@@ -171,8 +159,8 @@ def job_lines(
     return lines
 
 
-def job_cells(job: JobRow, name_or_id: str, width: int, retries: Mapping[str, str]) -> Cells:
-    """Return all cells of a job's row. Suggested commands refer to the job as `name_or_id`.
+def job_cells(job: JobRow, width: int, retries: Mapping[str, JobRow]) -> Cells:
+    """Return all cells of a job's row.
 
     `retries` is the result of `retries_by_job`.
     """
@@ -195,7 +183,7 @@ def job_cells(job: JobRow, name_or_id: str, width: int, retries: Mapping[str, st
         "state": (state, style),
         "submitted": format_age(job.submitted_s),
         "by": fit(owner_of(job), width // 8),
-        "where": where(job, name_or_id, width, retries.get(job.id, "")),
+        "where": where(job, width, retries.get(job.id)),
     }
 
 
@@ -276,17 +264,17 @@ def state_word(job: JobRow) -> str:
     return "waiting" if job.waits_for else PENDING_WORDS.get(job.phase or "", "starting")
 
 
-def where(job: JobRow, name_or_id: str, width: int = 0, retry: str = "") -> str:
+def where(job: JobRow, width: int = 0, retry: JobRow | None = None) -> str:
     """Return the column "where": `_place`, and remarks, as on restarts, priority and GPUs.
 
-    `width` is that of the screen, or 0 if nothing is cut. `retry` is the id of the job that has
-    repeated this one, if any.
+    `width` is that of the screen, or 0 if nothing is cut. `retry` is the job that has repeated this
+    one, if any.
     """
     if retry and job.state == "failed":
-        return f"retried as {short(retry)}"
+        return f"retried as {short(retry.id)}"
     # `wait_reason` is the peer's own explanation of why the job makes no progress, if it has one.
     if job.phase in ("awaiting-machine", "interrupted") and not job.wait_reason:
-        return f"no machine can run it: grid status {name_or_id}"
+        return f"no machine can run it: grid status {short(job.id)}"
     # A job with `--verify` counts the results on which several machines have agreed. `UNSET` stands
     # for a key that the peer's answer lacks.
     checked = job.verify.checked if job.verify else UNSET
@@ -297,7 +285,7 @@ def where(job: JobRow, name_or_id: str, width: int = 0, retry: str = "") -> str:
             remarks.append(f"priority {priority}")
         if (gpus := job.gpus) and not job.wait_reason:
             remarks.append(f"{plural(gpus, 'GPU')} per task")
-    place = _place(job, name_or_id, width)
+    place = _place(job, width)
     if not remarks:
         return place
     remarks_text = f"({', '.join(remarks)})"
@@ -308,12 +296,12 @@ def where(job: JobRow, name_or_id: str, width: int = 0, retry: str = "") -> str:
     return f"{place} {remarks_text}"
 
 
-def _place(job: JobRow, name_or_id: str, width: int) -> str:
+def _place(job: JobRow, width: int) -> str:
     """Return the column "where" without its remarks. It is unrelated to `job.place`.
 
     For a waiting job, the text gives the reason, and for a running job it lists the machines. For
     an ended job, it is a command that shows the error or the files, or else lists the machines too.
-    That command refers to the job as `name_or_id`.
+    That command has the job's id, since its name may mean a newer job that is not in the table.
     """
     state = job.state
     files = job.files
@@ -330,16 +318,16 @@ def _place(job: JobRow, name_or_id: str, width: int) -> str:
         return f"removed {format_age(job.removed_s or None)}"
     # The job continued on both sides of a network split, and ended on both.
     if job.conflict:
-        return f"ended twice: grid show {name_or_id}"
+        return f"ended twice: grid show {short(job.id)}"
     if state == "failed":
-        return f"why: grid logs {name_or_id}"
+        return f"why: grid logs {short(job.id)}"
     if not files:
         return machines
     # A command is useless once the table has cut it, so the id alone replaces a long folder name.
     folder = folder_name(job.name, job.id)
     if width and len(folder) > width // FOLDER_SHARE:
         folder = short(job.id)
-    return f"{plural(files, 'file')}: grid result {name_or_id} -o {folder}"
+    return f"{plural(files, 'file')}: grid result {short(job.id)} -o {folder}"
 
 
 def is_quarantined(peer: Machine, jobs: Sequence[JobRow]) -> bool:

@@ -4,6 +4,7 @@
 - `command_jobs.py` handles programs and shell scripts, and `command_items.py` reads their items.
 - `slurm_scripts.py` recognises scripts for Slurm.
 - `reuse.py` checks `--reuse`, and `reruns.py` offers it after a job has failed.
+- `pipeline.py` finds the jobs that `grid retry` repeats, and builds the line that offers it.
 - `dependencies.py` finds the jobs of `--after`, and `folders.py` remembers where they were
   submitted.
 - `in_place_hint.py` points to `--in-place` after a job has failed on a path.

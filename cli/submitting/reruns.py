@@ -3,6 +3,8 @@
 `grid retry` uses the files that the job already has. The original `grid submit` line with `--reuse`
 sends the user's current files. To print that line, this module saves it at each submission.
 
+No line has a variable's value. It has `--env NAME`, which takes the value from the user's shell.
+
 For example, after `grid submit fit.py 3` has failed, `offer` prints:
 
     To resume with your current files: grid submit --reuse 2fe0c454 fit.py 3
@@ -12,6 +14,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 from collections.abc import Sequence
 from contextlib import suppress
@@ -19,9 +22,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cli.display.console import console
 from cli.display.jobs import retries_by_job
-from cli.display.text import short
+from cli.display.text import clean, short
 from cli.options import job_rows
 from cli.selection import UNSUCCESSFUL
+from cli.submitting.pipeline import Pipeline, label
+from dht.core.identity import short_id
 from grid.ipc.answers.jobs import Description, JobRow
 from grid.ipc.control_client import Client, ControlError
 from grid.protocol import features
@@ -30,14 +35,21 @@ from grid.storage.disk import write_file
 if TYPE_CHECKING:
     from grid.packing.commands.command import Command
     from grid.peer.home import Home
+    from grid.protocol.job import Step
 
 OFFERS: Final = "offers.json"
 """The file in the home with the command lines of the jobs that have failed or still may."""
 OFFERS_MAX: Final = 50
 """Only this many command lines are kept, because the file is rewritten for each new one."""
-SHOWN_CHARS_MAX: Final = 7
-"""A longer value of `--env` may be a secret, so it is neither saved nor shown."""
+INPUT: Final = "INPUT_FILE"
+"""This word in a saved line stands for input that came from a pipe, and can't be read again."""
 _RERUN_OPTIONS = ("--reuse", "--keep-results-of")
+_INPUT_OPTIONS = ("--stdin", "--each-line", "--each-row", "--commands")
+_DEPENDENCY_OPTIONS = ("--after", "--dependency")
+_PIPE = re.compile(r"-|/dev/stdin|/(dev|proc/self)/fd/\d+")
+"""Matches the names of stdin, and those that a shell gives to `<(COMMAND)`."""
+_LAST = re.compile(r"(?<![^:,])last(?![^:,])")
+"""Matches the job "last", also in a list such as "afterok:prep:last"."""
 
 
 class Offer(NamedTuple):
@@ -49,17 +61,25 @@ class Offer(NamedTuple):
     after: list[str]
     """The other options, the script and its arguments."""
     hidden: list[str]
-    """The variables whose values were typed with `--env`, and are left out as possible secrets."""
+    """The variables of `--env`. Their values may be secrets, and come from the shell."""
     is_command: bool
     """True for a batch job, whose tasks are commands instead of Python functions."""
 
 
 def remember(
-    home: Home, job: str, typed: Sequence[str], argument_count: int, command: Command | None
+    home: Home,
+    job: str,
+    typed: Sequence[str],
+    argument_count: int,
+    command: Command | None,
+    last_job: str = "",
+    has_sent_stdin: bool = False,
 ) -> None:
     """Save a job's command line for `offer`. Errors of the disk are ignored.
 
     `typed` are the words of the command line. The last `argument_count` belong to the job's script.
+    `last_job` is the job that "last" meant in that line. `has_sent_stdin` is true if the command's
+    stdin was sent with the job without `--stdin`.
     """
     if "submit" not in typed:
         return
@@ -69,16 +89,23 @@ def remember(
     options_end = len(typed) - argument_count - has_script
     # A batch job's finished items are kept even if the user edits its program.
     keep_option = ["--keep-results-of", command.program_name] if command and command.items else []
-    options, hidden = _other_options(typed[options_start:options_end])
-    after = [*keep_option, *options, *typed[options_end:]]
+    options, hidden = _repeatable(typed[options_start:options_end], last_job)
+    stdin_option = ["--stdin", INPUT] if has_sent_stdin else []
+    after = [*keep_option, *stdin_option, *options, *typed[options_end:]]
     with suppress(OSError):
         _save(home, job, Offer(os.getcwd(), [*typed[:options_start]], after, hidden, bool(command)))
 
 
-def inherit(home: Home, job: str, earlier: str) -> None:
-    """Give a retry the command line of the job that it repeats, if that is known."""
-    if saved := _offers(home).get(earlier):
-        _save(home, job, saved)
+def inherit(home: Home, job: str, earlier: Description, dependencies: Sequence[Step]) -> None:
+    """Give a retry the command line of the job that it repeats, if that is known.
+
+    `dependencies` are those of the retry. Their ids replace those of their failed attempts.
+    """
+    if saved := _offers(home).get(earlier.id):
+        words = saved.after
+        for old, new in zip(earlier.after or (), dependencies, strict=True):
+            words = [re.sub(f"{short(old.id)}[0-9a-f]*", short_id(new.job), word) for word in words]
+        _save(home, job, saved._replace(after=words))
 
 
 def _save(home: Home, job: str, saved: Offer) -> None:
@@ -99,14 +126,14 @@ def _offers(home: Home) -> dict[str, Offer]:
 def _newest_retry(client: Client, job: str) -> JobRow | None:
     """Return the last of the jobs that have retried or reused this one in turn, if there is one."""
     try:
-        rows = job_rows(client.call("jobs"))
+        retries = retries_by_job(job_rows(client.call("jobs")))
     except ControlError:
         return None
-    retries = retries_by_job(rows)
-    newest = job
-    while newest in retries:
-        newest = retries.pop(newest)
-    return next((row for row in rows if row.id == newest and newest != job), None)
+    newest = None
+    while job in retries:
+        newest = retries.pop(job)
+        job = newest.id
+    return newest
 
 
 def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) -> None:
@@ -121,8 +148,7 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
     except ControlError:
         return
     stages = description.stages
-    is_cancelled = description.state == "cancelled"
-    if not (is_cancelled or description.state == "failed"):
+    if description.state not in UNSUCCESSFUL:
         return
     if may_have_retry and (retry := _newest_retry(client, job)):
         retry_id = short(retry.id)
@@ -133,16 +159,19 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
     is_resumable = features.RESUMABLE in description.needs
     has_items = features.COMMANDS in description.needs and any(stage.total > 1 for stage in stages)
     if has_items or is_resumable:
-        purpose = "continue from the last snapshot" if is_resumable else "retry"
-        line = f"To {purpose} with the files already sent: grid retry {short(job)}\n"
-        console.raw_stderr(line.encode())
+        _offer_retry(client, description)
+    # A job that a dependency has stopped has no stage. Its line would fail in the same way.
+    is_stopped_by_dependency = description.after and not stages
     has_progress = is_resumable or any(stage.done for stage in stages)
-    if (command_line := _offers(home).get(job)) is None or not has_progress:
+    command_line = _offers(home).get(job)
+    if command_line is None or not has_progress or is_stopped_by_dependency:
         return
     # A function whose task has failed or hung is likely to be changed.
-    partly_done_stages = [stage.name for stage in stages if stage.failed and stage.done]
-    partly_done_stages += [
-        stage.name for stage in stages if is_cancelled and 0 < stage.done < stage.total
+    is_cancelled = description.state == "cancelled"
+    partly_done_stages = [
+        stage.name
+        for stage in stages
+        if (stage.failed or is_cancelled) and 0 < stage.done < stage.total
     ]
     if partly_done_stages and not command_line.is_command:
         console.say(
@@ -154,12 +183,43 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
             "The next command does not repeat the items that succeeded, "
             "even if you edit their files."
         )
-    if command_line.hidden:
-        console.say(
-            f"Export {', '.join(command_line.hidden)} first. Long values of --env are not shown."
-        )
+    if INPUT in command_line.after:
+        console.say(f"Replace {INPUT} with a file that holds what you piped into the job.")
+    _ask_for_variables(command_line.hidden)
     # The line is not wrapped, because it could then not be pasted.
     console.raw_stderr(os.fsencode(f"To resume with your current files: {line_of(home, job)}\n"))
+
+
+def _offer_retry(client: Client, job: Description) -> None:
+    """Print the `grid retry` line that continues a job, or the reason why there is none."""
+    try:
+        pipeline = Pipeline(client, [job.id])
+        first = pipeline.first_to_retry(job)
+        command = pipeline.command(first)
+    except ControlError as error:
+        # Whoever looks at a colleague's job doesn't expect to retry it.
+        if error.code != "not-owner":
+            console.say(f"It can't be retried here: {error.message}")
+        return
+    if first is not job:
+        purpose = f"retry {label(first)}, which it needs,"
+    elif features.RESUMABLE in job.needs:
+        purpose = "continue from the last snapshot"
+    else:
+        purpose = "retry"
+    if command.changed:
+        console.say(
+            "The finished commands may have read files that have changed since, such as "
+            f"{clean(command.changed)}. If their results are out of date, submit the job again."
+        )
+    _ask_for_variables(command.variables)
+    console.raw_stderr(os.fsencode(f"To {purpose} with the files already sent: {command.line}\n"))
+
+
+def _ask_for_variables(names: Sequence[str]) -> None:
+    """Say which variables the next line takes from the shell."""
+    if names:
+        console.say(f"Export {', '.join(names)} first, since no value of --env is kept.")
 
 
 def line_of(home: Home, job: str) -> str:
@@ -171,21 +231,28 @@ def line_of(home: Home, job: str) -> str:
     return f"cd {shlex.quote(saved.folder)} && {line}" if is_elsewhere else line
 
 
-def _other_options(options: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Return the options without `_RERUN_OPTIONS` and possible secrets, and `Offer.hidden`."""
+def _repeatable(options: Sequence[str], last_job: str) -> tuple[list[str], list[str]]:
+    """Return the options in a form that can be typed again later, and `Offer.hidden`.
+
+    `_RERUN_OPTIONS` and the values of variables are left out. A pipe is replaced by `INPUT`, and a
+    dependency on "last" by one on `last_job`.
+    """
     words = iter(options)
-    others = []
+    repeatable = []
     hidden = []
     for word in words:
         name, equals, value = word.partition("=")
-        if name not in (*_RERUN_OPTIONS, "--env"):
-            others.append(word)
+        if name not in (*_RERUN_OPTIONS, *_INPUT_OPTIONS, *_DEPENDENCY_OPTIONS, "--env"):
+            repeatable.append(word)
             continue
         value = value if equals else next(words, "")
         if name == "--env":
-            variable, _, text = value.partition("=")
-            is_secret = len(text) > SHOWN_CHARS_MAX
-            others += name, variable if is_secret else value
-            if is_secret:
-                hidden.append(variable)
-    return others, hidden
+            value = value.partition("=")[0]
+            hidden.append(value)
+        elif name in _DEPENDENCY_OPTIONS:
+            value = _LAST.sub(short(last_job), value)
+        elif _PIPE.fullmatch(value):
+            value = INPUT
+        if name not in _RERUN_OPTIONS:
+            repeatable += name, value
+    return repeatable, hidden

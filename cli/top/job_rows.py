@@ -33,7 +33,6 @@ from cli.display.text import (
     cell_len,
     clean,
     fit,
-    short,
     without,
 )
 from cli.top.rows import Columns
@@ -104,8 +103,8 @@ def holds(job: JobRow) -> str:
     return f"holds {series(amounts)}" if amounts else ""
 
 
-def _all_cells(job: JobRow, width: int, retries: Mapping[str, str]) -> Cells:
-    usual = job_cells(job, short(job.id), width, retries)
+def _all_cells(job: JobRow, width: int, retries: Mapping[str, JobRow]) -> Cells:
+    usual = job_cells(job, width, retries)
     seconds = _running_s(job)
     held = _held(job)
     return {
@@ -123,7 +122,7 @@ def _column_width(rows: Sequence[Cells], title: str) -> int:
     return max(cell_len(cell if isinstance(cell, str) else cell[0]) for cell in cells)
 
 
-def _screen_cells(retries: Mapping[str, str], jobs: Sequence[JobRow], width: int) -> list[Cells]:
+def _screen_cells(retries: Mapping[str, JobRow], jobs: Sequence[JobRow], width: int) -> list[Cells]:
     """Return the cells of the visible jobs, in the columns that are of use and have room."""
     names = labels(jobs, int(width * LABEL_SHARE))
     rows = [
@@ -150,7 +149,7 @@ def _screen_cells(retries: Mapping[str, str], jobs: Sequence[JobRow], width: int
     ]
 
 
-def plain_cells(job: JobRow, retries: Mapping[str, str]) -> Cells:
+def plain_cells(job: JobRow, retries: Mapping[str, JobRow]) -> Cells:
     """Return a job's cells for a pipe. Long arguments come last, so that they pad no other row."""
     cells = without(_all_cells(job, CELL_CHARS_MAX, retries), [BAR])
     return cells | {"job": job.name, "arguments": job.arguments or ""}
@@ -158,7 +157,7 @@ def plain_cells(job: JobRow, retries: Mapping[str, str]) -> Cells:
 
 def summary(job: JobRow) -> str:
     """Return in a line what the table may have cut or left out of a job's row."""
-    return joined(where(job, short(job.id)), holds(job), f"by {owner_of(job)}")
+    return joined(where(job), holds(job), f"by {owner_of(job)}")
 
 
 def _words(job: JobRow) -> str:

@@ -143,8 +143,10 @@ def _next_commands(job: Description, rows: list[TaskRun]) -> Iterator[tuple[str,
     # A stack has only frames of Python, which say nothing about a command.
     if job.state == "running" and features.COMMANDS not in job.needs:
         yield "see where it is now", f"grid stack {id_}"
-    # A resumable program's output goes only to the job's log.
-    for row in () if features.RESUMABLE in job.needs else rows:
+    # A resumable program's output goes only to the job's log. That of other tasks is kept only by
+    # the leader, and `kept_on` lists the machines that can be reached.
+    is_leader_away = job.kept_on and job.leader not in job.kept_on
+    for row in () if features.RESUMABLE in job.needs or is_leader_away else rows:
         yield f"output of task {task_name(row)}", f"grid logs {id_} --task {task_name(row)}"
     has_several_tasks = sum(stage.total for stage in job.stages) > 1
     if has_several_tasks and any(stage.failed for stage in job.stages):

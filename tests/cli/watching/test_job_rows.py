@@ -69,7 +69,7 @@ def test_a_retried_job_names_its_retry():
 
 def test_a_remark_is_no_part_of_a_command():
     restarted = job(1, "", state="finished", files=2, remarks=["restarted"])
-    assert where(restarted, "ID") == "(restarted) 2 files: grid result ID -o train.py-00000001"
+    assert where(restarted) == "(restarted) 2 files: grid result 00000001 -o train.py-00000001"
 
 
 def test_only_recent_failures_without_a_retry_are_counted():
