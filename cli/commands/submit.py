@@ -148,11 +148,23 @@ class Job:
     """The jobs for which this one waits."""
     typed: Sequence[str] = ()
     """The words of the command line, after `grid`."""
+    last_job: str = ""
+    """The id of the job that "last" means in `typed`."""
+    has_sent_stdin: bool = False
+    """True if this command's stdin was sent with the job, although `--stdin` is absent."""
 
     def remember(self, home: Home, id_: str) -> None:
         """Save the command line, so that it can be offered again if the job fails."""
         if not self.in_place:
-            reruns.remember(home, id_, self.typed, len(self.arguments), self.command)
+            reruns.remember(
+                home,
+                id_,
+                self.typed,
+                len(self.arguments),
+                self.command,
+                self.last_job,
+                self.has_sent_stdin,
+            )
 
     @property
     def in_place(self) -> bool:
@@ -314,6 +326,9 @@ def _run(job: Job, home: Home, client: Client, staging: Path, on_accepted: OnAcc
         after = dependencies.resolve(home, client, job.after, job.in_place, job.notes)
         job = replace(job, options=job.options | {"after": after})
     submission = pack_job(job, staging, client)
+    piped = staging / "stdin"
+    has_sent_stdin = job.stdin is None and piped.exists() and piped.stat().st_size > 0
+    job = replace(job, last_job=home.last_job or "", has_sent_stdin=has_sent_stdin)
     if reused_job_id:
         submission |= {"reuse": reused_job_id, "kept": list(job.kept)}
     console.busy(f"Handing {job.called} to the grid")
