@@ -101,7 +101,8 @@ def retry(
             # From here on, `dependencies_of` gives the new job in place of the old one.
             pipeline.add(new_id)
             pipeline.due.discard(old_job.id)
-            reruns.inherit(home, new_id, old_job, dependencies)
+            settings = [*map("=".join, env_values.items())]
+            reruns.inherit(home, new_id, old_job, dependencies, settings)
         # Without `--detach`, `follow` supplies the exit status.
         return status if detach else 0
 

@@ -13,8 +13,9 @@ import posixpath
 import shlex
 import time
 from collections import defaultdict
-from collections.abc import Container
+from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from cli.display.console import console
@@ -162,10 +163,14 @@ class Pipeline:
             job = dependency
         return job
 
-    def command(self, job: Description) -> RetryCommand:
-        """Return the line that retries a job. Raises ControlError if no such line would work."""
+    def command(self, job: Description, typed: Mapping[str, Sequence[str]]) -> RetryCommand:
+        """Return the line that retries a job. Raises ControlError if no such line would work.
+
+        `typed` has the words of each job's saved command line, by id. The line takes a variable's
+        value from those if all its jobs agree on it.
+        """
         deadline_s = time.monotonic() + CHECK_S_MAX
-        names = set()
+        settings: dict[str, str] = {}
         changed = ""
         for each in self.repairs(job.id):
             left_s = max(deadline_s - time.monotonic(), 0.0)
@@ -174,15 +179,21 @@ class Pipeline:
                 self._client.call("wait", job=each.id, timeout_s=left_s)["state"] not in LIVE
             ):
                 answer = check(self._client, each, timeout_s=left_s)
-                names.update(answer.variables)
+                words = pairwise(typed.get(each.id, ()))
+                given = [word for option, word in words if option == "--env"]
+                # A later word may be an argument of the script, so the first one counts.
+                saved = {word.partition("=")[0]: word for word in reversed(given)}
+                for name in answer.variables:
+                    if settings.setdefault(name, saved.get(name, name)) != saved.get(name):
+                        settings[name] = name
                 changed = changed or answer.changed
-        variables = sorted(names)
-        words = ["grid", "retry", short(job.id)]
-        for name in variables:
-            words += "--env", name
+        line = ["grid", "retry", short(job.id)]
+        for setting in sorted(settings.values()):
+            line += "--env", setting
         if changed:
-            words.append("--keep-finished")
-        return RetryCommand(shlex.join(words), variables, changed)
+            line.append("--keep-finished")
+        unknown = sorted(name for name, setting in settings.items() if setting == name)
+        return RetryCommand(shlex.join(line), unknown, changed)
 
     def _line(self, job: Description) -> str:
         """Return the `grid retry` line for a hint that sends the user to another job."""
@@ -192,7 +203,7 @@ class Pipeline:
         if self._warns:
             with suppress(ControlError):
                 pipeline = Pipeline(self._client, [job.id])
-                return pipeline.command(pipeline.first_to_retry(job)).line
+                return pipeline.command(pipeline.first_to_retry(job), {}).line
         return f"grid retry {short(job.id)}"
 
     def _obstacle(self, job: Description, to_retry: Container[str]) -> str:

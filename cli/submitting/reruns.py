@@ -3,7 +3,8 @@
 `grid retry` uses the files that the job already has. The original `grid submit` line with `--reuse`
 sends the user's current files. To print that line, this module saves it at each submission.
 
-No line has a variable's value. It has `--env NAME`, which takes the value from the user's shell.
+A long value of `--env` may be a secret. A line has only `--env NAME` for such a variable, which
+takes the value from the user's shell.
 
 For example, after `grid submit fit.py 3` has failed, `offer` prints:
 
@@ -18,6 +19,7 @@ import re
 import shlex
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cli.display.console import console
@@ -41,6 +43,8 @@ OFFERS: Final = "offers.json"
 """The file in the home with the command lines of the jobs that have failed or still may."""
 OFFERS_MAX: Final = 50
 """Only this many command lines are kept, because the file is rewritten for each new one."""
+SHOWN_CHARS_MAX: Final = 7
+"""A longer value of `--env` may be a secret, so it is neither saved nor shown."""
 INPUT: Final = "INPUT_FILE"
 """This word in a saved line stands for input that came from a pipe, and can't be read again."""
 _RERUN_OPTIONS = ("--reuse", "--keep-results-of")
@@ -61,7 +65,7 @@ class Offer(NamedTuple):
     after: list[str]
     """The other options, the script and its arguments."""
     hidden: list[str]
-    """The variables of `--env`. Their values may be secrets, and come from the shell."""
+    """The variables of `--env` whose values were left out."""
     is_command: bool
     """True for a batch job, whose tasks are commands instead of Python functions."""
 
@@ -96,16 +100,24 @@ def remember(
         _save(home, job, Offer(os.getcwd(), [*typed[:options_start]], after, hidden, bool(command)))
 
 
-def inherit(home: Home, job: str, earlier: Description, dependencies: Sequence[Step]) -> None:
+def inherit(
+    home: Home, job: str, earlier: Description, dependencies: Sequence[Step], env: Sequence[str]
+) -> None:
     """Give a retry the command line of the job that it repeats, if that is known.
 
-    `dependencies` are those of the retry. Their ids replace those of their failed attempts.
+    `dependencies` are those of the retry. Their ids replace those of their failed attempts. `env`
+    has the retry's own variables as NAME=VALUE, which may differ from the earlier job's.
     """
     if saved := _offers(home).get(earlier.id):
-        words = saved.after
+        options, hidden = _repeatable([f"--env={each}" for each in env], "")
+        renewed = {word.partition("=")[0]: word for word in options}
+        words = [
+            renewed.get(word.partition("=")[0], word) if before == "--env" else word
+            for before, word in pairwise(["", *saved.after])
+        ]
         for old, new in zip(earlier.after or (), dependencies, strict=True):
             words = [re.sub(f"{short(old.id)}[0-9a-f]*", short_id(new.job), word) for word in words]
-        _save(home, job, saved._replace(after=words))
+        _save(home, job, saved._replace(after=words, hidden=hidden))
 
 
 def _save(home: Home, job: str, saved: Offer) -> None:
@@ -159,7 +171,7 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
     is_resumable = features.RESUMABLE in description.needs
     has_items = features.COMMANDS in description.needs and any(stage.total > 1 for stage in stages)
     if has_items or is_resumable:
-        _offer_retry(client, description)
+        _offer_retry(home, client, description)
     # A job that a dependency has stopped has no stage. Its line would fail in the same way.
     is_stopped_by_dependency = description.after and not stages
     has_progress = is_resumable or any(stage.done for stage in stages)
@@ -190,12 +202,12 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
     console.raw_stderr(os.fsencode(f"To resume with your current files: {line_of(home, job)}\n"))
 
 
-def _offer_retry(client: Client, job: Description) -> None:
+def _offer_retry(home: Home, client: Client, job: Description) -> None:
     """Print the `grid retry` line that continues a job, or the reason why there is none."""
     try:
         pipeline = Pipeline(client, [job.id])
         first = pipeline.first_to_retry(job)
-        command = pipeline.command(first)
+        command = pipeline.command(first, {id_: each.after for id_, each in _offers(home).items()})
     except ControlError as error:
         # Whoever looks at a colleague's job doesn't expect to retry it.
         if error.code != "not-owner":
@@ -219,7 +231,7 @@ def _offer_retry(client: Client, job: Description) -> None:
 def _ask_for_variables(names: Sequence[str]) -> None:
     """Say which variables the next line takes from the shell."""
     if names:
-        console.say(f"Export {', '.join(names)} first, since no value of --env is kept.")
+        console.say(f"Export {', '.join(names)} first, since grid has not kept the value.")
 
 
 def line_of(home: Home, job: str) -> str:
@@ -234,7 +246,7 @@ def line_of(home: Home, job: str) -> str:
 def _repeatable(options: Sequence[str], last_job: str) -> tuple[list[str], list[str]]:
     """Return the options in a form that can be typed again later, and `Offer.hidden`.
 
-    `_RERUN_OPTIONS` and the values of variables are left out. A pipe is replaced by `INPUT`, and a
+    `_RERUN_OPTIONS` and long values of variables are left out. A pipe is replaced by `INPUT`, and a
     dependency on "last" by one on `last_job`.
     """
     words = iter(options)
@@ -246,9 +258,11 @@ def _repeatable(options: Sequence[str], last_job: str) -> tuple[list[str], list[
             repeatable.append(word)
             continue
         value = value if equals else next(words, "")
+        variable, _, text = value.partition("=")
         if name == "--env":
-            value = value.partition("=")[0]
-            hidden.append(value)
+            if len(text) > SHOWN_CHARS_MAX:
+                value = variable
+                hidden.append(variable)
         elif name in _DEPENDENCY_OPTIONS:
             value = _LAST.sub(short(last_job), value)
         elif _PIPE.fullmatch(value):

@@ -72,7 +72,7 @@ def desk(machines: dict[str, Peer], tmp_path: Path, fault: Path) -> Peer:
 
 def offers_in(done: Done) -> list[str]:
     said = done.out + done.err
-    assert not [value for value in VARIABLES.values() if value in done.err], said
+    assert VARIABLES["TOKEN"] not in said
     return OFFERED.findall(said)
 
 
@@ -138,13 +138,23 @@ def test_only_a_machine_that_may_retry_is_offered_that(desk: Peer, machines, fau
 def test_line_has_what_the_whole_pipeline_needs(desk: Peer, fault: Path) -> None:
     first = queue(desk, ENV[0], "--array", "1-3", "work.sh")
     second = queue(desk, ENV[1], "--after", first, "--resumable", "train.py")
-    line = f"grid retry {first[:8]} --env MODE --env TOKEN"
+    line = f"grid retry {first[:8]} --env MODE=off1 --env TOKEN"
     assert reruns(offers(desk, second)) == [line]
     assert line in offers(desk, first)
-    assert desk("retry", second).error.endswith(line)
+    assert desk("retry", second).error.endswith(line.replace("=off1", ""))
     fault.unlink()
     assert type_line(desk, line).status == 0
     assert desk("wait", "train.py").status == 0
+
+
+def test_line_has_the_short_value_that_the_newest_attempt_had(desk: Peer, fault: Path) -> None:
+    job = queue(desk, "--env", "MODE=offline", "--resumable", "train.py")
+    assert reruns(offers(desk, job))[0] == f"grid retry {job[:8]} --env MODE=offline"
+    retry = desk("retry", "-d", job, "--env", "MODE=online").out.strip()
+    line = reruns(offers(desk, retry))[0]
+    assert line == f"grid retry {retry[:8]} --env MODE=online"
+    fault.unlink()
+    assert desk(*shlex.split(line)[1:]).status == 0
 
 
 def test_line_of_a_retry_waits_for_the_retried_dependency(desk: Peer, fault: Path) -> None:

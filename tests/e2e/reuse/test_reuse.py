@@ -51,12 +51,12 @@ def test_after_a_typo_the_offered_command_runs_no_task_again(peer: Peer) -> None
     commands = ["wait"], ["logs", "-f"], ["status"]
     offers = {peer(*words, job).err.splitlines()[-1] for words in commands}
     failed = peer("result", job, "-o", ".")
-    typed = f"grid submit --reuse {job[:8]} -d --script-on here --env MODE job.py"
+    typed = f"grid submit --reuse {job[:8]} -d --script-on here --env MODE=fast job.py"
     assert (
         offers == {failed.err.splitlines()[-1]} == {f"To resume with your current files: {typed}"}
     )
     peer.script("import csv\nNEW = 1\ndef new(): pass\n" + TYPO.replace("prnt", "print"))
-    done = peer("logs", "-f", peer(*shlex.split(typed)[1:], MODE="fast").out.strip())
+    done = peer("logs", "-f", peer(*shlex.split(typed)[1:]).out.strip())
     runs(done, failed.out + "done\n")
     assert summary(done) == "5,040 of 5,040"
 
