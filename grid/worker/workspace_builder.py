@@ -324,7 +324,8 @@ class _Builder:
         if spec.unsent:
             unsent = str(await data.expose(await data.path(spec.unsent.id, spec.unsent.size)))
         ports_of_other_programs = None
-        if self._sandbox_spec is None and self._kind is JobKind.SCRIPT and not spec.options.network:
+        has_guards = self._kind in (JobKind.SCRIPT, JobKind.COMMANDS)
+        if self._sandbox_spec is None and has_guards and not spec.options.network:
             ports_of_other_programs = await trio.to_thread.run_sync(resources.listening_ports)
         return wire.Setup(
             role="worker",

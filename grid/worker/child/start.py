@@ -130,8 +130,8 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     for warning in setup.sandbox.warnings if setup.sandbox else ():
         outside_writes.current.warn_about_machine(setup.name, warning)
     # `foreign_ports` has the ports of this machine's own servers. It is given only if the process
-    # must warn when the job uses the network.
-    if setup.foreign_ports is not None:
+    # must warn when the job uses the network. In a batch job, only a guarded program does that.
+    if setup.foreign_ports is not None and setup.kind is not wire.JobKind.COMMANDS:
         network_use.watch(setup, setup.foreign_ports)
     channel.send(wire.Ready(os.getpid(), platform.python_version()))
     return channel, setup
