@@ -251,11 +251,15 @@ class JobKind(enum.StrEnum):
     """A query of `grid sql`, which a generated script runs."""
 
 
+PROGRAM = "program"
+"""The role of a Python program that runs as a command (see `grid.worker.child.program`)."""
+
+
 class Setup(ToChild, tag=1, frozen=True):
     """The first message to every child, which gives the child its role and describes its job."""
 
     role: str
-    """Either "driver" or "worker"."""
+    """Either "driver" or "worker". In the copy that a worker gives a program, it is `PROGRAM`."""
     job: str
     """The job's id in hex."""
     job_name: str

@@ -95,7 +95,8 @@ class OwnFiles:
         text = os.fsdecode(bytes(memoryview(stderr)[-ERROR_BYTES_MAX:]))
         # 1. The text names one of the user's files that were not uploaded. `unsent_hooks` lists
         # those files, and prints the warning when it is told of a failed attempt to read one.
-        if name := self._named_in(text, unsent_hooks.names()):
+        was_told = unsent_messages.WARNING.search(text)  # A guarded program warns by itself.
+        if not was_told and (name := self._named_in(text, unsent_hooks.names())):
             unsent_hooks.review([Read(Reading.MISSED, os.path.join(self._root, name))])
         # 2. The shell missed FOLDER/bin/PROGRAM, and the job can't see FOLDER (`match[1]`) at all.
         match = NOT_FOUND.search(text)

@@ -21,9 +21,11 @@ import contextlib
 import errno
 import math
 import os
+import re
 import signal
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from io import FileIO
 from typing import IO, Any, Final, NamedTuple, Protocol
 
@@ -129,6 +131,19 @@ class Steps(Protocol):
 
     def __call__(self, *, takes_sigterm: bool = False) -> list[int]:
         """Return their process groups. With `takes_sigterm`, srun no longer passes that on."""
+
+
+class Guards(Protocol):
+    """Gives a Python program the guards of a script (see `grid.worker.child.program`)."""
+
+    pid: int
+    """The id of the program's process while that runs, and else 0."""
+
+    def prepared(self, env: Mapping[Any, Any]) -> AbstractContextManager[Mapping[Any, Any]]:
+        """Return a context for one run, which gives the variables to start the program with."""
+
+    def warnings(self) -> Iterable[bytes]:
+        """Return the lines of the warnings that have arrived since the last call."""
 
 
 class _Child:
@@ -328,12 +343,14 @@ def execute(
     env: Mapping[Any, Any] = os.environb,
     folder: str = "",
     attempt: Attempt | None = None,
+    guards: Guards | None = None,
 ) -> Ended:
     """Run a command to its end, with the file at the path `stdin` as its input.
 
     The command is stopped after `timeout_s`, unless that is 0. The two `logs` get copies of its
     stdout and its stderr while it runs, and may be the same file. `steps` is given for a Slurm
-    script. It starts in `folder`, if that is given. Raises OSError if its output can't be stored.
+    script. It starts in `folder`, if that is given. The warnings of the `guards` join its stderr.
+    Raises OSError if its output can't be stored.
     """
     if current().stop_order is not None:
         return Ended(128 + signal.SIGTERM, STOPPED)
@@ -351,6 +368,8 @@ def execute(
     tmp_hooks.hold_paths_in(argv)
     with contextlib.ExitStack() as stack:
         stdin_file = stack.enter_context(FileIO(stdin))
+        if guards is not None:
+            env = stack.enter_context(guards.prepared(env))
         # If both streams go to one log, they must be read in the order of the writes.
         pipes = Pipes(stack, is_ordered=logs[0] is logs[1] is not None)
         try:
@@ -365,7 +384,19 @@ def execute(
         copies = attempt.streams if attempt else (None, None)
         out = _Capture(1, stack, logs[0], copies[0])
         err = _Capture(2, stack, logs[1], copies[1])
-        _read(process, pipes, [out, err], limit, attempt is None or attempt.is_live)
+
+        def add_warnings() -> None:
+            for line in guards.warnings() if guards else ():
+                # A fork of the program, or an earlier attempt, may have given the same warning.
+                earlier = changes.read(attempt.streams[1].name) if attempt else err.take()
+                if not re.search(re.escape(line), earlier):
+                    is_fresh_line = bytes(memoryview(earlier)[-1:]) in (b"", b"\n")
+                    err.add(line if is_fresh_line else b"\n" + line)
+
+        if guards is not None:
+            guards.pid = process.pid
+        _read(process, pipes, [out, err], limit, attempt is None or attempt.is_live, add_warnings)
+        add_warnings()
         if attempt is not None:
             attempt.statuses.extend(process.statuses)
         status, why = process.status or 0, limit.why
@@ -389,7 +420,12 @@ def settle_stop() -> None:
 
 
 def _read(
-    process: _Child, pipes: Pipes, captures: list[_Capture], limit: _Limit, is_live: bool
+    process: _Child,
+    pipes: Pipes,
+    captures: list[_Capture],
+    limit: _Limit,
+    is_live: bool,
+    add_warnings: Callable[[], None],
 ) -> None:
     """Read from the pipes until the command has ended, or has used up its time after SIGTERM.
 
@@ -411,6 +447,7 @@ def _read(
             if folders.current.changed():
                 session.channel.send(wire.Print(*session.task[:2], wire.WROTE_FILES_FD))
                 look_for_files_s = math.inf
+        add_warnings()
         if age_s > LIVE_AFTER_S and is_live:
             for capture in captures:
                 capture.show()

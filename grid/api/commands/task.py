@@ -26,6 +26,7 @@ from collections.abc import Callable
 from functools import partial
 from io import FileIO
 from os import unlink  # This skips the grid's hooks on `os.unlink`, which are slow.
+from shutil import which
 from typing import Final, NamedTuple
 
 from grid.api.commands import plan, process
@@ -55,6 +56,9 @@ delete the file again before the task has opened it.
 """
 ERROR_BYTES_MAX: Final = 8 << 10
 """The cause of a failure is sought in this many bytes at the end of the command's stderr."""
+
+guards: process.Guards | None = None
+"""The worker assigns this when it starts."""
 
 
 class Result(NamedTuple):
@@ -104,6 +108,8 @@ def run(settings: plan.Settings, line: str) -> Result:
         # A word with the prefix `SCRIPTS` stands for the submitted copy of a Slurm script.
         words = [fetch(word) if word.startswith(plan.SCRIPTS) else word for word in call.argv[1:]]
         execute = partial(execute, [program, *words], stdin, settings.timeout_s)
+        if not settings.has_items and _can_be_guarded(call, program):
+            execute = partial(execute, guards=guards)
         if current().setup.is_resumable:
             from grid.api.commands.resumable import attempt
 
@@ -137,6 +143,15 @@ def run(settings: plan.Settings, line: str) -> Result:
     return Result(ended, removed_inputs)
 
 
+def _can_be_guarded(call: plan.Call, program: str) -> bool:
+    """Return True for `python FILE` and a resumable `python -m NAME`, on this worker's Python."""
+    is_module = current().setup.is_resumable and call.argv[1:2] == ["-m"]
+    # The guards could not carry out a lazy import while the program runs.
+    if "PYTHON_LAZY_IMPORTS" in os.environ:
+        return False
+    return (call.argv[0] == plan.JOB_PYTHON or is_module) and which(program) == sys.executable
+
+
 def _explain(program: str, ended: process.Ended) -> None:
     """Have the script say, once for all commands, if the failure comes from running in a job."""
     if ended.status in (process.NOT_FOUND, process.TIMED_OUT):
@@ -146,7 +161,10 @@ def _explain(program: str, ended: process.Ended) -> None:
     # From Python 3.14 on, pdb asks a question on stdout and exits without a traceback.
     if "bdb.BdbQuit" in errors or b"Quitting pdb" in output:
         outside_writes.current.warn(unsent_messages.NO_TERMINAL)
-    elif text := sandbox_messages.forbidden(program, f"{errors}\n{ended.why}", current().setup):
+        return
+    text = sandbox_messages.forbidden(program, f"{errors}\n{ended.why}", current().setup)
+    # A guarded program has already said it.
+    if text and text not in errors:
         outside_writes.current.warn(text)
 
 

@@ -206,6 +206,12 @@ def begin_script(began_ns: int) -> None:
     _script_log.add(Entry(open_log.BEGAN, number=began_ns))
 
 
+def begin_program(root: str) -> None:
+    """Collect in `seen` the lookups of a guarded program, whose job's folder is `root`."""
+    global _root
+    _root = root
+
+
 def record(kind: str, path: str, number: int = 0) -> None:
     """Add an entry about an absolute path to the log, if the path is in the job's folder."""
     if not _root or not f"{path}/".startswith(f"{_root}/"):

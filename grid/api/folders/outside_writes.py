@@ -118,6 +118,13 @@ class Outside:
         """Make the script print this warning, unless this process has already reported it."""
         self._add(Notice(text))
 
+    def refuse(self, text: str) -> None:
+        """Raise GridError for a lookup that would silently give a wrong answer.
+
+        In a guarded program, this only warns (see `grid.worker.child.program`).
+        """
+        raise GridError(text) from None
+
     def warn_about_machine(self, name: str, text: str) -> None:
         """Make the script print a warning about the configuration of the machine `name`."""
         self._add(Notice(f"{MACHINE_PREFIX}{name}, {text}", is_about_machine=True))

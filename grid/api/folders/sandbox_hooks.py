@@ -60,10 +60,11 @@ def _failed_open_warning(event: observer.Event, error: OSError, setup: wire.Setu
     search_warning = parent_search.warning(path, setup)
     if not sandbox_messages.hides(path, setup.sandbox):
         return ""
-    if access := ":rw" if event.flags & os.O_ACCMODE else "":
+    access = ":rw" if event.flags & os.O_ACCMODE else ""
+    if access and setup.role != wire.PROGRAM:
         # If the job doesn't catch this error, the error's note must say that write access is
         # needed. The error doesn't record the mode of the `open` call, so later code can't know
-        # that. We therefore add the note here.
+        # that. We therefore add the note here. A guarded program's errors stay as they are.
         error.add_note(sandbox_messages.hidden_path_message(path, setup, access))
     elif search_warning is not None:
         return search_warning

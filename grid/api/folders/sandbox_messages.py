@@ -347,7 +347,7 @@ class Lookups:
         elif exists(path) or any(
             word in function for function in helpers for word in _SEARCH_FUNCTION_WORDS
         ):
-            raise GridError(hidden_path_message(path, self._setup)) from None
+            outside_writes.current.refuse(hidden_path_message(path, self._setup))
         elif search_warning:
             outside_writes.current.warn(search_warning)
         # A test would silently return False. Other calls raise FileNotFoundError, which `note`

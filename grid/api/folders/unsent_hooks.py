@@ -11,6 +11,7 @@ machine that submits the job therefore sends a list of the names that were left 
   script. Other programs' lookups can't be seen, so `grid submit` says beforehand what is not
   uploaded.
 - If the job itself has created a file under a listed name, the lookup succeeds as usual.
+- A Python program that runs as a command gets warnings in place of the errors.
 - Looking for a path only in order to create or remove it is no reason for a message.
 
 The list has these forms of entry:
@@ -54,7 +55,7 @@ from grid.api.folders import (
 from grid.api.folders.effects import Read, Reading
 from grid.api.folders.merging import siblings, temporary
 from grid.api.folders.observer import Action, Event
-from grid.ipc import patterns, wire
+from grid.ipc import advice, patterns, wire
 from grid.platform import open_log
 
 _TASK_RUNNER_MODULE: Final = "grid.worker.child.tasks"
@@ -114,6 +115,12 @@ def review(lookups: Iterable[Read]) -> None:
     if _unsent is not None:
         for kind, path in lookups:
             _unsent.review(path, is_pattern=kind == Reading.LISTED)
+
+
+def end_reviews() -> None:
+    """Make `review` do nothing from now on."""
+    global _unsent
+    _unsent = None
 
 
 def names() -> list[str]:
@@ -256,6 +263,8 @@ class _Unsent:
         self._setup = setup
         self._warned_paths: set[str] = set()
         """The paths that this process has warned about."""
+        self._refused_paths: set[str] = set()
+        """The same for the paths and patterns of `_refuse`, which need no second warning."""
 
     @property
     def entries(self) -> list[str]:
@@ -296,7 +305,7 @@ class _Unsent:
         """Warn if a path that was missing, or a pattern that was listed, means an unsent file."""
         names = self._all_names
         name = self._relative(path)
-        if not name or len(self._warned_paths) >= TOLD_MAX:
+        if not name or len(self._warned_paths) >= TOLD_MAX or self._was_refused(path):
             return
         matches = names.matching(name) if is_pattern else [name]
         # Nearly every project has such a dotfile, and a program that lists a folder doesn't seek
@@ -320,9 +329,15 @@ class _Unsent:
         outside_writes.current.warn(text)
 
     def _refuse(self, name: str) -> None:
-        """Raise the GridError that tells the user how to send `name`."""
+        """Tell the user how to send `name`, by a GridError or, in a program, by a warning."""
         path = os.path.join(self._setup.code, self._error_names.outermost(name))
-        raise unsent_messages.error(path, self._setup) from None
+        if len(self._refused_paths) < TOLD_MAX and not self._was_refused(path):
+            outside_writes.current.refuse(str(unsent_messages.error(path, self._setup)))
+            self._refused_paths.add(path)
+
+    def _was_refused(self, path: str) -> bool:
+        # Another thread may add to the set meanwhile.
+        return any(advice.contains(each, path) for each in list(self._refused_paths))
 
     def guard(self) -> None:
         """Subscribe to the events that test for files or list them."""

@@ -40,6 +40,8 @@ NO_TERMINAL = (
     "a debugger was started, as by breakpoint(), but the job has no terminal: remove that call. "
     "To debug, run the script on your machine with GRID_IN_PROCESS=1 python SCRIPT"
 )
+WARNING = re.compile(r"(?m)^grid: .*not (sent|uploaded)")
+"""Matches the printed form of this module's warnings about unsent files."""
 _NO_LIBRARY = r"([^\s:]+): cannot open shared object file"
 """A pattern for the dynamic loader's error, which has the library's name or path."""
 
@@ -164,7 +166,7 @@ def explain(error: BaseException, setup: wire.Setup) -> None:
         # directly in the user's own folders, as does a job that has no script path. Nothing had to
         # be sent, so advice about sending files would be wrong.
         return
-    for exception in _chain(error):
+    for exception in chain(error):
         notes = getattr(exception, "__notes__", ())
         for note in (
             _note(exception, setup),
@@ -181,7 +183,8 @@ def explain(error: BaseException, setup: wire.Setup) -> None:
                 vars(exception)["__notes__"] = [*getattr(exception, "__notes__", ()), note]
 
 
-def _chain(error: BaseException | None) -> Iterator[BaseException]:
+def chain(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an exception and its causes."""
     for _ in range(CHAIN_MAX):
         if error is None:
             return

@@ -54,6 +54,7 @@ NEWER_MODULES = frozenset(
         "grid.platform.termination",
         "grid.worker.child.early_imports",
         "grid.worker.child.missing_packages",
+        "grid.worker.child.program",
     }
 )
 

@@ -149,6 +149,12 @@ def pack_command(
     _find_shared_files(command, template, prepared, option_names)
 
     files = _divide_shared_files(command, template, prepared)
+    if command.program.is_python and command.items is None:
+        try:
+            sent_paths = [*files.in_tarball, *files.linked]
+            checks.check_dotenv(prepared.collector, submission.env, sent_paths)
+        except PackError as error:
+            submission.notes.append(warning_note(f"{error.message}; {error.hint}"))
 
     calls = _find_own_files(command, template, files, submission)
     database_copies = _copy_databases(files, calls, staging)

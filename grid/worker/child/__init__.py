@@ -17,6 +17,7 @@ Starting a process:
 - `notebook.py` runs a notebook in the driver. Only such a job imports it, and has its packages.
 - `network_use.py` warns of a use of the network that a sandbox would block.
 - `stacks.py` lets the peer ask where the process's threads are.
+- `program/` brings the guards and the stacks of a script into a Python program that is a command.
 
 Running tasks in a worker:
 

@@ -68,6 +68,8 @@ def watch(setup: wire.Setup, foreign_ports: set[tuple[int, int]]) -> None:
         if setup.role == "worker":
             # All workers send the same text, so the script prints it once.
             outside_writes.current.warn(f"a task uses the network on {setup.name}. {ADVICE}")
+        elif setup.role == wire.PROGRAM:
+            outside_writes.current.warn(f"the program uses the network on {setup.name}. {ADVICE}")
         else:
             # The script may have replaced `sys.stderr` in order to capture its own output.
             text = f"grid: the script uses the network ({target}) on {setup.name}. {ADVICE}\n"

@@ -12,6 +12,8 @@ it. There are three ways to ask:
 - `FATAL_SIGNAL` ends the process right after the dump. A task that is woken by the signal therefore
   can't go on to return a result.
 
+A worker of a batch job leaves the answer to its command (see `program/`).
+
 Nothing here costs time until the peer asks. If the user's code installs its own handler for one
 of the signals, that handler stays, and the peer gets no answer to that signal.
 """
@@ -36,13 +38,14 @@ FRAMES_MAX: Final = 100
 """The number of most recent frames that are written for each thread, as in `faulthandler`."""
 END: Final = "End of the dump\n"
 
-_file = -1
+descriptor = -1
+"""The descriptor of this process's stack file."""
 
 
 def install(stack_file: int) -> None:
     """Make this process answer both signals, and `dump` write to the descriptor `stack_file`."""
-    global _file
-    _file = stack_file
+    global descriptor
+    descriptor = stack_file
     faulthandler.register(DUMP_SIGNAL, stack_file)
     faulthandler.register(FATAL_SIGNAL, stack_file, chain=True)
 
@@ -65,4 +68,4 @@ def dump() -> None:
                 for frame, line in islice(calls, FRAMES_MAX)
             ]
             lines += ["  ..." for _ in islice(calls, 1)]
-        os.write(_file, "\n".join([*lines, END]).encode("ascii", "backslashreplace"))
+        os.write(descriptor, "\n".join([*lines, END]).encode("ascii", "backslashreplace"))

@@ -91,6 +91,14 @@ class Worker:
         self._early_order: wire.ImportEarly | None = None
         self._tasks = TaskLoop(channel, setup, progress, self._handle_message)
         self._session = self._tasks.session
+        self._dump_stack = stacks.dump
+        # A running peer of an earlier release may have given no stack file.
+        if setup.kind is wire.JobKind.COMMANDS and stacks.descriptor >= 0:
+            from grid.api.commands import task
+            from grid.worker.child.program.host import Host
+
+            host = task.guards = Host(setup)
+            self._dump_stack = host.answer
 
     def serve(self) -> NoReturn:
         """Run bundles as they arrive. Raises ChannelClosed when the peer disconnects."""
@@ -155,7 +163,7 @@ class Worker:
         elif kind is wire.LimitMemory:
             limit_allocations(message.size)
         elif kind is wire.DumpStack:
-            stacks.dump()
+            self._dump_stack()
         elif kind is wire.Stop:
             self._session.stop_order = message
             if self._session.exits_at_stop:

@@ -92,6 +92,7 @@ def execute(
     timeout_s: float,
     attempt: process.Attempt | None = None,
     retries: int = 0,
+    guards: process.Guards | None = None,
 ) -> process.Ended:
     """Run a command as `process.execute` does, and also write its output to Slurm's files."""
     batch = Batch(*call.slurm)
@@ -121,7 +122,7 @@ def execute(
         if attempt is not None:
             err.write(attempt.line)
         ended = process.execute(
-            argv, stdin_path, timeout_s, logs, notice, steps, env, batch.directory, attempt
+            argv, stdin_path, timeout_s, logs, notice, steps, env, batch.directory, attempt, guards
         )
         # `why` is set only if the command didn't exit by itself, as after a timeout.
         if ended.why:

@@ -1,0 +1,124 @@
+"""Installs a script's guards in a program's process. The package's docstring has the rules.
+
+The program may end at any moment, as by `os._exit` or SIGKILL, so each warning goes to the worker
+at once. Only a lookup that the program may follow by creating the file waits for a review.
+
+Once `install` has returned, the package `grid` can't be imported. No hook may import a part of it.
+"""
+
+from __future__ import annotations
+
+import _thread
+import atexit
+import contextlib
+import faulthandler
+import os
+import sys
+import warnings
+from itertools import count
+from typing import Final
+
+import msgspec
+
+from grid.api.folders import (
+    observer,
+    opens,
+    outside_writes,
+    sandbox_messages,
+    unsent_hooks,
+    unsent_messages,
+)
+from grid.api.folders.effects import Read, Reading
+from grid.api.folders.merging import lookups
+from grid.api.folders.private import Private
+from grid.ipc import wire
+from grid.platform import signals
+from grid.worker.child import network_use, stacks
+
+LOOK_S: Final = 0.2
+"""The interval at which the program checks whether the peer has asked for its stack."""
+REVIEW_LOOKS: Final = 25
+"""The program's lookups are compared with the unsent files after this many intervals."""
+
+
+class _Warnings(outside_writes.Outside):
+    """Appends this process's warnings to the file `log`, and turns refusals into warnings."""
+
+    def __init__(self, log: str) -> None:
+        super().__init__()
+        self._log = log
+        self.told: list[str] = []
+
+    def warn(self, text: str) -> None:
+        if text not in self.told and len(self.told) < outside_writes.WARNINGS_MAX:
+            self.told.append(text)
+            # The file is opened each time, because the program may close all descriptors.
+            with contextlib.suppress(OSError), signals.open_raw(self._log, "a") as file:
+                file.write(os.fsencode(f"grid: {text}\n"))
+
+    refuse = warn
+
+
+def install(encoded_setup: bytes, log: str, stack_fd: int) -> None:
+    """Install the guards, which append their warnings to `log`, and start the watching thread."""
+    os.set_inheritable(stack_fd, False)
+    setup = msgspec.msgpack.decode(encoded_setup, type=wire.Setup)
+    outside = outside_writes.current = _Warnings(log)
+    outside.begin(setup, Private(setup, setup.sandbox) if setup.sandbox else None, None)
+    opens.begin_program(setup.code)
+    unsent_hooks.guard(setup)
+    # This reads the list of unsent files, before the program can mock `open` or fork.
+    unsent_hooks.names()
+    observer.subscribe(observer.Action.OPEN, after=_after_open)
+    if setup.foreign_ports is not None:
+        network_use.watch(setup, setup.foreign_ports)
+    atexit.register(_at_exit, setup, outside)
+
+    stacks.descriptor = stack_fd
+    faulthandler.register(stacks.DUMP_SIGNAL, stack_fd)
+    # From Python 3.12 on, our thread would make `os.fork` warn.
+    if sys.version_info >= (3, 12):
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
+    # Unlike a `threading.Thread`, this thread is not listed, and nothing waits for it.
+    _thread.start_new_thread(_watch, (os.fstat(stack_fd),))
+
+
+def _after_open(event: observer.Event) -> None:
+    if event.is_missing:
+        unsent_hooks.review([Read(Reading.MISSED, event.path)])
+
+
+def _review() -> None:
+    unsent_hooks.review(lookups.in_vain())
+    opens.seen.clear()
+
+
+def _at_exit(setup: wire.Setup, outside: _Warnings) -> None:
+    """Give the remaining warnings, and explain an uncaught error that Python has printed."""
+    with contextlib.suppress(Exception):
+        _review()
+        for error in unsent_messages.chain(getattr(sys, "last_value", None)):
+            note = sandbox_messages.note(error, setup, session=False)
+            # A hook may have given the same remedy when the call failed.
+            remedy = note.partition(": ")[2]
+            if remedy not in "".join(outside.told):
+                outside.warn(note)
+
+
+def _watch(stack_file: os.stat_result) -> None:
+    """Answer the peer and review the lookups, until the program closes the stack file."""
+    signals.refuse()
+    # The program may replace `time.sleep`, as gevent does, but not this lock's method.
+    held = _thread.allocate_lock()
+    held.acquire()
+    with contextlib.suppress(Exception):
+        for look in count(1):
+            held.acquire(timeout=LOOK_S)
+            if not os.path.samestat(os.fstat(stacks.descriptor), stack_file):
+                break
+            # The peer empties the file before it asks. Each end sees the position of the other.
+            if os.lseek(stacks.descriptor, 0, os.SEEK_CUR) == 0:
+                stacks.dump()
+            if look % REVIEW_LOOKS == 0:
+                _review()
+    faulthandler.unregister(stacks.DUMP_SIGNAL)

@@ -1,0 +1,83 @@
+"""The worker's side of a program's guards. The package's docstring has the rules."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import marshal
+import os
+import signal
+from collections.abc import Iterator, Mapping
+from typing import Any, BinaryIO, Final
+
+import cloudpickle
+import msgspec
+
+from grid.api import patches
+from grid.api.folders import unsent_hooks, unsent_messages
+from grid.api.scratch import scratch
+from grid.ipc import wire
+from grid.worker.child import stacks
+
+STARTUP: Final = os.path.dirname(__file__) + "/startup"
+STACK_FD_MIN: Final = 200
+"""The program gets the stack file at a high descriptor, so that its own files keep their numbers.
+Some systems allow only 256.
+"""
+
+
+class Host:
+    """Implements `grid.api.commands.process.Guards` in a worker that runs commands."""
+
+    def __init__(self, setup: wire.Setup) -> None:
+        self._setup = setup
+        self._log: BinaryIO
+        """The file to which the program and its forks append their warnings, one on each line."""
+        self.pid = 0
+        patches.original("_signal.signal")(stacks.DUMP_SIGNAL, self._pass_on)
+        signal.siginterrupt(stacks.DUMP_SIGNAL, False)  # noqa: FBT003
+
+    @contextlib.contextmanager
+    def prepared(self, env: Mapping[Any, Any]) -> Iterator[Mapping[Any, Any]]:
+        """Yield the variables with which Python installs the guards. Raises OSError."""
+        orders = scratch()
+        self._log = scratch().open("ab+")
+        # A resumable program's folder has moved, and has left a link in its place.
+        code = os.path.realpath(self._setup.code)
+        workdir = os.getcwd()
+        # The modules beside `script` count as the job's own code, also with `--in-place`.
+        setup = msgspec.structs.replace(
+            self._setup, role=wire.PROGRAM, code=code, workdir=workdir, script=workdir + "/", env={}
+        )
+        user_path = os.environ.get("PYTHONPATH")
+        libraries = [os.path.dirname(module.__path__[0]) for module in (msgspec, cloudpickle)]
+        stack_fd = fcntl.fcntl(stacks.descriptor, fcntl.F_DUPFD, STACK_FD_MIN)
+        try:
+            arguments = msgspec.msgpack.encode(setup), self._log.name, stack_fd
+            orders.write_bytes(marshal.dumps((user_path, libraries, arguments)))
+            others = {name: env[name] for name in env if os.fsdecode(name) != "PYTHONPATH"}
+            path = os.pathsep.join(filter(None, [STARTUP, user_path]))
+            yield others | {"PYTHONPATH": path, "GRID_GUARDS": orders}
+        finally:
+            self.pid = 0
+            os.close(stack_fd)
+            self._log.close()
+
+    def warnings(self) -> Iterator[bytes]:
+        """Yield the lines of the warnings that have arrived since the last call."""
+        for line in self._log:
+            # This worker sees the program's listings too, and would say the same in other words.
+            if unsent_messages.WARNING.search(os.fsdecode(line)):
+                unsent_hooks.end_reviews()
+            yield line
+
+    def answer(self) -> None:
+        """Handle a `wire.DumpStack`. A guarded program answers by itself, and others can't."""
+        if not self.pid:
+            os.write(stacks.descriptor, stacks.END.encode())
+
+    def _pass_on(self, number: int, _frame: object) -> None:
+        """Send the program the signal by which the peer asks again if it has had no answer."""
+        if self.pid:
+            with contextlib.suppress(OSError):
+                os.kill(self.pid, number)
