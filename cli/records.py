@@ -382,18 +382,31 @@ class ScriptStack(Place):
     """Its threads, with the main one first. It is empty if the process did not answer."""
 
 
+class Process(Struct):
+    """A `grid.protocol.reports.stacks.Process` as an object."""
+
+    pid: int
+    """The process's id on its machine."""
+    name: str
+    """The name of its program."""
+    state: str
+    """Its state, such as `running`, `sleeping` or `stopped`."""
+
+
 class TaskStack(TaskOn):
     """The threads of a running task."""
 
     threads: list[Thread]
-    """Its threads, in the same form as the script's."""
+    """Its threads, in the same form as the script's. A command may have none."""
+    processes: list[Process] | None
+    """The processes of a command, or null for a task of a Python job."""
 
 
 class Stacks(Struct):
     """The keys that `grid stack` adds to the peer's answer."""
 
     script: ScriptStack | None
-    """The script, or null if it isn't running or can't be shown."""
+    """The script, or null if it isn't running, can't be shown, or the job runs commands."""
     tasks: list[TaskStack]
     """The running tasks, with the longest-running first."""
     omitted: int

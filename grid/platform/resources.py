@@ -110,6 +110,14 @@ def tree(pid: int) -> Iterator[int]:
             pending += map(int, read_kernel_file(f"/proc/{pid}/task/{thread}/children").split())
 
 
+def descendants(pid: int) -> Iterator[tuple[int, str, str]]:
+    """Yield the id, the name and the state of each descendant of a process."""
+    for each in list(tree(pid))[1:]:
+        with suppress(psutil.Error):
+            process = psutil.Process(each)
+            yield each, process.name(), process.status()
+
+
 def tree_cpu_s(pid: int) -> float:
     """Return the processor time of a process and its descendants, including the reaped ones."""
     if HAS_PROC:

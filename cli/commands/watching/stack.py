@@ -2,7 +2,8 @@
 
 The peer sends one answer for each machine that responded, and its final reply names the others. An
 answer has the stack traces of the job's processes on that machine. Each process runs one task, or
-else the script itself.
+else the script itself. The script of a batch job is the grid's own, and is not shown. Such a job's
+tasks come with their commands' processes, and have threads only for a single Python program.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import msgspec
 from cli.display.console import console
 from cli.display.text import Line, Lines, listed, short
 from cli.options import JSON, LAST_JOB, open_job
-from cli.records import OfJob, ScriptStack, Stacks, TaskStack, Thread
+from cli.records import OfJob, Process, ScriptStack, Stacks, TaskStack, Thread
 from grid.ipc.answers.watching import Place, Stacked
 from grid.ipc.control_client import typed
 from grid.ipc.phrases import format_duration, plural
@@ -31,7 +32,8 @@ TASKS_NAMED_MAX: Final = 5
 def stack(job: str = LAST_JOB, json: bool = JSON) -> None:
     """Print where a job's script and its running tasks are now.
 
-    Tasks that are at the same place are shown together. The job keeps running.
+    Tasks that are at the same place are shown together. Commands are shown with their processes.
+    The job keeps running.
     """
     with open_job(job) as (_, client, job_id):
         stream = client.stream("stack", job=job_id)
@@ -40,6 +42,7 @@ def stack(job: str = LAST_JOB, json: bool = JSON) -> None:
         ]
     omitted = sum(answer.omitted for _, answer in answers)
     job_stacks = Stacks(script=None, tasks=[], omitted=omitted, notes=[])
+    is_batch = any(each.processes is not None for _, answer in answers for each in answer.stacks)
     for place, answer in answers:
         for process in answer.stacks:
             threads = msgspec.convert(process.threads, list[Thread], from_attributes=True)
@@ -48,12 +51,19 @@ def stack(job: str = LAST_JOB, json: bool = JSON) -> None:
                 continue
             call = task.stage, task.index, task.function, task.arguments
             seconds = task.elapsed_us / 1e6
-            job_stacks.tasks.append(TaskStack(*call, place.peer, place.machine, seconds, threads))
+            programs = msgspec.convert(
+                process.processes, list[Process] | None, from_attributes=True
+            )
+            job_stacks.tasks.append(
+                TaskStack(*call, place.peer, place.machine, seconds, threads, programs)
+            )
     job_stacks.tasks.sort(key=lambda task: -task.seconds)
     attached_machines = [place.machine for place, answer in answers if answer.is_attached]
     job_stacks.notes += _notes(
         short(job_id), typed(Stacked, stream.result), job_stacks, attached_machines
     )
+    if is_batch:
+        job_stacks.script = None
     if json:
         console.record(OfJob(job_id), stream.result, job_stacks)
         return
@@ -106,7 +116,9 @@ def _entries(job_stacks: Stacks) -> Iterator[Lines]:
     groups: dict[object, list[TaskStack]] = {}
     for row in job_stacks.tasks:
         places = tuple((*thread.frames, thread.waits_for) for thread in row.threads)
-        groups.setdefault((row.function, places), []).append(row)
+        # The processes of two commands are never the same.
+        command = row.index if row.processes else None
+        groups.setdefault((row.function, places, command), []).append(row)
     for rows in groups.values():
         lines: Lines = [_heading(row) for row in rows[:TASKS_NAMED_MAX]]
         if unnamed_rows := rows[TASKS_NAMED_MAX:]:
@@ -114,7 +126,14 @@ def _entries(job_stacks: Stacks) -> Iterator[Lines]:
             lines.append(
                 [(f"and {plural(len(unnamed_rows), 'more task')}", "bold"), (f" on {machines}", "")]
             )
-        yield [*lines, *_threads(rows[0].threads)]
+        first = rows[0]
+        if first.threads or first.processes is None:
+            lines += _threads(first.threads)
+        if first.processes == []:
+            lines.append([("  No process runs. The command is about to start, or has ended.", "")])
+        for process in first.processes or ():
+            lines.append([(f"  Process {process.pid}: {process.name}, {process.state}", "")])
+        yield lines
 
 
 def _heading(row: TaskStack) -> Line:

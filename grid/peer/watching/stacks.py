@@ -69,14 +69,14 @@ class Stacks:
         stacks: list[Stack] = []
 
         async def of_script(driver: Child) -> None:
-            stacks.insert(0, Stack(None, await driver.stack()))
+            stacks.insert(0, Stack(None, await driver.stack(), driver.descendants()))
 
         async def of_task(runner: Runner, worker: WorkerHandle) -> None:
             # The task may end while its stack is being read.
             task_before_read = runner.tracer.running(worker)
             threads = await worker.child.stack()
             if not worker.gone and (task := runner.tracer.running(worker) or task_before_read):
-                stacks.append(Stack(task, threads))
+                stacks.append(Stack(task, threads, worker.child.descendants()))
 
         async with trio.open_nursery() as nursery:
             for child in run.place.processes.children if run is not None and run.place else ():

@@ -56,6 +56,14 @@ class Thread(msgspec.Struct, array_like=True):
         return (f"Thread {self.name}" if self.name else "Another thread") + more
 
 
+class Process(msgspec.Struct, array_like=True):
+    """A process of a command. Its arguments are left out, because they may hold secrets."""
+
+    pid: Count
+    name: str
+    state: str
+
+
 class Stack(msgspec.Struct, array_like=True):
     """The threads of one process, with the main thread first."""
 
@@ -63,6 +71,8 @@ class Stack(msgspec.Struct, array_like=True):
     """The task that the process is running, or None if it runs the script."""
     threads: list[Thread]
     """This is empty if the process did not answer."""
+    processes: list[Process] | None = None
+    """In a batch job, the descendants of the process. Other jobs and earlier releases give None."""
 
 
 def traceback_text(threads: list[Thread], last_line: str) -> str:

@@ -21,7 +21,7 @@ from grid.ipc.phrases import format_limit, format_size
 from grid.ipc.wire import RESERVED_BYTES, DumpStack, LimitMemory
 from grid.platform import processes, resources, shutdown
 from grid.platform.host import FATAL_SIGNAL
-from grid.protocol.reports.stacks import Thread
+from grid.protocol.reports.stacks import Process, Thread
 from grid.worker.child.stacks import DUMP_SIGNAL
 from grid.worker.processes.channel import ChildChannel, ChildGone
 from grid.worker.processes.stacks import StackFile
@@ -182,6 +182,10 @@ class Child(ChildChannel):
                         await trio.sleep(STACK_POLL_S)
                     break
             return file.threads()
+
+    def descendants(self) -> list[Process] | None:
+        """Return the processes of a batch job's command, or None in any other job."""
+        return self.stack_file.processes(self.pid) if self.stack_file is not None else None
 
     def abort(self) -> None:
         """Tell the process to write its stack for `last_stack` and to die, without waiting.

@@ -14,9 +14,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from grid.ipc import wire
+from grid.ipc import patterns, wire
+from grid.platform import resources
 from grid.platform.memory import anonymous_file
-from grid.protocol.reports.stacks import MAIN, Frame, Thread
+from grid.protocol.reports.stacks import MAIN, Frame, Process, Thread
 from grid.storage import trees
 from grid.worker.child.stacks import END
 
@@ -39,6 +40,8 @@ _LAST_FRAME: Final = re.compile(r'/child/bootstrap\.py", line \d+ in <module>\n\
 # These match the files of packages and of the standard library, and capture a short name.
 _PACKAGE: Final = re.compile(r"/((?:site|dist)-packages/.*)")
 _STANDARD: Final = re.compile(r"/(python3\.\d+t?/(?!(?:site|dist)-packages/).*)|^(<frozen .*)")
+_MOVED_FOLDER: Final = re.compile(rf"^.*?/{patterns.command_folder(0)}(?=/)")
+"""Matches the path of the job's folder in a single resumable program."""
 _STARTERS: Final = re.compile(
     r".*/threading\.py (_bootstrap|_bootstrap_inner|run)|<frozen runpy> .*"
 )
@@ -94,6 +97,13 @@ class StackFile:
             thread.frames = tuple(self._for_display(frame, sources) for frame in thread.frames)
         return sorted(distinct.values(), key=lambda thread: thread.name != MAIN)
 
+    def processes(self, pid: int) -> list[Process] | None:
+        """Return `Stack.processes`, given the id of this file's process."""
+        if self._setup.kind is not wire.JobKind.COMMANDS or not pid:
+            return None
+        found = resources.descendants(pid)
+        return [Process(each, _printable(name), state) for each, name, state in found]
+
     def _text(self) -> str:
         if self.fd < 0:
             return self._last
@@ -105,6 +115,9 @@ class StackFile:
         file = os.path.normpath(frame.file)
         source = ""
         setup = self._setup
+        # A resumable program works in its worker's folder under another path.
+        if setup.is_resumable:
+            file = _MOVED_FOLDER.sub(lambda _: setup.code, file)
         # `setup.code` is the process's own copy of the job's files. With `python job.py` it is "",
         # and the process uses the script's folder. Source lines come from the originals in `_code`,
         # if there are any.
