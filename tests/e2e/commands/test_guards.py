@@ -1,0 +1,292 @@
+"""A Python program is treated alike as a script, as a command and with --resumable."""
+
+from __future__ import annotations
+
+import re
+import socket
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from grid.worker.sandbox.probe import probe
+from tests.e2e.grids import Done, Peer, until
+from tests.e2e.lab.labs import queue
+
+pytestmark = pytest.mark.slow
+
+WAYS = {"script": [], "command": ["--", "python"], "resumable": ["--resumable"]}
+PROGRAM_WAYS = ["command", "resumable"]
+PRELUDE = """\
+import atexit, glob, multiprocessing, os, signal, socket, sqlite3, sys
+from pathlib import Path
+def name(text):
+    "Return a path that packing doesn't recognize, so that its file stays behind."
+    return text.replace("+", "")
+"""
+
+
+class Row(NamedTuple):
+    """A program, and what each way of running it gives."""
+
+    code: str
+    told: str
+    """The words that the user is told, once. With "", the grid has no warning."""
+    out: str = ""
+    status: int = 0
+    stops_script: bool = False
+    """True if a script fails in place of the warning."""
+    sandbox: bool | None = None
+    """True if the row needs a sandbox, and False if it needs a machine without one."""
+
+
+HIDDEN = "--share /lab/data "
+TABLE = {
+    "glob of a hidden folder": Row(
+        "print(glob.glob('/lab/data/*/*.jpg'))", HIDDEN, "[]\n", stops_script=True, sandbox=True
+    ),
+    "walk of a hidden folder, and then SIGKILL": Row(
+        "print(list(os.walk('/lab/data')), flush=True); os.kill(os.getpid(), 9)",
+        HIDDEN,
+        "[]\n",
+        128 + 9,
+        stops_script=True,
+        sandbox=True,
+    ),
+    "test of a hidden file, and then os._exit": Row(
+        "print(os.path.exists('/lab/data/a.csv'), flush=True); os._exit(3)",
+        HIDDEN,
+        "False\n",
+        3,
+        sandbox=True,
+    ),
+    "caught error for a hidden file": Row(
+        "try: open('/lab/data/a.csv')\nexcept OSError: print('default')",
+        HIDDEN,
+        "default\n",
+        sandbox=True,
+    ),
+    "uncaught error of C code": Row(
+        "sqlite3.connect('/lab/data/a.db')", "--share FOLDER ", status=1, sandbox=True
+    ),
+    "temporary file that it has removed": Row(
+        "Path('/var/tmp/a').touch(); os.remove('/var/tmp/a'); print(os.path.exists('/var/tmp/a'))",
+        "",
+        "False\n",
+        sandbox=True,
+    ),
+    "server of the machine, in a sandbox": Row(
+        "socket.create_connection(('127.0.0.1', PORT))", "submit --network", status=1, sandbox=True
+    ),
+    "server of the machine, without a sandbox": Row(
+        "socket.create_connection(('127.0.0.1', PORT))", "uses the network", sandbox=False
+    ),
+    "server of its own": Row(
+        "server = socket.create_server(('127.0.0.1', 0))\n"
+        "socket.create_connection(server.getsockname())",
+        "",
+    ),
+    "test of an unsent file": Row(
+        "print(Path(name('la+bels.c+sv')).exists())",
+        "add --file labels.csv",
+        "False\n",
+        stops_script=True,
+    ),
+    "glob of an unsent folder": Row(
+        "print(glob.glob(name('ima+ges/+*.j+pg')))", "add --file images", "[]\n", stops_script=True
+    ),
+    "caught error for an unsent file": Row(
+        "try: open(name('la+bels.c+sv'))\nexcept OSError: print('default')",
+        "add --file labels.csv",
+        "default\n",
+    ),
+    "uncaught error for an unsent file, after a test": Row(
+        "os.path.exists(name('la+bels.c+sv')); open(name('la+bels.c+sv'))",
+        "add --file labels.csv",
+        status=1,
+        stops_script=True,
+    ),
+    "forks that test for an unsent file": Row(
+        "def test(path): return os.path.exists(path)\n"
+        "with multiprocessing.get_context('fork').Pool(2) as pool:\n"
+        "    print(pool.map(test, [name('la+bels.c+sv')] * 2))",
+        "add --file labels.csv",
+        "[False, False]\n",
+        stops_script=True,
+    ),
+    "file that nobody has": Row("print(os.path.exists('last.ckpt'))", "", "False\n"),
+    "variables in .env": Row(
+        "def load_dotenv(): print('loaded')\nload_dotenv()",
+        "reads variables from .env",
+        "loaded\n",
+        stops_script=True,
+    ),
+}
+
+
+@pytest.fixture
+def peer(one: Peer, tmp_path: Path) -> Peer:
+    """The shared peer, whose commands run in an empty folder."""
+    one.folder = tmp_path
+    return one
+
+
+def told(done: Done) -> list[str]:
+    """Return the lines of stderr, without the list of the files that `grid submit` leaves out."""
+    return [line for line in done.err.splitlines() if "not sent: " not in line[:20]]
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("case", TABLE)
+def test_results_and_warnings_follow_the_table(peer: Peer, case: str, way: str):
+    row = TABLE[case]
+    if row.sandbox == bool(probe().why):
+        pytest.skip("the row is for a machine with another state of the sandbox")
+    (peer.folder / "images").mkdir()
+    for name in ("labels.csv", "images/1.jpg", ".env"):
+        (peer.folder / name).write_text("A=1")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        code = row.code.replace("PORT", str(server.getsockname()[1]))
+        done = peer("submit", *WAYS[way], peer.script(PRELUDE + code))
+    if way == "script" and row.stops_script:
+        assert done.status
+        assert not done.out
+        assert row.told in done.err
+        return
+    assert (done.status, done.out) == (row.status, row.out), done.err
+    warnings = [line for line in told(done) if line.startswith("grid: ") and "killed" not in line]
+    if row.told:
+        assert sum(row.told in line for line in told(done)) == 1, done.err
+        assert len(warnings) <= 1, done.err
+    else:
+        assert not warnings
+
+
+MIRROR = """\
+import os, sys
+import cli, numbers, string
+import importlib.util, multiprocessing, signal, subprocess, threading, traceback
+
+def environment():
+    return [(name, value) for name, value in sorted(os.environ.items()) if "PYTHONPATH" in name
+            or "GUARD" in name]
+
+if __name__ == "__main__":
+    print(sys.argv, sys.orig_argv[1:], sorted(globals()), type(__loader__), __spec__)
+    print(sys.path[0] == os.getcwd(), sys.path[1:], len(traceback.extract_stack()))
+    print(cli.OWN, numbers.OWN, string.OWN, importlib.import_module("gr" + "id").OWN)
+    print(getattr(sys.modules.get("sitecustomize"), "OWN", None), sys.meta_path[-1])
+    print([signal.getsignal(number) for number in signal.valid_signals()])
+    print(signal.pthread_sigmask(signal.SIG_BLOCK, []), threading.active_count())
+    print(environment(), os.open(os.devnull, os.O_RDONLY), flush=True)
+    subprocess.run(["sh", "-c", "env | grep -e PYTHONPATH -e GUARD; ls /dev/fd"], close_fds=False)
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        print(pool.apply(environment))
+    try:
+        open("/lab/data/a.csv", "w")
+    except OSError as error:
+        print(len(traceback.extract_tb(error.__traceback__)), vars(error), flush=True)
+    if not os.fork():
+        os._exit(5)
+    sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+
+@pytest.mark.parametrize("options", [[], ["--env", "PYTHONPATH=."]])
+def test_a_guarded_program_sees_what_an_item_of_a_batch_sees(peer: Peer, options: list[str]):
+    names = ["grid.py", "cli.py", "string.py", "numbers.py", "sitecustomize.py"]
+    for name in names:
+        peer.script("OWN = 'own'", name)
+    files = [word for name in names for word in ("--file", name)]
+    words = *files, *options, "--", "python", peer.script(MIRROR)
+    unguarded = peer("submit", "--each-value", "item", *words)
+    guarded = peer("submit", *words, "item")
+    assert "own own own own" in unguarded.out, unguarded.err
+    assert "grid: the sandbox" not in unguarded.err
+    assert guarded.status == 5, guarded.err
+    assert "Warning" not in guarded.err
+    assert ("grid: the sandbox" in guarded.err) == (not probe().why)
+    # Each job has its own folder.
+    folder = re.compile(r"/workspaces/\d+")
+    assert folder.sub("", guarded.out) == folder.sub("", unguarded.out)
+
+
+@pytest.mark.full  # It needs a package index.
+def test_a_resumable_module_is_warned(peer: Peer):
+    (peer.folder / "labels.csv").touch()
+    script = peer.script(PRELUDE + TABLE["test of an unsent file"].code)
+    done = peer(
+        "submit", "--resumable", "--with", "msgspec", "--file", script, "--", "python", "-m", "job"
+    )
+    assert "grid: labels.csv was not sent" in done.err
+
+
+def test_a_later_attempt_does_not_repeat_a_warning(peer: Peer):
+    (peer.folder / "labels.csv").touch()
+    code = TABLE["test of an unsent file"].code + "\nsys.exit(os.environ['GRID_ATTEMPT'] == '0')"
+    done = peer("submit", "--resumable", "--retries", "1", peer.script(PRELUDE + code))
+    assert (done.status, done.out) == (0, "False\nFalse\n")
+    assert done.err.count("grid: labels.csv was not sent") == 1
+
+
+WAITING = """\
+import os, time
+def next_batch():
+    os.path.exists("la+bels.c+sv".replace("+", ""))
+    while not os.path.exists(os.environ["GATE"]): time.sleep(0.01)
+next_batch()
+"""
+
+
+def task_of(peer: Peer, job: str) -> Any:
+    """Return the only task in `grid stack --json`, or an empty one."""
+    found = peer("stack", "--json", job).json
+    empty = {"threads": [], "processes": []}
+    return empty if found["notes"] or found["script"] else found["tasks"][0]
+
+
+def functions(peer: Peer, job: str) -> list[str]:
+    threads = task_of(peer, job)["threads"]
+    return [frame["function"] for thread in threads for frame in thread["frames"]]
+
+
+@pytest.mark.parametrize("way", PROGRAM_WAYS)
+def test_a_running_program_gives_its_warning_and_its_lines(peer: Peer, way: str):
+    gate = peer.folder / "gate"
+    (peer.folder / "labels.csv").touch()
+    job = queue(peer, "--env", f"GATE={gate}", *WAYS[way], peer.script(WAITING))
+    log = ["logs", job] if way == "resumable" else ["logs", "--task", "0:0", job]
+    try:
+        until(lambda: "--file labels.csv" in repr(peer(*log)), "the warning arrives")
+        until(lambda: "next_batch" in functions(peer, job), "the program answers")
+        shown = until(lambda: "while" in (text := peer("stack", job).out) and text, "it is shown")
+    finally:
+        gate.touch()
+    assert 'File "job.py", line 4, in next_batch\n    while not' in shown
+    assert "grid.map" not in shown
+    assert "Thread" not in shown
+    assert peer("wait", job).status == 0
+    assert peer("logs", job).err.count("--file labels.csv") == 1
+
+
+def test_stack_of_a_resumable_program_that_holds_the_gil(peer: Peer):
+    text = "import itertools\ndef work():\n    sum(itertools.count())\nwork()"
+    job = queue(peer, "--resumable", peer.script(text))
+    try:
+        until(lambda: functions(peer, job) == ["<module>", "work"], "the program answers")
+    finally:
+        peer("cancel", job)
+
+
+def test_stack_lists_the_processes_of_another_command(peer: Peer):
+    job = queue(peer, "--", "sh", "-c", "sleep 1000; true")
+
+    def names() -> list[str]:
+        return [process["name"] for process in task_of(peer, job)["processes"]]
+
+    try:
+        until(lambda: names() == ["sh", "sleep"], "both processes are listed")
+        shown = until(lambda: "sleep, " in (text := peer("stack", job).out) and text, "it is shown")
+    finally:
+        peer("cancel", job)
+    assert [line.split()[0] for line in shown.splitlines()] == ["Task", "Process", "Process"]
