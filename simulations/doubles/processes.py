@@ -157,6 +157,9 @@ class SimChild:
     def limit_memory(self, size: int) -> None:
         """Do nothing, because a simulated child uses no memory."""
 
+    def descendants(self) -> None:
+        """Return None, because a simulated job runs no commands."""
+
     async def stack(self) -> list[Any]:
         """Return no threads, because a simulated child has none."""
         return []
