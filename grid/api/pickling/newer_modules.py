@@ -55,6 +55,7 @@ NEWER_MODULES = frozenset(
         "grid.worker.child.early_imports",
         "grid.worker.child.missing_packages",
         "grid.worker.child.program",
+        "grid.worker.child.program.startup",
     }
 )
 
