@@ -206,8 +206,8 @@ def test_a_guarded_program_sees_what_an_item_of_a_batch_sees(peer: Peer, options
     assert guarded.status == 5, guarded.err
     assert "Warning" not in guarded.err
     assert ("grid: the sandbox" in guarded.err) == (not probe().why)
-    # Each job has its own folder.
-    folder = re.compile(r"/workspaces/\d+")
+    # Each job and each worker has its own folder.
+    folder = re.compile(r"/workspaces/\d+/work/worker-\d+")
     assert folder.sub("", guarded.out) == folder.sub("", unguarded.out)
 
 
