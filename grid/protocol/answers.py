@@ -112,6 +112,7 @@ _SHAPES: Final[dict[str, Any]] = {
     "snapshot": FolderPage,
     "credentials": None,
     "reusable": None,
+    "programs": None,
     "forget": dict[str, Any],
     "fetched": dict[str, Any],
     "cancel": Cancelled,

@@ -152,6 +152,15 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     return list(blobs)
 
 
+def programs(folder: Path) -> Mapping[str, bytes]:
+    """Return the notes about an ended job's resumable programs, or none if they are not kept."""
+    try:
+        kept = codec.decode(folders.read(folder / folders.REUSABLE), Kept)
+        return codec.decode(kept.earlier, book.Earlier).programs
+    except (OSError, codec.CodecError):
+        return {}
+
+
 async def whole(kept: Kept, job: bytes, store: BlobStore) -> bytes:
     """Return the encoded `book.Earlier`, completed from the volumes that this machine has.
 

@@ -42,7 +42,9 @@ from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import Cancelled, Description, Explanation, Reason
 from grid.ipc.answers.values import Hash
 from grid.ipc.control_client import ControlError
+from grid.ipc.progress import notes_in
 from grid.ipc.watching import task_notes
+from grid.peer.archive import keeping
 from grid.peer.archive.archive import REMOVED
 from grid.peer.hosted_job import HostedJob
 from grid.peer.job_registry import KnownJob
@@ -268,6 +270,10 @@ class JobAnswers:
             # A replica that missed the end of the job asks for the outcome.
             case "outcome" if outcome is not None:
                 return known_job.describe(), codec.encode(outcome)
+            # A job that has waited for this one asks where the snapshots of its programs are.
+            case "programs":
+                notes = hosted.notes if hosted else keeping.programs(self.jobs.folders.of(job))
+                return None, codec.encode((known_job.spec.cwd, [*notes_in(notes).values()]))
         raise ControlError(
             "unknown-method",
             f"{method!r} is not a known question about a job",

@@ -11,4 +11,5 @@ copied for that.
 
 - `waiting.py` holds the job on its leader until its dependencies have ended. Read it first.
 - `inheritance.py` merges the dependencies' files with the files that were sent with the job.
+- `unfinished.py` decides which files a dependency passes on if it was stopped.
 """
