@@ -49,12 +49,12 @@ from dht.ticks import next_tick
 from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import ControlError
-from grid.ipc.patterns import unfinished_folder
 from grid.ipc.phrases import first_few
 from grid.peer.archive.archive import REMOVED
 from grid.peer.asking import for_each
 from grid.peer.jobs.queries import recently_live
 from grid.peer.steps.inheritance import SHOWN_MAX, Ended, Inheritance
+from grid.peer.steps.unfinished import Leftovers
 from grid.protocol import codec, features, limits, listing, queueing
 from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.protocol.errors import PeerError, RefusedError, cause_of
@@ -313,19 +313,21 @@ class _Wait:
         spec = self._run.spec
         in_thread = trio.to_thread.run_sync
         own_inputs = await self._path(spec.inputs) if spec.inputs else None
+        warnings: list[str] = []
         try:
             # `merged` starts with the job's own files, and gets those of each dependency in turn.
             merged = await in_thread(Inheritance, spec, await self._path(spec.code), own_inputs)
             for dependency, description, outcome in dependencies:
-                unfinished = unfinished_folder(dependency.job.hex())
-                files = [
-                    file
-                    for file in await self._files_of(outcome)
-                    if not file.name.startswith(unfinished)
-                ]
+                left = Leftovers(self._run, self._queries)
+                warnings += await left.collect(
+                    dependency, description, await self._files_of(outcome)
+                )
+                files = [*left.files.values()]
                 links = (file for file in files if stat.S_ISLNK(file.mode or 0))
                 targets = {file.name: await self._target_of(file) for file in links}
                 removed = listing.unpack_removed(outcome.removed)
+                if removed is not None:
+                    removed = [*removed, *left.removed]
                 await in_thread(merged.add, Ended(dependency, description, files, targets, removed))
             inputs = await self._store(await in_thread(merged.manifest))
             # Read the new manifest back, so that an invalid one fails here with a clear message.
@@ -335,10 +337,10 @@ class _Wait:
                 f"the earlier jobs' files can't be merged: {error}. "
                 "Download them with grid result JOB -o DIR, and submit the job without --after"
             ) from None
-        rerun_warnings = await self._partial_rerun_warnings(dependencies, merged)
+        warnings += await self._partial_rerun_warnings(dependencies, merged)
         # `notice` makes the event that adds the warnings to the job's stderr. It makes none if an
         # earlier leader has logged them.
-        if notice := self._run.log.notice(NOTE, [*merged.warnings(), *rerun_warnings]):
+        if notice := self._run.log.notice(NOTE, [*merged.warnings(), *warnings]):
             await self._run.log.commit(notice)
         return Inherited(inputs, await self._store(merged.layout()))
 
