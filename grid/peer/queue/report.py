@@ -69,7 +69,7 @@ async def report(held: HostedJob, script_on: str, placer: Placer, queries: JobQu
     with trio.move_on_after(CRASH_S):
         while held.life.phase in BEGUN and held.spec.is_script:
             await held.output.updated.park()
-    notes = _placement_notes(placer, held, script_on)
+    notes = placement_notes(placer, held, script_on)
     if placer.awaited(held):
         if may_start_anyway(held.spec):
             notes.append(f"to run it anyway, type: grid start {short_id(held.job)}")
@@ -124,7 +124,7 @@ def _ending(held: HostedJob, outcome: Outcome) -> str:
     return f"has failed: {why}"
 
 
-def _placement_notes(placer: Placer, held: HostedJob, script_on: str) -> list[str]:
+def placement_notes(placer: Placer, held: HostedJob, script_on: str) -> list[str]:
     """Return the lines that tell a detached script's user where it can't run, and why."""
     spec, waits = held.spec, held.life.phase is Phase.QUEUED
     if not spec.is_script:
