@@ -429,6 +429,8 @@ class Execution:
                 output_nursery.start_soon(driver_output.copy, fd)
             for extension in self.extensions:
                 extension.script_started()
+            if self._run.spec.gpus and (observer := place.runner.slots.gpus.observer):
+                self.nursery.start_soon(observer.script_started, place.job)
             driver_error = await serve_driver(
                 driver, scheduler, place, self.nursery, self.extensions, script
             )

@@ -22,6 +22,8 @@ from grid.worker.sharing.gpus import Gpus, Lease
 
 UNUSED_S: Final = 120.0
 """The time after which a holder that is still running is warned. Loading data may take a while."""
+UNRESERVED_S: Final = 20.0
+"""The time after which a watched script without a GPU and without calls is warned."""
 
 TASK_UNUSED: Final = (
     "warning: a task held a GPU without using it. The usual cause is a device that is chosen at "
@@ -38,8 +40,8 @@ OTHER_GPU: Final = (
     "CUDA_VISIBLE_DEVICES: the job's own GPU is always cuda:0"
 )
 NOT_RESERVED: Final = (
-    "warning: no GPU was reserved for the script, because --gpus applies to its calls, and it made "
-    "none. To give the script itself a GPU, submit it with -d or --resumable"
+    "warning: no GPU was reserved for the script, because --gpus applies to its calls, and it has "
+    "made none. To give the script itself a GPU, submit it with -d or --resumable"
 )
 NO_DEVICE: Final = (
     "warning: the job got a GPU on a machine that offers one, but has no GPU device, so it can "

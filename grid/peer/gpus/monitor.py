@@ -26,7 +26,7 @@ import trio
 
 from grid.ipc.answers.machines import Check, Checks
 from grid.ipc.control_client import ControlError
-from grid.peer.gpus.holders import Holder, Reading, lacks_devices, unused_warning
+from grid.peer.gpus.holders import UNRESERVED_S, Holder, Reading, lacks_devices, unused_warning
 from grid.peer.gpus.scripts import QueuedScripts
 from grid.platform import nvidia, resources
 from grid.protocol.job import JobId
@@ -117,6 +117,11 @@ class GpuMonitor:
         warning = lease.warning
         lease.is_watched, lease.warning = False, ""
         return warning
+
+    async def script_started(self, job: bytes) -> None:
+        """Warn the job of a script with `--gpus` if it soon has neither a GPU nor any calls."""
+        await trio.sleep(UNRESERVED_S)
+        self._scripts.warn_if_unreserved(JobId(job))
 
     async def script_ended(self, job: bytes, program_s: float) -> None:
         """Warn the job of a script without calls if it has not used its GPUs, or has had none."""

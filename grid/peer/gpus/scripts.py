@@ -42,14 +42,16 @@ class QueuedScripts:
             run.scheduler.recorder.tell(wire.UNUSED_GPU_KEY, warning)
 
     def warn_if_unreserved(self, job: JobId) -> None:
-        """Warn if a script that has ended without calls was submitted with `--gpus` in vain."""
+        """Warn if a script that has made no calls was submitted with `--gpus` in vain."""
         run = self.profile.jobs.run_of(job)
         if run is None or run.script is None or not run.spec.is_script:
             return
         # The user of a detached script has been told at the submission if it gets no GPU.
         is_detached = run.spec.is_unreserved or run.spec.placement is not None
-        if run.spec.gpus and not (is_detached or run.script.driver.cuda_devices):
-            self.warn(job, NOT_RESERVED)
+        lacks_gpu = run.spec.gpus and not (is_detached or run.script.driver.cuda_devices)
+        if lacks_gpu and run.scheduler and not run.scheduler.ledger.next_stage:
+            # The key is its own, because tasks may yet follow and leave their GPUs unused.
+            run.scheduler.recorder.tell("no GPU", NOT_RESERVED)
 
     def running(self) -> Iterator[tuple[ReplicatedRun, Lease, Child]]:
         """Yield the queued scripts that run here and have GPUs of their own."""
