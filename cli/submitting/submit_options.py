@@ -176,7 +176,7 @@ class SubmitFlags(Flags, frozen=True):
     )
     script_on: str | None = _rare(
         metavar="here|any",
-        help="With -d, start the script on this machine, or on any that has room. "
+        help="Start a script that queues on this machine, or on any that has room. "
         "By default it starts on one that has this machine's shared folders.",
     )
     strict: bool = _rare(help="Pause the job unless most machines with a copy of it are reachable.")
@@ -215,10 +215,6 @@ class SubmitFlags(Flags, frozen=True):
             )
         if self.script_on not in (None, "here", "any"):
             raise UsageError(f"--script-on {self.script_on} is unknown", "write here or any")
-        if self.script_on == "any" and not self.detach:
-            raise UsageError(
-                "a script that you watch always starts here", "add -d to --script-on any"
-            )
         if self.script_on == "any" and self.replicas == 1:
             raise UsageError(
                 "with --replicas 1 the script can't move",

@@ -78,6 +78,13 @@ stands for an unknown part of the string (see `path_literals.UNKNOWN`).
 READS_METADATA = ("importlib.metadata", "importlib_metadata", "pkg_resources")
 """The modules through which code can read the version and the entry points of its project."""
 
+CALLERS = frozenset({"grid", "joblib", "dask", "distributed"})
+"""The modules through which a script can make calls. The last is part of Dask."""
+NAMES_GRID = re.compile(r"(?i)(backend|scheduler|parallel_config|import_?(module|_)).*'grid'")
+"""Matches a line of `ast.unparse` that chooses the backend "grid", or imports `grid` by its name.
+The word alone is no sign, since programs also use it for plots and for searches of parameters.
+"""
+
 
 @dataclass
 class Imports(ForeignImports):
@@ -100,6 +107,8 @@ class Imports(ForeignImports):
     notes: Notes = field(default_factory=list)
     uses_grid: bool = False
     """True if the script or one of the modules that it imports has an import of `grid`."""
+    may_call: bool = False
+    """True if any code that the job may run has a way to make calls (see `_may_call`)."""
 
 
 def walk(
@@ -312,6 +321,7 @@ class _Walk:
                     self._conditional.setdefault(name, site)
             # `mentioned` collects even optional imports. `run` removes the local ones at the end.
             self._found.mentioned.update(_top_level_imports(tree) if strict else ())
+            self._found.may_call |= _may_call(tree)
             self._follow_strings(path, tree, strict)
 
     def _import(self, name: str, site: str, location: Location | None = None) -> None:
@@ -567,6 +577,15 @@ def _top_level_imports(tree: ast.Module) -> Iterator[str]:
             yield from (top_level(alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
             yield top_level(node.module)
+
+
+def _may_call(tree: ast.Module) -> bool:
+    """Return True if a module imports one of `CALLERS` anywhere, or names the backend "grid"."""
+    if not CALLERS.isdisjoint(_top_level_imports(tree)):
+        return True
+    # Few modules have the string, and only those are worth turning back into text.
+    has_name = any(getattr(node, "value", None) == "grid" for node in ast.walk(tree))
+    return has_name and bool(NAMES_GRID.search(ast.unparse(tree)))
 
 
 def _from_import_names(node: ast.ImportFrom, package: str) -> Iterator[str]:

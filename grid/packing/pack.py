@@ -251,6 +251,8 @@ def prepare(
     name = str(merged_options.get("name") or (module or path).name)
     submission = assemble(name, str(script_path), list(args), merged_options, shipment, staging)
     submission.notes += script_imports.notes
+    if not (script_imports.may_call or "as-is" in options):
+        submission.queues = bool(merged_options.get("gpus") or merged_options.get("gpu-memory"))
     if is_notebook:
         submission.needs.append(features.NOTEBOOKS)
     return Prepared(

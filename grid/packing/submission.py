@@ -80,6 +80,10 @@ class Submission:
     kind: JobKind = JobKind.SCRIPT
     arguments: str = ""
     """The job's arguments as lists of jobs show them (see `arguments_text`)."""
+    queues: bool = False
+    """True for a script that asks for GPUs and can make no calls. The GPUs are then meant for the
+    script itself, which therefore queues for them even if its user watches it.
+    """
 
 
 def with_header(

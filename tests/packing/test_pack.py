@@ -430,3 +430,37 @@ def test_patterns(pattern: str, matching: list[str], other: list[str]) -> None:
     matches = patterns.matcher(pattern)
     assert [name for name in matching if not matches(name)] == []
     assert [name for name in other if matches(name)] == []
+
+
+@pytest.mark.parametrize(
+    ("text", "queues"),
+    [
+        ("print('hello')", True),
+        ("# import grid\nprint('import grid')", True),
+        ("sweep = {'method': 'grid'}\nbackend = 'nccl'\nsweep.grid(True)", True),
+        ("import grid", False),
+        ("def run():\n    from grid.api import calls", False),
+        ("try:\n    import grid\nexcept ImportError:\n    pass", False),
+        ("try:\n    from joblib import Parallel\nexcept ImportError:\n    pass", False),
+        ("try:\n    import dask.array as da\nexcept ImportError:\n    pass", False),
+        ('with parallel_backend(\n    "grid"\n):\n    pass', False),
+        ("parallel_config('grid')", False),
+        ("table.compute(scheduler='grid')", False),
+        ("BACKEND = 'grid'", False),
+        ("import importlib\nimportlib.import_module('grid')", False),
+    ],
+)
+@pytest.mark.parametrize("script", [None, "import helper", "def f():\n    import helper"])
+def test_script_queues_for_its_gpu_only_if_it_can_make_no_calls(
+    desk: Path, script: str | None, text: str, queues: bool
+) -> None:
+    write(desk, "helper.py", text)
+    assert packed(desk, script or text, gpus=1).queues == queues
+
+
+def test_options_decide_whether_a_script_without_calls_queues(desk: Path) -> None:
+    assert not packed(desk, "").queues
+    assert not packed(desk, "", gpus=0).queues
+    assert not packed(desk, "", gpus=1, as_is=True).queues
+    assert packed(desk, "", gpu_memory=1 << 30).queues
+    assert packed(desk, "# /// script\n# [tool.grid]\n# gpus = 0.5\n# ///").queues

@@ -53,10 +53,10 @@ from grid.peer.control import Call, job_in
 from grid.peer.jobs import snapshots
 from grid.peer.jobs.job_answers import STOPPING
 from grid.peer.jobs.queries import HAS_ENDED
-from grid.peer.jobs.submission import script_on
+from grid.peer.jobs.submission import queues_if_watched, script_on
 from grid.peer.kept.reach import add_reach
 from grid.peer.params import bad_request
-from grid.peer.queue.report import report
+from grid.peer.queue.report import placement_notes, report
 from grid.protocol.errors import PeerError
 from grid.protocol.job import FAILED, FINAL, JobId, JobSpec, job_id
 from grid.protocol.lifecycle import Phase
@@ -140,24 +140,31 @@ class Commands:
         if call.params.get("detach"):
             await self._submit_detached(call)
             return
+        submission = call.params["submission"]
         with _submission_errors():
             # `accept` stores the job's files as `blobs`, pinned under the name `pin_owner`, and
             # signs its description (the spec). `env_key` decrypts its environment variables.
             # `found` then creates (founds) the job's Raft group.
             pin_owner = f"submit:{secrets.token_hex(8)}"
-            spec, signed_spec, blobs, env_key = await self.submissions.accept(
-                call.params["submission"], pin_owner
-            )
+            spec, signed_spec, blobs, env_key = await self.submissions.accept(submission, pin_owner)
             job = await self.hosted.found(spec, signed_spec, blobs, pin_owner, env_key)
+        # A script that queues may move to another machine. Only its leader can prepare it for the
+        # loss of this one, so that can't wait until the user stops watching.
+        if spec.placement is not None:
+            self.detaching.later(job)
         await call.event("accepted", Accepted(job.hex()))
-        for note in self.submissions.notes(spec, call.params["submission"]):
+        notes = self.submissions.notes(spec, submission)
+        if queues_if_watched(submission) and (hosted_job := self.hosted.jobs.hosted_job(job)):
+            placer = self.detaching.queue.starts.placer
+            notes += placement_notes(placer, hosted_job, script_on(submission))
+        for note in notes:
             await call.note(note)
         try:
             await self._follow(call, job, {})
         finally:
             # If the job is still running, the user has stopped watching it. Prepare it in the
             # background for the loss of this machine, unless `--script-on here` was given.
-            if script_on(call.params["submission"]) != "here":
+            if script_on(submission) != "here":
                 self.detaching.later(job)
 
     async def _submit_detached(self, call: Call) -> None:

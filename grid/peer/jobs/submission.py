@@ -221,13 +221,15 @@ class Submissions:
                 spec, bool((submission.get("options") or {}).get("here"))
             )
             self.check_owners(spec, self.access)
-            # 3. Decide where a detached job may start. Only a retry has a placement already, copied
-            # from the old spec. That is decided anew, but a script that was tied to this machine
-            # stays tied to it.
+            # 3. Decide where a job that queues may start. Only a retry has a placement already,
+            # copied from the old spec. That is decided anew, but a script that was tied to this
+            # machine stays tied to it.
             stays = spec.placement is not None and spec.placement.on == self.mesh.id
             spec = replace(spec, placement=None, is_unreserved=False)
-            if is_detached and self.place_detached is not None:
+            if self.place_detached is not None and (is_detached or queues_if_watched(submission)):
                 spec = await self.place_detached(spec, "here" if stays else script_on(submission))
+                # A watched script that no member fits is like any other that is watched.
+                spec = replace(spec, is_unreserved=spec.is_unreserved and is_detached)
         except (ControlError, trio.Cancelled):
             self.store.unpin(pin_owner)
             raise
@@ -462,6 +464,11 @@ class Submissions:
 def script_on(submission: dict[str, Any]) -> str:
     """Return the submission's value of `--script-on`, or "" if it has none."""
     return str((submission.get("options") or {}).get("script-on") or "")
+
+
+def queues_if_watched(submission: dict[str, Any]) -> bool:
+    """Return True if a watched script is to queue for GPUs of its own, like a detached one."""
+    return bool(submission.get("queues")) and script_on(submission) != "here"
 
 
 def _wheels(submission: dict[str, Any]) -> list[Path]:
