@@ -6,7 +6,8 @@ task for it. Each machine reports its total and free resources in an *offer* (se
 The commands of a batch job may run on any machine that accepts the job. A Python script runs on the
 job's leader, so starting it elsewhere moves the leadership. That must neither change the script's
 result nor weaken trust. The submitter therefore writes a `Placement` into the spec (the job's
-signed description) of each *detached* job, one that was submitted with `grid submit -d`:
+signed description) of each *detached* job, one that was submitted with `grid submit -d`, and of
+a watched script that asks for GPUs and can make no calls:
 
     Placement(on=peer)                 only that machine
     Placement()                        any machine
