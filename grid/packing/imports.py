@@ -77,10 +77,9 @@ stands for an unknown part of the string (see `path_literals.UNKNOWN`).
 """
 READS_METADATA = ("importlib.metadata", "importlib_metadata", "pkg_resources")
 """The modules through which code can read the version and the entry points of its project."""
-
-CALLERS = frozenset({"grid", "joblib", "dask", "distributed"})
-"""The modules through which a script can make calls. The last is part of Dask."""
-NAMES_GRID = re.compile(r"(?i)(backend|scheduler|parallel_config|import_?(module|_)).*'grid'")
+CALLERS = frozenset({"grid", "joblib", "dask"})
+"""The modules through which a script can make calls."""
+NAMES_GRID = re.compile(r"(?i)(backend|scheduler|parallel_config|import_module|__import__).*'grid'")
 """Matches a line of `ast.unparse` that chooses the backend "grid", or imports `grid` by its name.
 The word alone is no sign, since programs also use it for plots and for searches of parameters.
 """

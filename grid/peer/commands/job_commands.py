@@ -136,6 +136,8 @@ class Commands:
         If the parameter "detach" is set, don't stream. Return as soon as another machine could take
         the job over, so that the user may switch this machine off. If no other machine can, warn
         the user.
+
+        A watched script queues like a detached one if its GPUs can only be meant for itself.
         """
         if call.params.get("detach"):
             await self._submit_detached(call)

@@ -228,8 +228,10 @@ class Submissions:
             spec = replace(spec, placement=None, is_unreserved=False)
             if self.place_detached is not None and (is_detached or queues_if_watched(submission)):
                 spec = await self.place_detached(spec, "here" if stays else script_on(submission))
-                # A watched script that no member fits is like any other that is watched.
-                spec = replace(spec, is_unreserved=spec.is_unreserved and is_detached)
+                # A watched script that may go nowhere else starts here, with this machine's GPUs if
+                # it has any. Otherwise it is like any other that is watched.
+                if spec.is_unreserved and not is_detached:
+                    spec = replace(await self.place_detached(spec, "here"), is_unreserved=False)
         except (ControlError, trio.Cancelled):
             self.store.unpin(pin_owner)
             raise

@@ -32,6 +32,9 @@ def test_script_moves_to_the_card_and_is_followed(grid: Grid, sandbox: str) -> N
     assert (done.status, done.out) == (3, "0\n"), done.err
     assert (laptop.folder / "model").read_text() == "some text"
     runs(laptop.job(SEES, "--gpu-memory", "1G", "--script-on", "any"), "0\n")
+    # Without a sandbox, a detached script would be tied to this machine's partner.
+    assert laptop("set", "--slots", "1").status == 0
+    runs(desk.job(SEES, "--gpus", "1"), "0\n")
     calls = "grid = __import__('gr' + 'id')\nprint(grid.submit(os.getenv, 'CUDA_VISIBLE_DEVICES')"
     runs(laptop.job(SEES + calls + ".result())", "--gpus", "1"), "0\n0\n")
     for first_line, words in [("import grid\n", []), ("", ["--script-on", "here"])]:

@@ -162,3 +162,18 @@ def test_training_that_is_queued_again_passes_its_checkpoint_on(grid, story, eve
         runs(laptop("submit", *after(job), "--", "cat", "last.pt"), "new")
     # This job's leader belongs to another owner than the training.
     runs(second.job(EVALUATES, *after(training)), "new\n")
+
+
+def test_training_that_has_failed_with_each_snapshot_passes_on_the_newest(grid, story):
+    laptop, first, second = desks(grid, "--trust", "all")
+    saves = f'save("last.pt", "early"), note("began"), wait_for("next"), {SAVES}'
+    fails = 'note(load("last.pt") if os.path.exists("last.pt") else "none"), sys.exit(3)'
+    training = story.begin(laptop, [saves, *[fails] * 8])
+    story.reaches("began")
+    is_safe(laptop, training)
+    story.allow("next")
+    story.reaches("saved")
+    assert first("pause").status == second("resume").status == 0
+    assert laptop("wait", training).status == 3
+    assert story.events[-1] != "new"
+    runs(laptop("submit", *after(training), "--", "cat", "last.pt"), "new")
