@@ -39,6 +39,7 @@ from grid.protocol import codec, remarks
 from grid.protocol.errors import NotLeadingError, PeerError
 from grid.protocol.job import BlobRef
 from grid.protocol.messages import TaskCheckpoint, TaskResume, TaskSaved
+from grid.protocol.program_note import Saved
 from grid.scheduler.extension import Extension
 from grid.scheduler.task_checkpoints import TASKS_MAX, Post
 from grid.storage.blobs.blob import BLOB_ERRORS, BLOB_ID_BYTES
@@ -56,20 +57,6 @@ COPY_S: Final = 10.0
 SWEEP_S: Final = 2.0
 UNSAVED_KEY: Final = "state outside the folder"
 ALONE: Final = "no other machine is connected"
-
-
-class Saved(codec.Struct, frozen=True):
-    """The note about one program."""
-
-    stage: int
-    position: int
-    """The command's position in the job, which is the number of its task."""
-    attempt: int = -1
-    writer: bytes = b""
-    """The machine of the latest attempt."""
-    record: BlobRef | None = None
-    holders: tuple[bytes, ...] = ()
-    """The machines on which a new leader looks for the blobs, besides the job's replicas."""
 
 
 @dataclass

@@ -23,9 +23,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 import trio
 
-from grid import msgpack
 from grid.ipc import progress
 from grid.ipc.answers.following import File
 from grid.ipc.control_client import ControlError
@@ -34,7 +34,7 @@ from grid.ipc.phrases import first_few
 from grid.peer.steps.inheritance import SHOWN_MAX
 from grid.protocol import codec, features
 from grid.protocol.job import FINISHED, JobId, Step, Stored
-from grid.scheduler.program_checkpoints import Saved
+from grid.protocol.program_note import Saved
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BlobId
 from grid.storage.copies import owner_of
@@ -61,6 +61,20 @@ NO_FILES: Final = (
     "{} is unfinished, and has left no checkpoint that can be reached. Any that this job finds is "
     "from your folder or from another job"
 )
+
+
+class _Entry(msgspec.Struct, array_like=True):
+    """The first fields of `grid.api.commands.resumable.listing.Entry`, which no peer may import."""
+
+    name: str
+    mode: int
+    """The `st_mode`, or 0 if the name was removed."""
+    mtime_ns: int
+    pieces: list[progress.Piece]
+
+    @property
+    def size(self) -> int:
+        return sum(piece.size for piece in self.pieces)
 
 
 class Leftovers:
@@ -119,31 +133,31 @@ class Leftovers:
                         await self._add_program(progress.decode(data), cwd)
 
     async def _add_program(self, record: progress.Progress, cwd: str) -> None:
-        """Add the snapshot from which a retry would start, or else the next that can be had."""
-        # Imported here because few peers ever need it.
-        from grid.api.commands.resumable import trial
-
-        # After a search, the job's output is that of the last snapshot that was tried.
-        is_output_older = record.search is not None
-        trial.take_over(record)
-        for snapshot in () if record.has_succeeded else trial.choices(record):
+        """Add a program's newest snapshot, or else the latest one that can be had."""
+        # A program that has failed after a restart searches its older snapshots for one that works.
+        # Its latest attempt, and so the job's output, then has older files than the newest.
+        search = record.search
+        newest = record.find(search.return_key if search else None) or record.newest
+        if newest is None or record.has_succeeded:
+            return
+        # A file that was being overwritten is torn, so its previous version comes first.
+        for snapshot in (record.find(newest.intact_key) or newest, *record.snapshots()):
             with suppress(ValueError):
-                await self._add_snapshot(snapshot, cwd, replaces=is_output_older)
+                await self._add_snapshot(snapshot, cwd, replaces=bool(search))
                 return
 
-    async def _add_snapshot(self, snapshot: progress.Snapshot, cwd: str, replaces: bool) -> None:
+    async def _add_snapshot(
+        self, snapshot: progress.ProgramSnapshot, cwd: str, replaces: bool
+    ) -> None:
         """Add all of a snapshot's files, or raise ValueError and add none.
 
         Unless `replaces` is true, a file that is among `files` already stays.
         """
-        from grid.api.commands.resumable.listing import Entry
-
         copies = self._run.copies
-        decoder = msgpack.Decoder[list[Entry]](list[Entry])
         entries = {
             posixpath.relpath(f"/{entry.name}", f"/{cwd}"): entry
             for piece in snapshot.listing
-            for entry in decoder.decode(await self._read_piece(piece))
+            for entry in codec.decode(await self._read_piece(piece), list[_Entry])
         }
         needed = {
             name: entry for name, entry in entries.items() if replaces or name not in self.files

@@ -181,7 +181,7 @@ def test_wrong_numbers_of_gpus_are_refused_before_anything_starts(grid: Grid) ->
 
 @pytest.mark.parametrize("options", [{"gpus": 1.5}, {"gpus": "x"}, {"priority": 10**7}])
 def test_peer_checks_the_submitted_values(one: Peer, options: dict[str, object]) -> None:
-    with Client.open(one.home) as client, pytest.raises(ControlError, match="gpus or priority"):
+    with Client.open(one.home) as client, pytest.raises(ControlError, match="gpus, priority"):
         list(client.stream("submit", submission={"options": options}, detach=True))
 
 

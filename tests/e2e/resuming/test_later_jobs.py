@@ -41,7 +41,7 @@ def test_chain_gets_every_kind_of_change_that_was_saved_at_the_cancellation(peer
             save("runs/2.pt", "0123456789" * 2_000_000)
             os.utime("runs/2.pt", (5, 5))
             os.symlink(os.path.abspath("runs/2.pt"), "best.pt")
-            save("last.pt", "new"), save("../above.pt", "above")
+            save("last.pt", "new"), save("../above.pt", "above"), save("z\\udcff", "odd")
             sys.exit(0)
         signal.signal(signal.SIGTERM, stop)
         note("ready"), wait_for("never")
