@@ -41,6 +41,25 @@ class Piece(NamedTuple):
     """A hash of the bytes. A job's processes lack the library that computes the names of blobs."""
 
 
+class Entry(NamedTuple):
+    """A changed file, link or folder. A link's content is its target.
+
+    Release 0.13.0 can't decode a longer entry, so further facts belong in `listing.Detail`.
+    """
+
+    name: str
+    mode: int = 0
+    """The `st_mode`, or 0 if the name was removed."""
+    mtime_ns: int = 0
+    pieces: list[Piece] = []
+    origin: tuple[int, int] | None = None
+    """The size and the time of the submitted file that this one has replaced, if any."""
+
+    @property
+    def size(self) -> int:
+        return sum(piece.size for piece in self.pieces)
+
+
 def blobs_of(pieces: list[Piece]) -> dict[bytes, int]:
     """Return the sizes of the blobs that hold these pieces, by name."""
     return {piece.data: SALT_BYTES + piece.size for piece in pieces if piece.digest}

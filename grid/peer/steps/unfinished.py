@@ -23,7 +23,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 import trio
 
 from grid.ipc import progress
@@ -61,20 +60,6 @@ NO_FILES: Final = (
     "{} is unfinished, and has left no checkpoint that can be reached. Any that this job finds is "
     "from your folder or from another job"
 )
-
-
-class _Entry(msgspec.Struct, array_like=True):
-    """The first fields of `grid.api.commands.resumable.listing.Entry`, which no peer may import."""
-
-    name: str
-    mode: int
-    """The `st_mode`, or 0 if the name was removed."""
-    mtime_ns: int
-    pieces: list[progress.Piece]
-
-    @property
-    def size(self) -> int:
-        return sum(piece.size for piece in self.pieces)
 
 
 class Leftovers:
@@ -157,7 +142,7 @@ class Leftovers:
         entries = {
             posixpath.relpath(f"/{entry.name}", f"/{cwd}"): entry
             for piece in snapshot.listing
-            for entry in codec.decode(await self._read_piece(piece), list[_Entry])
+            for entry in codec.decode(await self._read_piece(piece), list[progress.Entry])
         }
         needed = {
             name: entry for name, entry in entries.items() if replaces or name not in self.files

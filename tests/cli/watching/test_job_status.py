@@ -70,12 +70,12 @@ def with_running(*seconds: float, finished_s: float = 1.0) -> MadeJob:
     return job
 
 
-def test_hanging_command_leads_to_its_output_and_not_to_a_stack(status: Status):
+def test_hanging_command_leads_to_its_output_and_its_processes(status: Status):
     found = with_running(50).trace()
     found.job.needs = ["commands"]
     text = status(found)
     assert "grid logs abababab --task 0:4" in text
-    assert "grid stack" not in text
+    assert "grid stack abababab" in text
 
 
 @pytest.mark.parametrize("finished_s", [0.001, 1.0])

@@ -27,10 +27,10 @@ from os import scandir  # This skips the grid's hook, which would take the scans
 from typing import Final, NamedTuple, TypeAlias
 
 from grid.api.commands.resumable import listing
-from grid.api.commands.resumable.listing import TICK_S, Detail, Entry, Item
+from grid.api.commands.resumable.listing import TICK_S, Detail, Item
 from grid.api.commands.resumable.pieces import Pieces
 from grid.api.folders import changes
-from grid.ipc.progress import ProgramSnapshot, blobs_of
+from grid.ipc.progress import Entry, ProgramSnapshot, blobs_of
 from grid.platform import holding
 
 FREE_ROUNDS: Final = 10

@@ -19,7 +19,7 @@ import msgspec
 from grid import msgpack
 from grid.api.commands.resumable.pieces import Pieces
 from grid.api.folders import changes
-from grid.ipc.progress import Piece, ProgramSnapshot
+from grid.ipc.progress import Entry, Piece, ProgramSnapshot
 
 TICK_S: Final = 0.011
 """Two changes within one tick of the kernel's clock may get the same time."""
@@ -35,25 +35,6 @@ take a tick for each. Earlier files keep their order too, but neighbours may get
 """
 CTIME_TRIES: Final = 12
 """A file is touched this often within a tick, until its ctime differs from the previous file's."""
-
-
-class Entry(NamedTuple):
-    """A changed file, link or folder. A link's content is its target.
-
-    Release 0.13.0 can't decode a longer entry, so further facts belong in `Detail`.
-    """
-
-    name: str
-    mode: int = 0
-    """The `st_mode`, or 0 if the name was removed."""
-    mtime_ns: int = 0
-    pieces: list[Piece] = []
-    origin: tuple[int, int] | None = None
-    """The size and the time of the submitted file that this one has replaced, if any."""
-
-    @property
-    def size(self) -> int:
-        return sum(piece.size for piece in self.pieces)
 
 
 class Detail(msgspec.Struct, array_like=True, frozen=True):
