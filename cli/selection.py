@@ -253,7 +253,7 @@ class Selection:
         for name, rest in self.names.items():
             if count := len(set(rest).difference(chosen)):
                 if self._command == AFTER:
-                    advice = f"write: {AFTER} {shlex.quote(glob.escape(name) + '*')}"
+                    advice = f"write {shlex.quote(glob.escape(name) + '*')} in place of the name"
                 else:
                     advice = f"type: grid {self._command} --all {shlex.quote(name)}"
                 yield (

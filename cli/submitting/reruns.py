@@ -170,8 +170,7 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
         return
     is_resumable = features.RESUMABLE in description.needs
     has_items = features.COMMANDS in description.needs and any(stage.total > 1 for stage in stages)
-    if has_items or is_resumable:
-        _offer_retry(home, client, description)
+    exported = _offer_retry(home, client, description) if has_items or is_resumable else []
     # A job that a dependency has stopped has no stage. Its line would fail in the same way.
     is_stopped_by_dependency = description.after and not stages
     has_progress = is_resumable or any(stage.done for stage in stages)
@@ -190,20 +189,23 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
             f"If you change {partly_done_stages[0]} and its finished results are still valid, "
             f"add --keep-results-of {shlex.quote(partly_done_stages[0])} after the job's id."
         )
+    if INPUT in command_line.after:
+        console.say(f"Replace {INPUT} with a file that holds what you piped into the job.")
+    _ask_for_variables([name for name in command_line.hidden if name not in exported])
     if has_items:
         console.say(
             "The next command does not repeat the items that succeeded, "
             "even if you edit their files."
         )
-    if INPUT in command_line.after:
-        console.say(f"Replace {INPUT} with a file that holds what you piped into the job.")
-    _ask_for_variables(command_line.hidden)
     # The line is not wrapped, because it could then not be pasted.
     console.raw_stderr(os.fsencode(f"To resume with your current files: {line_of(home, job)}\n"))
 
 
-def _offer_retry(home: Home, client: Client, job: Description) -> None:
-    """Print the `grid retry` line that continues a job, or the reason why there is none."""
+def _offer_retry(home: Home, client: Client, job: Description) -> list[str]:
+    """Print the `grid retry` line that continues a job, or the reason why there is none.
+
+    Return the variables that the user was told to export.
+    """
     try:
         pipeline = Pipeline(client, [job.id])
         first = pipeline.first_to_retry(job)
@@ -211,8 +213,8 @@ def _offer_retry(home: Home, client: Client, job: Description) -> None:
     except ControlError as error:
         # Whoever looks at a colleague's job doesn't expect to retry it.
         if error.code != "not-owner":
-            console.say(f"It can't be retried here: {error.message}")
-        return
+            console.say(f"It can't be retried: {error.message}")
+        return []
     if first is not job:
         purpose = f"retry {label(first)}, which it needs,"
     elif features.RESUMABLE in job.needs:
@@ -226,6 +228,7 @@ def _offer_retry(home: Home, client: Client, job: Description) -> None:
         )
     _ask_for_variables(command.variables)
     console.raw_stderr(os.fsencode(f"To {purpose} with the files already sent: {command.line}\n"))
+    return command.variables
 
 
 def _ask_for_variables(names: Sequence[str]) -> None:

@@ -44,7 +44,7 @@ def test_pattern_merges_a_sweep_with_a_retried_run(grid: Grid, tmp_path: Path) -
 
     done = peer("submit", "--after", "fit", "--", "sh", "-c", "cat res''ult")
     runs(done, "2\n")
-    assert "--after 'fit*'" in done.err
+    assert "write 'fit*' in place of the name" in done.err
 
 
 def test_job_that_waits_for_a_sweep_counts_all_its_jobs_in_one_line(grid: Grid) -> None:
