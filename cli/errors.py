@@ -19,7 +19,7 @@ FAILED = 1
 WRONG_USE = 2
 NO_PEER = 3
 
-JOB_COMMANDS = frozenset({"submit", "wait", "result"})
+JOB_COMMANDS = frozenset({"submit", "wait", "result", "shell"})
 
 
 class Exit(Exception):

@@ -10,6 +10,7 @@ fields of a `Flags` struct instead.
 - Watching jobs: `watching/` (tasks, stack, report, ui). `grid top` has the package `cli.top`.
 - Jobs: `submit.py`, `run.py`, `jobs.py` (jobs, show, cancel, start, explain), `results.py` (logs,
   wait, result), `retry.py` and `forget.py`.
+- Working in a job: `shell.py` (shell, forward), which uses the package `cli.shell`.
 - SQL: `sql.py`, `sql_views.py`, `secrets.py`, and their helper `sql_tables.py`.
 - The shared file system, grid://: `fs.py` (ls, mv, rm, fsck) and `fs_transfer.py` (put, get, cat).
 """
@@ -43,6 +44,10 @@ SCRIPT_EXIT_STATUS = (
     "Exit status: the script's own (128+N if signal N ended it), or 2 incorrect usage, "
     "120 work was lost after the script's last line, 124 timed out, 125 the grid failed or this "
     "machine's peer isn't running, 130 Ctrl-C or cancelled."
+)
+SHELL_EXIT_STATUS = (
+    "Exit status: the command's own, or 0 detached with ~., 2 incorrect usage, 124 timed out or "
+    "idle, 125 refused or the connection was lost, 130 Ctrl-C or cancelled."
 )
 RETRY_EXIT_STATUS = (
     "Exit status: that of a job that fails again (see grid submit --help), or 0 done, "
@@ -79,6 +84,8 @@ COMMANDS = {
     "keys": Command("cli.commands.keys", "keys", GRID),
     "submit": Command("cli.commands.submit", "submit", JOBS, SCRIPT_EXIT_STATUS, verbatim=True),
     "run": Command("cli.commands.run", "run", JOBS, verbatim=True),
+    "shell": Command("cli.commands.shell", "shell", JOBS, SHELL_EXIT_STATUS),
+    "forward": Command("cli.commands.shell", "forward", JOBS),
     "sql": Command("cli.commands.sql", "sql", JOBS),
     "view": Command("cli.commands.sql_views", "view", JOBS),
     "secret": Command("cli.commands.secrets", "secret", JOBS),

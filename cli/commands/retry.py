@@ -35,6 +35,7 @@ from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, plain
 from grid.ipc.phrases import first_few
 from grid.peer.home import Home
+from grid.protocol import features
 
 
 def retry(
@@ -108,6 +109,12 @@ def retry(
 
     def follow(job_id: str) -> int:
         for new_id in retries[job_id]:
+            if features.SHELLS in client.ask(Description, "show", job=new_id).needs:
+                from cli.shell.visit import Visit
+
+                visit = Visit(home, new_id, is_new=True)
+                with visit.cancelling_if_unused():
+                    return visit.run()
             logs(new_id, follow=True, task=None, json=False)
             if status := status_of_outcome(client.ask(Ending, "wait", job=new_id)):
                 return status

@@ -150,6 +150,8 @@ class Job:
     """The words of the command line, after `grid`."""
     last_job: str = ""
     """The id of the job that "last" means in `typed`."""
+    is_shell: bool = False
+    """True for `grid shell`, whose stdin goes to the running job, and is not packed."""
     has_sent_stdin: bool = False
     """True if this command's stdin was sent with the job, although `--stdin` is absent."""
 
@@ -678,7 +680,8 @@ def _is_given_input(job: Job) -> bool:
     submit job.py`. It is not sent if the script's header (its `# /// script` comment) names another
     input.
     """
-    if "dry-run" in job.options or (job.command and job.command.items is not None):
+    has_items = job.command and job.command.items is not None
+    if "dry-run" in job.options or has_items or job.is_shell:
         return False
     if job.command or (job.module and job.module.tool):
         return command_jobs.is_given_input(job.notes)

@@ -308,7 +308,11 @@ class Client:
         messages of `wire.py`. This client cannot be used afterwards.
         """
         answer = self.call("attach", **params)
-        return socket.socket(fileno=self._socket.detach()), list(answer["notes"])
+        return self.detach(), list(answer["notes"])
+
+    def detach(self) -> socket.socket:
+        """Return the socket for another protocol, in which this side must speak first."""
+        return socket.socket(fileno=self._socket.detach())
 
     def close(self) -> None:
         """Disconnect, which cancels any unanswered request. A second call does nothing."""

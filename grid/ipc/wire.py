@@ -389,6 +389,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """True if the peer answers `CountWork`, and the job may run short calls outside of tasks."""
     grace_s: float = 30.0
     """The job's time between SIGTERM and SIGKILL, which `grid submit --grace` may lengthen."""
+    is_shell: bool = False
+    """True in a shell job, whose command runs under `grid.worker.child.shell`."""
 
 
 class Function(ToChild, tag=2, frozen=True):

@@ -25,6 +25,7 @@ VERSION_HINT: Final = (
 upgraded while the peer was running.
 """
 _Seconds = Annotated[float, msgspec.Meta(ge=0)]
+_Port = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
 TYPES: Final[dict[str, Any]] = {
     **dict.fromkeys(("job", "blob"), Hash),
     **dict.fromkeys(("start", "size", "whole", "uses"), Count),
@@ -47,6 +48,7 @@ TYPES: Final[dict[str, Any]] = {
     **dict.fromkeys(("request", "folder"), bytes),
     "blobs": list[tuple[Hash, Annotated[int, msgspec.Meta(gt=0)]]],
     "submission": dict,
+    "ports": list[tuple[_Port, _Port]],
 }
 """The type of each parameter. Handlers convert any unlisted parameter to a string or a bool."""
 

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -33,6 +34,7 @@ from grid.transport.hello import Hello
 if TYPE_CHECKING:
     from grid.peer.wiring import MessageHandler, Wiring
     from grid.storage.blobs.store import BlobStore
+    from grid.transport.streams import Stream
 
 SENDER_ERRORS = (RefusedError, BadSignature, CodecError, MembershipError, PeerError)
 """The exceptions which mean that a message was invalid or not allowed."""
@@ -129,8 +131,19 @@ class MessageRouter:
     async def on_request(self, peer: PeerId, message: bytes) -> bytes:
         """Return the encoded answer to a request. Raises RemoteError if the request is refused."""
         await self.ready.wait()
-        try:
+        with self._as_remote_error():
             return encode(await self._handle(self.requests, peer, decode(message)))
+
+    async def on_stream(self, peer: PeerId, request: bytes, stream: Stream) -> None:
+        """Serve a stream. Raises RemoteError if its request is refused."""
+        await self.ready.wait()
+        with self._as_remote_error():
+            await self._handle(self._wiring.streams, peer, decode(request), stream)
+
+    @contextmanager
+    def _as_remote_error(self) -> Iterator[None]:
+        try:
+            yield
         except ControlError as error:
             raise RemoteError(error.code, f"{error.message}\n{error.hint}") from None
         except SENDER_ERRORS as error:
@@ -138,11 +151,11 @@ class MessageRouter:
             raise RemoteError(getattr(error, "code", "refused"), str(error)) from None
 
     async def _handle(
-        self, table: Mapping[type, MessageHandler], peer: PeerId, message: Message
+        self, table: Mapping[type, MessageHandler], peer: PeerId, message: Message, *more: Stream
     ) -> Any:
         handler = table.get(type(message))
         if handler is None:
             raise RefusedError(f"{type(message).__name__} is not an expected type of message")
         self._check(peer, message)
-        result = handler(peer, message)
+        result = handler(peer, message, *more)
         return await result if isinstance(result, Awaitable) else result

@@ -24,9 +24,10 @@ if TYPE_CHECKING:
     from grid.peer.control import Handler
     from grid.protocol.messages import Message
     from grid.transport.hello import Hello
+    from grid.transport.streams import Stream
 
 M = TypeVar("M", bound="Message")
-MessageHandler: TypeAlias = "Callable[[PeerId, Any], Any]"
+MessageHandler: TypeAlias = "Callable[..., Any]"
 """A plain or async function of the sender and the message. For a request, it returns the answer."""
 
 
@@ -43,6 +44,7 @@ class Wiring:
     def __init__(self) -> None:
         self.messages: dict[type, MessageHandler] = {}
         self.requests: dict[type, MessageHandler] = {}
+        self.streams: dict[type, MessageHandler] = {}
         self.commands: dict[str, Handler] = {}
         self.on_up: list[Callable[[PeerId, Hello], object]] = []
         """The listeners for a new connection."""
@@ -65,6 +67,12 @@ class Wiring:
     ) -> None:
         """Declare the handler of a message that expects an answer. It returns that answer."""
         _enter(self.requests, kind, handler)
+
+    def stream(
+        self, kind: type[M], handler: Callable[[PeerId, M, Stream], Awaitable[None]]
+    ) -> None:
+        """Declare the handler of a message that opens a stream. It serves the stream to its end."""
+        _enter(self.streams, kind, handler)
 
     def command(self, name: str, handler: Handler) -> None:
         """Declare the handler of a request from this machine's user."""

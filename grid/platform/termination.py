@@ -141,6 +141,21 @@ class Termination:
         return pipe is not None and any(fcntl.ioctl(pipe, termios.FIONREAD, bytes(4)))
 
 
+def has_programs() -> bool:
+    """Return True if this process has a descendant that is no shell, and so may be saving.
+
+    An interactive shell ignores SIGTERM, and would otherwise use up the whole grace period.
+    """
+    return not all(each.is_shell for each in _read_trees(holding.children(os.getpid())).values())
+
+
+def wake_descendants() -> None:
+    """Continue the descendants that Ctrl-Z has suspended, so that they can act on their signal."""
+    for pid in _read_trees(holding.children(os.getpid())):
+        with suppress(OSError):
+            os.kill(pid, signal.SIGCONT)
+
+
 def _read_trees(roots: Iterable[int]) -> dict[int, _Process]:
     """Return these processes and their descendants, or nothing without /proc."""
     found: dict[int, _Process] = {}

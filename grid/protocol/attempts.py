@@ -6,7 +6,8 @@ a task, which the leader queues again. A script's own tasks follow the rules of 
 
 Whoever sees an attempt end names its `Cause`, and calls `decide` with the table for that way. The
 tables are those of the manual's page "Stopping and restarting programs". `grid cancel` and
-`--timeout` are in neither, because they end the whole job, and leave nothing to decide.
+`--timeout` are in neither, because they end the whole job, and leave nothing to decide. Nor is
+a shell, which only its user starts again: any decision but `FAIL` ends its job.
 
 For example, a command dies of SIGILL, and another machine fits it. The decision is `MOVE`. If it
 dies in the same way there, the cause has occurred twice, which is more than its rule allows.

@@ -169,6 +169,11 @@ RESUMABLE: Final = "resumable"
 GRACE: Final = "grace"
 """The job's programs get more than 30 s between SIGTERM and SIGKILL. See `grid.worker.stopping`."""
 
+SHELLS: Final = "shells"
+"""The job is a shell. As a peer's feature, this also means that it serves streams, and understands
+`Locate`, `Enter` and `Entered`. See `grid.peer.shells`.
+"""
+
 SUPPORTED: Final = (
     *(PREPARE, NEEDS, FORGET, FORMAT_1, PATHS, DESCRIBE, REST, USAGE, SUPPLY, TRACE, PACKS, HUBS),
     *(
@@ -190,6 +195,7 @@ SUPPORTED: Final = (
     RESUMABLE,
     GPU_MEMORY,
     GRACE,
+    SHELLS,
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),
     *("libraries", "reuse", "setup", "slurm-signal", "sql-guards", "warnings", "wheels"),

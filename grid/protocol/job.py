@@ -20,8 +20,8 @@ from blake3 import blake3
 
 from dht.core.identity import Identity, PeerId, peer_id, verify
 from dht.core.membership import Certificate, Chain, Role
+from grid.ipc.units import IDLE_S_MAX, STOP_S, STOP_S_MAX
 from grid.ipc.units import PRIORITY_MAX as PRIORITY_MAX
-from grid.ipc.units import STOP_S, STOP_S_MAX
 from grid.ipc.wire import JobKind as JobKind
 from grid.protocol import codec, features
 from grid.protocol.branches import Branch
@@ -262,6 +262,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """
     grace_s: Annotated[float, msgspec.Meta(ge=0, le=STOP_S_MAX)] = 0.0
     """The value of `--grace`, or 0 for the usual time. Read it only through `grace_of`."""
+    idle_s: Annotated[float, msgspec.Meta(ge=0, le=IDLE_S_MAX)] = 0.0
+    """A shell job ends after it has been idle for this long, unless this is 0."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

@@ -1157,6 +1157,38 @@ class Inherited(Message, tag=166, frozen=True):
     """Two JSON lists in a list: the names in the tarball to remove, and the folders to create."""
 
 
+# ---- entering a running job (see `grid.peer.shells`) ----
+
+
+class Locate(Message, tag=173, frozen=True):
+    """Asks a job's leader where its script, or one of its tasks, runs. The reply is `Located`."""
+
+    job: bytes
+    task: tuple[int, int] | None
+
+
+class Located(Message, tag=174, frozen=True):
+    """The reply to `Locate`. It names a task if the job's program is a command."""
+
+    host: bytes
+    task: tuple[int, int] | None
+
+
+class Enter(Message, tag=175, frozen=True):
+    """Opens a stream to a port in a job's sandbox, or with port 0 to its shell server."""
+
+    job: bytes
+    task: tuple[int, int] | None
+    port: Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
+
+
+class Entered(Message, tag=176, frozen=True):
+    """A host tells the job's leader that it has let the machine `user` in."""
+
+    job: bytes
+    user: bytes
+
+
 AnyMessage: TypeAlias = (
     Announcement
     | LoneFailure
@@ -1235,6 +1267,10 @@ AnyMessage: TypeAlias = (
     | Offer
     | Capacity
     | StopCommands
+    | Locate
+    | Located
+    | Enter
+    | Entered
 )
 
 _decoder: msgpack.Decoder[AnyMessage] = msgpack.Decoder(AnyMessage)

@@ -71,6 +71,9 @@ class Run(Protocol):
     def end(self, state: str, exit_code: int | None, why: str, code: str = "failed") -> None:
         """End the job early."""
 
+    def end_shell(self, cause: str) -> None:
+        """End a shell job whose terminal is gone."""
+
     def disk_failed(self, error: OSError) -> None:
         """Give up leading the job, because this machine can't store its data."""
 

@@ -46,8 +46,8 @@ def start_extensions(
     )
     notes = replica.job_state.notes if replica is not None else {}
     programs = None
-    if place.runner.is_resumable and copies is not None:
-        programs = ProgramCheckpoints(scheduler, place, nursery, copies, notes)
+    if place.runner.is_resumable and run is not None and copies is not None:
+        programs = ProgramCheckpoints(scheduler, place, nursery, copies, notes, run.end_shell)
     extensions: list[Extension] = [
         scheduler.tracer.start(place.data.lane, copies if replica is not None else None),
         checkpoints,

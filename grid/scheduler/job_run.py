@@ -251,6 +251,11 @@ class JobRun:
         if self.conclusion.overrule(Ending(state, exit_code, why, code)):
             self._interrupt(is_orderly=state == CANCELLED or code == "timeout")
 
+    def end_shell(self, cause: str) -> None:
+        """End a shell job whose terminal is gone. Its user decides whether it starts again."""
+        retry = f"To open it again with its latest files, type: grid retry {short_id(self.job)}"
+        self.end(FAILED, None, f"the shell has ended, because {cause}. {retry}", "shell-ended")
+
     def _interrupt(self, *, is_orderly: bool) -> None:
         """Cancel `_run`. If the end `is_orderly`, a subclass may first let programs save."""
         self._scope.cancel()

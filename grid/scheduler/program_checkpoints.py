@@ -89,6 +89,7 @@ class ProgramCheckpoints(Extension):
         nursery: trio.Nursery,
         copies: CopyManager,
         notes: Notes,
+        end_shell: Callable[[str], None],
     ) -> None:
         """Serve this machine's workers, and take over the checkpoints in the log's `notes`."""
         self.tasks = [self._run]
@@ -98,6 +99,7 @@ class ProgramCheckpoints(Extension):
         self._place = place
         self._nursery = nursery
         self._copies = copies
+        self._end_shell = end_shell
         self._programs: dict[int, _Program] = {}
         self._changed = trio.lowlevel.ParkingLot()
         self._shown: Progress | None = None
@@ -115,6 +117,8 @@ class ProgramCheckpoints(Extension):
         """Take over the checkpoints of the job that this one reuses, which `holders` keep."""
         for name, note in notes.items():
             saved = codec.decode(note, Saved)
+            if self._scheduler.runner.is_shell:
+                saved = replace(saved, writer=b"")
             program = _Program(name, replace(saved, holders=(*saved.holders, *holders)))
             if self._programs.setdefault(saved.position, program) is program:
                 self._log(program)
@@ -158,6 +162,10 @@ class ProgramCheckpoints(Extension):
         self, program: _Program, peer: PeerId, request: TaskResume
     ) -> TaskSaved:
         if program.request != (peer, request.id):
+            # `CommandRuns` tells the cause, but misses a new shell that was lost with its leader.
+            if self._scheduler.runner.is_shell and program.saved.writer:
+                self._end_shell("it was lost")
+                raise NotLeadingError("the job has ended")
             program.request = peer, request.id
             attempt = program.saved.attempt + 1
             program.saved = replace(

@@ -6,6 +6,7 @@ addresses by their ids.
 - `noise.py` implements the Noise handshake. `hello.py` defines the proofs of identity that the
   handshake carries. `channel.py` uses both to encrypt one connection.
 - `link.py` multiplexes messages and requests over a connection, as the frames of `frames.py`.
+- `streams.py` adds streams of bytes to a connection, for terminals and forwarded ports.
 - `dialling.py` opens connections. `reception.py` accepts them, at the rate that `pacing.py` allows.
 - `connector.py` decides when to dial, and `acceptor.py` which incoming connections to keep.
   `connections.py` runs them until they end, and `blob_reader.py` reads blobs through them.

@@ -1,4 +1,4 @@
-"""Reads ranges of blobs from other peers, over connections that carry nothing else.
+"""Reads ranges of blobs from other peers, over connections that carry no messages.
 
 Messages use another connection, the *control* connection, so they never wait behind a blob. A
 `Remote` holds the connections to one peer, and a `Link` runs requests over one connection.

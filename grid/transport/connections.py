@@ -34,6 +34,7 @@ from grid.transport.meter import Meter, Traffic
 from grid.transport.paths.paths import Paths
 from grid.transport.remote import Remote, Remotes
 from grid.transport.service import Service
+from grid.transport.streams import Streams
 
 log = logging.getLogger(__name__)
 
@@ -52,6 +53,8 @@ class Connections:
     def __post_init__(self) -> None:
         self.links: dict[Link, None] = {}
         """All running links, including those for blobs."""
+        self.streams: dict[Link, Streams] = {}
+        """The streams of each running link for blobs."""
         self._traffic = Traffic()
 
     def traffic(self) -> Traffic:
@@ -107,6 +110,8 @@ class Connections:
             channel, partial(self.service.read_blob, remote.id, meter), BLOB_SERVED_AT_ONCE, first
         )
         link.meter = meter
+        serve = partial(self.nursery().start_soon, self.service.serve_stream, remote.id)
+        self.streams[link] = Streams(link, serve)
         # A link serves requests once `known` is set. For a control link, `dispatch` does that after
         # reporting it. Links for blobs are not reported.
         link.known.set()
@@ -125,6 +130,8 @@ class Connections:
             remote.remove_blob_link(link)
             self.lose(remote, link, "")
             link.wake_waiters()
+            if streams := self.streams.pop(link, None):
+                streams.lose_all()
 
     def lose(self, remote: Remote, link: Link, why: str) -> None:
         """End `link` if it is still running, and stop using it as the control connection."""

@@ -43,6 +43,13 @@ PATH_NOTE: Final = 11
 """
 MOVE: Final = 12
 """The sender's next batch of frames comes over another connection (see `Link.move`)."""
+OPEN: Final = 13
+DATA: Final = 14
+CREDIT: Final = 15
+CLOSE: Final = 16
+"""These four belong to streams (see `grid.transport.streams`), which are opened only to peers that
+have the feature "shells".
+"""
 
 FRAME_OVERHEAD_BYTES: Final = 64
 """The number of bytes that are added to each payload's size when the queue's size is computed.
@@ -72,6 +79,10 @@ class FrameQueue:
 
     def __len__(self) -> int:
         return len(self._frames)
+
+    def holds(self, frame: Frame | None) -> bool:
+        """Return whether this very frame is still queued."""
+        return any(queued is frame for queued in self._frames)
 
     def force(self, frame: Frame) -> None:
         """Add a frame even if the queue is full. The transport uses this for its control frames."""

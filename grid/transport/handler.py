@@ -8,6 +8,7 @@ from dht.core.identity import PeerId
 from dht.core.membership import Chain
 from grid.transport.hello import Hello
 from grid.transport.noise import Buffer
+from grid.transport.streams import Stream
 
 
 class MeshHandler(Protocol):
@@ -31,6 +32,9 @@ class MeshHandler(Protocol):
         The call is cancelled if the requester gives up or the connection breaks, so it must shield
         any work that has to complete.
         """
+
+    async def on_stream(self, peer: PeerId, request: bytes, stream: Stream) -> None:
+        """Accept and serve a stream, or raise RemoteError to refuse it. It is closed afterwards."""
 
     async def on_up(self, peer: PeerId, hello: Hello) -> None: ...
 

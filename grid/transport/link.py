@@ -36,10 +36,14 @@ from grid.transport.errors import ChannelClosed, PeerUnreachable, RemoteError
 from grid.transport.frames import (
     BYE,
     CANCEL,
+    CLOSE,
+    CREDIT,
+    DATA,
     DIAL_ME,
     ERROR,
     MESSAGE,
     MOVE,
+    OPEN,
     PATH_NOTE,
     PATH_REQUEST,
     PING,
@@ -136,6 +140,8 @@ class Link:
         """The handler of urgent messages, which must not block. Until the owner sets it, they are
         queued like other messages.
         """
+        self.on_stream: Callable[[Frame], None] | None = None
+        """The handler of the frames of streams, which only a connection for blobs carries."""
         self.tolerated_until_s = -math.inf
         """A read that starts now doesn't give up before this time, even if `DEAD_S` has passed."""
         self._original = channel
@@ -267,7 +273,7 @@ class Link:
         if pending.answer is None:
             raise PeerUnreachable(self.channel.peer, self.why)
         if pending.answer.kind == ERROR:
-            raise _remote_error(pending.answer.payload)
+            raise remote_error(pending.answer.payload)
         return bytes(pending.answer.payload)
 
     async def _write(self) -> None:
@@ -370,6 +376,8 @@ class Link:
             if frame_id in self._asked:  # Otherwise the request has been cancelled.
                 self._asked[frame_id].answer = frame
                 self._asked[frame_id].done.set()
+        elif kind in (OPEN, DATA, CREDIT, CLOSE) and self.on_stream is not None:
+            self.on_stream(frame)
         elif kind == CANCEL:
             if frame_id in self._answering:
                 self._answering[frame_id].cancel()
@@ -407,7 +415,8 @@ def _error(frame_id: int, code: str, text: str) -> Frame:
     return Frame(ERROR, frame_id, codec.encode((code, text[:1000])))
 
 
-def _remote_error(payload: Buffer) -> RemoteError:
+def remote_error(payload: Buffer) -> RemoteError:
+    """Return the error that a frame's payload describes."""
     try:
         code, text = codec.decode(payload, tuple[str, str])
     except codec.CodecError:

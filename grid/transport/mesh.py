@@ -67,6 +67,7 @@ from grid.transport.paths.routes import Member
 from grid.transport.reception import Reception
 from grid.transport.remote import Remote, Remotes
 from grid.transport.service import Service, check_size
+from grid.transport.streams import Stream
 
 JOINER_ADDRESSES_MAX: Final = 16
 """A joining machine is given at most this many addresses. It finds the other members in the DHT."""
@@ -380,6 +381,21 @@ class Mesh:
         """
         with trio.fail_after(timeout_s):
             return await (await self._reach(peer, message)).request(message)
+
+    async def open_stream(self, peer: PeerId, request: bytes) -> Stream:
+        """Return a stream of bytes that `peer` has accepted. The caller must close it.
+
+        Raises PeerUnreachable, or RemoteError if the peer refuses `request`.
+        """
+        link = await self._blobs.link_to(self._remotes.of(peer))
+        stream = self._connections.streams[link].open(request)
+        try:
+            await stream.await_acceptance()
+        except BaseException:
+            stream.close()
+            raise
+        stream.accept()
+        return stream
 
     async def _reach(self, peer: PeerId, message: bytes) -> Link:
         """Check the size of `message`, and return the link to `peer`, connecting if necessary."""

@@ -28,6 +28,7 @@ from grid.transport.link import Link
 from grid.transport.meter import Meter
 from grid.transport.noise import Buffer
 from grid.transport.remote import Remote
+from grid.transport.streams import Stream
 
 Lose = Callable[[Remote, Link, str], None]
 """A function that closes a peer's link, and takes the reason as its last argument."""
@@ -90,10 +91,25 @@ class Service:
 
     async def answer(self, peer: PeerId, message: bytes) -> bytes:
         """Return the answer to a request. Raises RemoteError."""
-        try:
+        with self._as_remote_error(peer):
             answer = await self.handler.on_request(peer, message)
             check_size(answer)
             return answer
+
+    async def serve_stream(self, peer: PeerId, stream: Stream, request: bytes) -> None:
+        """Serve a stream that `peer` has opened, and then close it."""
+        try:
+            with self._as_remote_error(peer):
+                await self.handler.on_stream(peer, request, stream)
+        except RemoteError as error:
+            stream.close(error)
+        finally:
+            stream.close()
+
+    @contextmanager
+    def _as_remote_error(self, peer: PeerId) -> Iterator[None]:
+        try:
+            yield
         except RemoteError:
             raise
         except TransportError as error:

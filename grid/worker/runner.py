@@ -133,6 +133,8 @@ class TaskRunner:
         """True in a job of shell commands. A task's attempt then counts only its failures, because
         a command compares that number with its retries.
         """
+        self.is_shell = False
+        """True in a job of `grid shell`, whose command never starts again by itself."""
         self.shunned: set[Resources] = set()
         """The needs of the queued tasks that this machine must leave to others, as after SIGILL."""
         self._stores_results = stores_results
@@ -302,6 +304,11 @@ class TaskRunner:
                 is_ahead = stage == bundle.stage and bundle.at < index < bundle.hi
                 runs.append((bundle.stage, index if is_ahead else bundle.at, bundle.attempt))
         return runs
+
+    def worker_of(self, task: tuple[int, int]) -> WorkerHandle | None:
+        """Return the worker that is running the task with this stage and number, if any."""
+        busy = (worker for worker in self.workers if worker.running and not worker.gone)
+        return next((worker for worker in busy if worker.child.running() == task), None)
 
     def task_begins(self) -> None:
         """Tell the scheduler at once that a task has begun, unless that happens too often."""

@@ -88,6 +88,7 @@ class SupervisedRunner(Protocol):
     checkpoints: CheckpointCourier
     closed: bool
     runs_commands: bool
+    is_shell: bool
     separates_gpu_tasks: bool
 
     def task_begins(self) -> None: ...
@@ -265,7 +266,8 @@ class WorkerSupervisor:
 
     def warn_of_gpus(self, worker: WorkerHandle, warning: str) -> None:
         """Pass a warning about a busy worker's lease on to its job, unless it is empty."""
-        if warning and (bundle := worker.running):
+        # A shell needn't use its GPU at once, and has a time limit for being idle instead.
+        if warning and (bundle := worker.running) and not self._runner.is_shell:
             notice = wire.Print(bundle.stage, bundle.at, wire.UNUSED_GPU_FD)
             self._runner.scheduler.printed(notice, f"grid: {warning}\n".encode())
 

@@ -252,6 +252,8 @@ class Workspace:
     """The placeholders for files that are downloaded when opened, if this machine can do that."""
     lease: FolderLease | None = None
     """This machine's permission to work in the user's folder, for a job with `--in-place`."""
+    spec: JobSpec | None = None
+    """The job's description. A script that runs without a peer has none."""
     family: list[Workspace] = field(default_factory=list, repr=False)
     """The job's open workspaces here, including this one and those that are retired."""
     snapshot: dict[tuple[Path, tuple[str, int, int, int]], OutputFile] = field(default_factory=dict)

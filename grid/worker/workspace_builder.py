@@ -57,7 +57,7 @@ from grid.storage.blobs.blob import StoreFull
 from grid.storage.filling import Filler
 from grid.storage.hard_links import HardLinks
 from grid.storage.job_blobs import JobData, Quota
-from grid.worker import gpu_devices, model_cache, thread_limits
+from grid.worker import gpu_devices, idle_shell, model_cache, thread_limits
 from grid.worker.in_place.lease import FolderLease
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.processes.sandbox_spec import SandboxSpec
@@ -171,6 +171,7 @@ async def open_workspace(
             setup,
             builder.stubs,
             builder.lease,
+            spec,
             open_workspaces,
         )
         open_workspaces.append(workspace)
@@ -372,6 +373,7 @@ class _Builder:
             is_resumable=features.RESUMABLE in spec.needs,
             counts_work=has_plain_tasks(spec),
             grace_s=grace_of(spec),
+            is_shell=features.SHELLS in spec.needs,
         )
 
     def _copy_bytes(self) -> int:
@@ -440,6 +442,9 @@ class _Builder:
         # A task that works in a shared folder must never run on two machines at once.
         runner.is_exclusive = spec.in_place is not None
         runner.runs_commands = self._kind is JobKind.COMMANDS
+        runner.is_shell = features.SHELLS in spec.needs
+        if spec.idle_s:
+            nursery.start_soon(idle_shell.watch, runner, spec.idle_s)
         runner.separates_gpu_tasks = not self._all_see_gpus
         processes.relieve = runner.throttle.relieve
         processes.on_exceeded = lambda error: nursery.start_soon(_close_with, error)

@@ -335,7 +335,7 @@ class _Capture:
 
 def execute(
     argv: list[str],
-    stdin: str,
+    stdin: str | None,
     timeout_s: float,
     logs: Sequence[IO[bytes] | None] = (None, None),
     notice: Notice | None = None,
@@ -345,7 +345,7 @@ def execute(
     attempt: Attempt | None = None,
     guards: Guards | None = None,
 ) -> Ended:
-    """Run a command to its end, with the file at the path `stdin` as its input.
+    """Run a command to its end, with the file at the path `stdin`, or else ours, as its input.
 
     The command is stopped after `timeout_s`, unless that is 0. The two `logs` get copies of its
     stdout and its stderr while it runs, and may be the same file. `steps` is given for a Slurm
@@ -367,7 +367,7 @@ def execute(
     # Workers share /tmp, so record that the absolute paths in the command belong to this task.
     tmp_hooks.hold_paths_in(argv)
     with contextlib.ExitStack() as stack:
-        stdin_file = stack.enter_context(FileIO(stdin))
+        stdin_file = stack.enter_context(FileIO(stdin or os.dup(0)))
         if guards is not None:
             env = stack.enter_context(guards.prepared(env))
         # If both streams go to one log, they must be read in the order of the writes.

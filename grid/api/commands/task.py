@@ -80,6 +80,7 @@ def run(settings: plan.Settings, line: str) -> Result:
     created_folders: list[str] = []
     states_after_copy: dict[str, tuple[int, ...] | None] = {}
     removed_inputs = 0
+    is_shell = current().setup.is_shell
     try:
         # 1. Put the command's own files in place.
         for folder in (*call.folders, *map(os.path.dirname, call.files)):
@@ -107,8 +108,11 @@ def run(settings: plan.Settings, line: str) -> Result:
             execute = partial(slurm.execute, call, retries=settings.retries)
         # A word with the prefix `SCRIPTS` stands for the submitted copy of a Slurm script.
         words = [fetch(word) if word.startswith(plan.SCRIPTS) else word for word in call.argv[1:]]
-        execute = partial(execute, [program, *words], stdin, settings.timeout_s)
-        if not settings.has_items and _can_be_guarded(call, program):
+        if is_shell:
+            execute = partial(execute, _under_shell_server([program, *words]), None, 0)
+        else:
+            execute = partial(execute, [program, *words], stdin, settings.timeout_s)
+        if not (settings.has_items or is_shell) and _can_be_guarded(call, program):
             execute = partial(execute, guards=guards)
         if current().setup.is_resumable:
             from grid.api.commands.resumable import attempt
@@ -133,7 +137,7 @@ def run(settings: plan.Settings, line: str) -> Result:
         for folder in reversed(created_folders):
             with contextlib.suppress(OSError):  # The folder holds output.
                 os.rmdir(folder)
-    if ended.status and not ended.is_unfinished:
+    if ended.status and not (ended.is_unfinished or is_shell):
         why = ended.why or f"exit status {ended.status}"
         _explain(program, ended)
         if _runs_again(ended, why, settings.retries):
@@ -141,6 +145,17 @@ def run(settings: plan.Settings, line: str) -> Result:
         current().trace_failure(why)
     report_system()
     return Result(ended, removed_inputs)
+
+
+def _under_shell_server(argv: list[str]) -> list[str]:
+    """Return the command that runs `argv` on a shell job's main terminal.
+
+    The server starts as this worker's fork server did, and so can import `grid`. The option -E
+    keeps the job's PYTHONPATH, which is meant for the user's programs, away from it.
+    """
+    setup = current().setup
+    words = setup.job_name, setup.name, setup.grace_s, *argv
+    return [sys.executable, "-E", *sys.orig_argv[1:], *(f"shell={word}" for word in words)]
 
 
 def _can_be_guarded(call: plan.Call, program: str) -> bool:

@@ -164,7 +164,8 @@ def watch(setup: wire.Setup) -> int:
     # mount.
     is_overlay = os.path.ismount(_root)
     may_skip_filter = bool(_root) and setup.role == "worker" and not is_overlay
-    skips_filter = may_skip_filter and exists(open_log.interrupted_path(_root))
+    # A shell needs none, since it is the job's only task. Ctrl-C and Ctrl-Z would interrupt calls.
+    skips_filter = may_skip_filter and (setup.is_shell or exists(open_log.interrupted_path(_root)))
     # A job with `--in-place` has no files in its copy, so it needs no filter.
     if setup.base_snapshot and not setup.in_place and not skips_filter:
         watched = open_filter.Watched(

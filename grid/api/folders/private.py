@@ -81,6 +81,10 @@ CACHES: Final = (
     r"|tensorflow_datasets|tfhub_modules"
 )
 """A pattern for the names of libraries' caches and environments, which are never returned."""
+HISTORIES: Final = r"\.(\w*hist(ory)?|viminf\w|lesshs\w)\b.*"
+"""A pattern for the files in which programs record what a user of `grid shell` has typed, and for
+their temporary copies. They are never returned either.
+"""
 
 
 class Version(NamedTuple):
@@ -190,11 +194,13 @@ class Private:
         return any(any(self.files(path)) for path in paths)
 
     def _is_returned(self, path: str) -> bool:
-        """Return False for a mount, a known cache, or a hidden folder that the job's own code has
-        never named (see `claim`).
+        """Return False for a mount, a known cache, a history, or a hidden folder that the job's own
+        code has never named (see `claim`).
         """
         name = os.path.basename(path)
         if path in self.sandbox.mounted or re.fullmatch(CACHES, name):
+            return False
+        if name.startswith(".") and re.fullmatch(HISTORIES, name):
             return False
         return not name.startswith(".") or not os.path.isdir(path) or exists(self._marker(name))
 

@@ -38,7 +38,7 @@ error is recognized by this text in its message.
 """
 NO_TERMINAL = (
     "a debugger was started, as by breakpoint(), but the job has no terminal: remove that call. "
-    "To debug, run the script on your machine with GRID_IN_PROCESS=1 python SCRIPT"
+    "To debug, type grid shell -- python SCRIPT, or on your machine GRID_IN_PROCESS=1 python SCRIPT"
 )
 WARNING = re.compile(r"(?m)^grid: .*not (sent|uploaded)")
 """Matches the printed form of this module's warnings about unsent files."""

@@ -49,6 +49,13 @@ class Copying(Struct):
     missing: int
 
 
+class Listening(Struct):
+    """The event "listening" of "forward": the port `local` now leads to the job's `port`."""
+
+    local: int
+    port: int
+
+
 class Note(Struct):
     """The event "note", with a remark for the user. Many requests send it."""
 

@@ -32,6 +32,9 @@ from grid.peer.network.diagnostics import Diagnostics
 from grid.peer.network.locations import Whereabouts
 from grid.peer.policy.refusals import refusals
 from grid.peer.router import MessageRouter
+from grid.peer.shells.entering import Entering
+from grid.peer.shells.hosting import Hosting
+from grid.peer.shells.locating import Locating
 from grid.peer.upkeep import Upkeep
 from grid.peer.usage.exchange import LedgerExchange
 from grid.peer.watching.polls import Polls
@@ -164,6 +167,8 @@ class Parts:
             helps=lambda peer: any(job.leader == peer for job in work.helper.jobs.values()),
             has_idle_slots=lambda: local.slots.free > 0,
         )
+        locating = Locating(jobs)
+        hosting = Hosting(work.services, net.access, locating)
         return [
             net.access,
             net.members,
@@ -218,4 +223,7 @@ class Parts:
                 lambda: lead.rest_controller.is_paused,
             ),
             Stacks(jobs, lead.queries, local.slots, mesh),
+            locating,
+            hosting,
+            Entering(hosting, lead.queries, mesh),
         ]

@@ -93,6 +93,8 @@ class Reading:
             pids = {pid for pid in attributed if holder.pid in self.lineages[pid]}
             uses = [self._use(device, pids, attributed) for device in lease.devices]
             lease.used_bytes = max(use or 0 for use in uses)
+            used = (each for each, use in zip(lease.devices, uses, strict=True) if use is not None)
+            lease.utilization = max(map(self._utilization, used), default=0.0)
             lease.is_watched &= all(use is None for use in uses)
             if not (lease.is_watched and holder.is_busy):
                 continue
@@ -102,6 +104,11 @@ class Reading:
             elif now_s > lease.watched_since_s + UNUSED_S:
                 lease.warning = unused_warning(holder.is_program)
             lease.is_watched = not lease.warning
+
+    def _utilization(self, device: str) -> float:
+        condition = self.gpus.conditions.get(device)
+        use = condition.report.use if condition else None
+        return (use.grid_utilization if use else None) or 0.0
 
     def _use(self, device: str, pids: set[int], attributed: set[int]) -> int | None:
         """Return the memory that `pids` may be using on a device, or None if they surely use none.

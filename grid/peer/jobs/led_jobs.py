@@ -216,6 +216,7 @@ class LedJobs:
             # `wire.Need`, and the function that posts the reply.
             need=lambda *request: nursery.start_soon(self._answer_feature_request, run, *request),
             on_blocked=run.report_blocked,
+            end_shell=run.end_shell,
             machines=self.machine_facts(run.job, run.spec, lambda peer: members.names([peer])),
             # Results reach the scheduler through a gate, which checks them under `--verify`.
             open_gate=partial(open_gate, run, members),

@@ -34,7 +34,7 @@ from dht.core.membership import Membership, Role
 from grid.ipc import gpu_memory, release, script_header
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import format_size
-from grid.ipc.units import checked_gpus, checked_grace, too_little_memory
+from grid.ipc.units import IDLE_S_MAX, checked_gpus, checked_grace, too_little_memory
 from grid.peer.asking import for_each
 from grid.peer.members.profile import user
 from grid.peer.params import bad_request
@@ -459,6 +459,7 @@ class Submissions:
             limits_threads=bool(options.get("limit-threads")),
             is_coreless=options.get("cpus") == 0,
             grace_s=grace_s if features.GRACE in needs else 0.0,
+            idle_s=min(float(options.get("idle-timeout") or 0), IDLE_S_MAX),
         )
         return spec, blobs
 

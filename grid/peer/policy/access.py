@@ -88,6 +88,9 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     # `TraceWanted` and `StacksWanted` are open to every member, as a job's output is.
     messages.TraceWanted: Who.MEMBER,
     messages.StacksWanted: Who.MEMBER,
+    # `Locate` tells no more than `grid tasks` does. The handler of `Enter` checks the job's owner.
+    messages.Locate: Who.MEMBER,
+    messages.Enter: Who.MEMBER,
     messages.RosterDigest: Who.MEMBER,
     messages.RosterWanted: Who.MEMBER,
     # `Evidence` that a peer returned a wrong result is signed, so its sender doesn't matter.
@@ -117,6 +120,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.RelayClosed: Who.WORKER,
     messages.TaskResume: Who.WORKER,
     messages.TaskCheckpoint: Who.WORKER,
+    messages.Entered: Who.WORKER,
     # ---- from a job's leader ----
     messages.Poke: Who.WORKER,
     messages.Beat: Who.WORKER,

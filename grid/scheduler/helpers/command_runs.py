@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -83,8 +83,13 @@ class CommandRuns:
     """The runs of one batch job's commands, as its leader knows them."""
 
     def __init__(
-        self, scheduler: Scheduler, facts: MachineFacts, retries: MachinePreferences
+        self,
+        scheduler: Scheduler,
+        facts: MachineFacts,
+        retries: MachinePreferences,
+        end_shell: Callable[[str], None],
     ) -> None:
+        self._end_shell = end_shell
         self._scheduler = scheduler
         self._facts = facts
         self._retries = retries
@@ -125,7 +130,11 @@ class CommandRuns:
                 run.why = run.why or Cause.STOPPED
         for task in listed:
             if (earlier := self._runs.get(task)) and earlier.ended_s is not None:
-                self._tell_interruption(earlier)
+                # A heartbeat that was overtaken may have left out a shell that still runs.
+                if self._scheduler.runner.is_shell and earlier.peer == peer:
+                    earlier.ended_s, earlier.is_stopped, earlier.why = None, False, ""
+                else:
+                    self._tell_interruption(earlier)
             if task not in self._runs:
                 self._runs[task] = _Run(peer, task, time.time())
 
@@ -179,7 +188,7 @@ class CommandRuns:
         lost_s = max(0.0, ended_s - run.began_s)
         # A machine may repeat a command's beginning for its own ends, as in a plain copy of its
         # folder. That is no news unless it has cost time.
-        if why != Cause.STOPPED or lost_s >= SHORT_S:
+        if why != Cause.STOPPED or lost_s >= SHORT_S or self._scheduler.runner.is_shell:
             self._tell(run.task, peer, why, ended_s, lost_s)
         if run.has_files:
             self._scheduler.recorder.tell(*restarts.RESUMABLE_HINT)
@@ -188,6 +197,9 @@ class CommandRuns:
 
     def _tell(self, task: Task, peer: PeerId, why: str, at_s: float, lost_s: float) -> None:
         """Record a restart, and give it a line in the job's stderr unless there are too many."""
+        if self._scheduler.runner.is_shell:
+            self._end_shell(f"{self._facts.name_of(peer)} {why}")
+            return
         recorder = self._scheduler.recorder
         total = self._scheduler.commands.total if self._scheduler.commands else 1
         what = f"command {task[1] + 1:,} of {total:,}" if total > 1 else "the command"

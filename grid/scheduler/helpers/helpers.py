@@ -145,6 +145,8 @@ class HelperPolicy:
     """Called when the job begins to use an optional protocol feature."""
     on_blocked: Callable[[PeerId, str], None] = lambda peer, reason: None
     """Called with a peer that can't run the job's tasks, and with the reason."""
+    end_shell: Callable[[str], None] = lambda why: None
+    """Called with the cause if a shell job's command would start again, which it must not."""
     machines: MachineFacts = field(default_factory=MachineFacts)
     open_gate: Callable[[GateContext], ResultGate] = lambda context: ResultGate(context.scheduler)
     """Builds the gate through which the job's results reach the scheduler. With `--verify`, the
@@ -249,7 +251,7 @@ class Helpers:
             self.wake_idle_peers,
             nursery,
         )
-        self._command_runs = CommandRuns(scheduler, policy.machines, self.retries)
+        self._command_runs = CommandRuns(scheduler, policy.machines, self.retries, policy.end_shell)
         # The scheduler knows nothing of this class, and reaches its parts through these callbacks.
         hooks = HelperHooks(
             speculator=self._speculator,

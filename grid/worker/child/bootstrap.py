@@ -14,7 +14,8 @@ what can be imported:
 - `cloudpickle`, `msgspec`, `fsspec` and `sqlglot` from the peer's installation, but only if the
   job's environment lacks them (`fallback=NAME=FOLDER`).
 
-The argument `control=FD` is the descriptor of the socket to the peer.
+The argument `control=FD` is the descriptor of the socket to the peer. With arguments of the form
+`shell=WORD`, this file runs a shell job's server instead (see `grid.worker.child.shell`).
 
 The -S option stops Python from running the `site` module, so this script does that module's work
 itself. Interpreters that a job starts through multiprocessing get the same imports (see
@@ -196,6 +197,11 @@ def main() -> None:
     # enables the collector again.
     gc.disable()
     control_fd = prepare(sys.argv[1:])
+    if words := [each.removeprefix("shell=") for each in sys.argv if each.startswith("shell=")]:
+        from grid.worker.child.shell import server
+
+        gc.enable()
+        server.run_as_command(words)
     sys.argv[:] = [""]
 
     from grid.worker.child import fork_server

@@ -369,6 +369,10 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
         from grid.worker.child import driver
 
         return lambda: driver.main(socket.socket(fileno=child_fds["channel"]))
+    if order.role == "shell":
+        from grid.worker.child.shell import server
+
+        return lambda: server.run_beside(socket.socket(fileno=child_fds["channel"]))
     from grid.worker.child import worker as child
 
     return lambda: child.main(socket.socket(fileno=child_fds["channel"]), child_fds["progress"])

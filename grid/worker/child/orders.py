@@ -29,7 +29,7 @@ class Fork(wire.Message, tag=1, frozen=True):
     """
 
     child: int
-    role: str  # "worker" or "driver"
+    role: str  # "worker", "driver" or "shell"
     fds: tuple[str, ...]
     # Zero means no limit.
     memory_bytes_max: int = 0

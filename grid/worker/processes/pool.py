@@ -55,6 +55,7 @@ from grid.worker.processes.installation import replaced_note
 from grid.worker.processes.low_priority import keep_low
 from grid.worker.processes.process import Child
 from grid.worker.processes.sandbox_spec import SandboxSpec
+from grid.worker.processes.shell_server import ShellServer
 from grid.worker.processes.spares import SpareKinds, Spares, without_sandbox
 from grid.worker.processes.stacks import StackFile
 from grid.worker.processes.watch import POLL_S, LimitError, Watch, next_poll, shrink
@@ -82,6 +83,8 @@ FORKS_MAX: Final = 4
 """The number of a job's forks that may be under way. Each has descriptors in transit, and the
 kernel counts those of all of a user's processes against the sender's limit on open files.
 """
+GUEST_LOOK_S: Final = 0.25
+"""The interval at which a shell beside a task checks whether that task has ended."""
 
 GpuVariables = Callable[[tuple[str, ...], bool], dict[str, str]]
 """Returns the variables which assign GPUs to a new process. It takes the process's leased devices,
@@ -232,6 +235,7 @@ class WorkerPool:
             children = self.children()
             for child in children:
                 child.measure()
+                child.limit_guest()
             await self._recount(children, total_bytes)
             for child in children:
                 if child.exceeds():
@@ -259,9 +263,8 @@ class WorkerPool:
                 and now - killed_at_s > RELIEF_S
             ):
                 killed_at_s = now
-                # Prefer to kill a worker. Its tasks can run again, but the job depends on its
-                # driver.
-                largest = max(children, key=lambda each: (each.role == "worker", each.used_bytes))
+                # Spare the driver if possible. Tasks can run again, but the job depends on it.
+                largest = max(children, key=lambda each: (each.role != "driver", each.used_bytes))
                 largest.kill("memory")
             # Wait 20 times as long as the measurement took, up to `RELIEF_S`, which keeps its cost
             # near 5 %. Don't wait while memory is being freed, since other tasks may keep growing.
@@ -307,7 +310,7 @@ class JobProcesses:
         self._spare = spare
         self.environment = environment
         self.children: list[Child] = []
-        """The job's running workers and driver."""
+        """The job's running workers, its driver, and the shell servers beside them."""
         self._children_to_close: list[Child] = []
         """The children whose sockets may still be open, including those that have exited."""
         self._pool = pool
@@ -347,6 +350,7 @@ class JobProcesses:
         self._servers: dict[bool, ForkServer] = {}
         """The job's normal fork server (key False), and its GPU server (key True) if it has one."""
         self._server_lock = trio.Lock()
+        self._guest_lock = trio.Lock()
         self._forks = trio.CapacityLimiter(FORKS_MAX)
         self._worker_starts = trio.CapacityLimiter(capacity.cpus())
         """If more workers than cores started at once, all would be ready only with the last."""
@@ -471,6 +475,28 @@ class JobProcesses:
         fds = {"stdout": stdout, "stderr": stderr} | ({} if stdin is None else {"stdin": stdin})
         return await self._start("driver", setup, fds, 0, bool(devices), devices)
 
+    async def shell_beside(self, child: Child, is_running: Callable[[], object]) -> ShellServer:
+        """Return the shell server for a child's folder and GPUs. Raises WorkerStartError.
+
+        If there is none, it is started, and lives until the child exits or `is_running` says no.
+        """
+
+        async def evict(guest: Child) -> None:
+            while is_running() and not (child.exited.is_set() or guest.exited.is_set()):
+                with trio.move_on_after(GUEST_LOOK_S):
+                    await guest.exited.wait()
+            guest.kill()
+            guest.close()
+
+        async with self._guest_lock:
+            if child.shell is None and (child.guest is None or child.guest.closed):
+                child.guest = await child.start_guest()
+                assert self._nursery is not None
+                self._nursery.start_soon(evict, child.guest)
+        server = (child.guest or child).shell
+        assert server is not None
+        return server
+
     async def aclose(self) -> None:
         """Kill all the job's processes and wait until they are gone. Idempotent."""
         self._closing.set()
@@ -550,10 +576,26 @@ class JobProcesses:
         # fork server can reach the GPUs too.
         setup = msgspec.structs.replace(setup, pinned=self._gpu_variables(devices, gpu))
         server = await self._ready_server(gpu and self._sandbox_spec is not None)
-        assert self._nursery is not None, f"a {role} was started before its job was opened"
         self._started_children += 1
         setup = with_root(setup, f"{role}-{self._started_children}")
+        child = await self._fork(server, role, setup, fds, share_bytes)
+        child.start_guest = functools.partial(self._fork, server, "shell", setup, {}, 0)
+        return child
+
+    async def _fork(
+        self,
+        server: ForkServer,
+        role: str,
+        setup: wire.Setup,
+        fds: Mapping[str, int],
+        share_bytes: int,
+    ) -> Child:
+        """Have `server` fork a child, and return it once it is ready. Raises WorkerStartError."""
+        assert self._nursery is not None, f"a {role} was started before its job was opened"
         async with self._forks, _open_child(role, fds) as (child, child_fds, pipes):
+            if role == "shell" or (role == "worker" and setup.is_shell):
+                child.shell = ShellServer()
+                child_fds["stdin"] = child.shell.far_end.fileno()
             if len(self._pool.children()) >= descriptors.children_max():
                 raise WorkerStartError(
                     f"the limit of {descriptors.limit()} open files allows no further {role}: "
@@ -562,8 +604,9 @@ class JobProcesses:
             # Where possible, a worker's folder is an overlay on the job's files, and not a copy.
             if role == "worker":
                 await overlay.mount(server.pid, setup)
-            child.stack_file = StackFile(setup, self._setup.code)
-            child_fds["stack"] = child.stack_file.fd
+            if role != "shell":
+                child.stack_file = StackFile(setup, self._setup.code)
+                child_fds["stack"] = child.stack_file.fd
             number, pid = await server.fork(
                 role,
                 child_fds,
@@ -592,7 +635,7 @@ class JobProcesses:
             pipes.clear()  # `drain` owns the pipes, so `_open_child` must not close them.
             self._nursery.start_soon(child.write)
             # The driver keeps the normal priority, because all machines may be waiting for it.
-            if role == "worker":
+            if role != "driver":
                 keep_low(self._nursery, pid, child.exited)
                 child.offer_bytes = self._pool.offer_bytes
         try:
@@ -692,7 +735,7 @@ async def _open_child(
 ) -> AsyncIterator[tuple[Child, dict[str, int], list[int]]]:
     """Create a child's socket.
 
-    A worker also gets a stderr pipe, and a cell of shared memory for reporting its progress.
+    All but the driver get a stderr pipe. A worker also gets shared memory to report its progress.
 
     Yield the `Child`, the descriptors to pass to the process, and a list with the pipe's read end.
     On exit, this function closes the peer's copies of the descriptors that it created for the
@@ -710,6 +753,7 @@ async def _open_child(
             cell_fd, cell = shared_cell()
             fds_to_close.append(cell_fd)
             child_fds["progress"] = cell_fd
+        if role != "driver":
             stderr_reader, child_fds["stderr"] = os.pipe()
             fds_to_close.append(child_fds["stderr"])
             pipes.append(stderr_reader)

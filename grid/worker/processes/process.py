@@ -1,6 +1,7 @@
 """The peer's handle on one process of a job: its identity, its memory limit and its exit status.
 
-The process is either a worker, which runs tasks, or the driver, which runs the job's script.
+The process is a worker, which runs tasks, the driver, which runs the job's script, or a *guest*,
+which is a shell server beside one of those (see `grid.worker.child.shell`).
 `pool.py` creates these handles and keeps them up to date. The base class in `channel.py` exchanges
 messages with the process.
 """
@@ -11,7 +12,7 @@ import contextlib
 import mmap
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
@@ -24,6 +25,7 @@ from grid.platform.host import FATAL_SIGNAL
 from grid.protocol.reports.stacks import Process, Thread
 from grid.worker.child.stacks import DUMP_SIGNAL
 from grid.worker.processes.channel import ChildChannel, ChildGone
+from grid.worker.processes.shell_server import ShellServer
 from grid.worker.processes.stacks import StackFile
 
 STACK_S: Final = 1.0
@@ -76,6 +78,12 @@ class Child(ChildChannel):
         """
         self.stack_file: StackFile | None = None
         """This is None for a process of the user's own, which the pool has not started."""
+        self.shell: ShellServer | None = None
+        """The shell server in this process, or the one that it starts as a shell job's command."""
+        self.guest: Child | None = None
+        """The latest shell server that was started beside this process."""
+        self.start_guest: Callable[[], Awaitable[Child]]
+        """A function that starts one, with this process's folder and GPUs. The pool assigns it."""
         self._stack_lock = trio.Lock()
         self._kill: Callable[[], None] = lambda: None
         """A function that kills the process. `on_fork` assigns it once the process exists."""
@@ -137,6 +145,11 @@ class Child(ChildChannel):
     def exceeds(self) -> bool:
         """Return True if the measured memory is over the process's limit."""
         return 0 < (self.memory_bytes_max or self.offer_bytes) < self.charged_bytes
+
+    def limit_guest(self) -> None:
+        """Leave the guest only the memory that this process doesn't use. It is killed first."""
+        if self.guest is not None and (limit := self.memory_bytes_max or self.offer_bytes):
+            self.guest.offer_bytes = max(1, limit - self.charged_bytes)
 
     def explain_memory(self) -> str:
         """Return the use, the limit and the remedy for a task that was killed for its memory."""
@@ -207,8 +220,10 @@ class Child(ChildChannel):
                 os.kill(self.pid, number)
 
     def close(self) -> None:
-        """Close the socket and the stack file."""
+        """Close the sockets and the stack file."""
         super().close()
+        if self.shell is not None:
+            self.shell.close()
         if self.stack_file is not None:
             self.stack_file.close()
 
@@ -226,4 +241,6 @@ class Child(ChildChannel):
         if shutdown.has_begun:
             self.why = self.why or "dropped"
         self._release_cell()
+        if self.guest is not None:
+            self.guest.kill()
         self.exited.set()

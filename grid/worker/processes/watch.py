@@ -483,7 +483,7 @@ class Watch:
         Idle workers and tasks that may be stopped go first. Failing that, the largest worker is
         killed and its task fails, provided that it holds the excess and a quarter of the limit.
         """
-        workers = [child for child in self._watched.children if child.role == "worker"]
+        workers = [child for child in self._watched.children if child.role != "driver"]
         for child in workers:
             child.measure()
         if self._free_memory(excess_bytes):

@@ -60,6 +60,8 @@ class Lease:
     """The memory that the worker has asked for on each device."""
     used_bytes: int = 0
     """The most memory that the worker had on one of the devices at the last reading."""
+    utilization: float = 0.0
+    """The highest share of time for which a device that the worker uses has worked for the grid."""
     is_watched: bool = True
     """True until the devices are known to be used, the job has been told, or nobody can tell."""
     watched_since_s: float = math.inf

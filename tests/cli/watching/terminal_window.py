@@ -19,7 +19,7 @@ LEFT = "\x1b[D"
 
 
 class Window(contextlib.AbstractContextManager):
-    def __init__(self, command, environment=os.environ, size=(80, 24), **variables):
+    def __init__(self, command, environment=os.environ, size=(80, 24), folder=None, **variables):
         self.screen, self.written = pyte.Screen(*size), b""
         self._stream = pyte.ByteStream(self.screen)
         self._ours, theirs = pty.openpty()
@@ -27,7 +27,7 @@ class Window(contextlib.AbstractContextManager):
         kept = {k: v for k, v in environment.items() if k not in ("COLUMNS", "LINES", "NO_COLOR")}
         env = kept | {"TERM": "xterm-256color", "LC_ALL": "C.UTF-8"} | variables
         self.process = subprocess.Popen(
-            command, stdin=theirs, stdout=theirs, stderr=theirs, env=env, start_new_session=True
+            command, stdin=theirs, stdout=theirs, stderr=theirs, env=env, cwd=folder, start_new_session=True
         )
         os.close(theirs)
 
@@ -78,6 +78,16 @@ class Window(contextlib.AbstractContextManager):
 
     def quit(self):
         self.press("q")
+        return self.finish()
+
+    @property
+    def is_cooked(self):
+        """True if the terminal echoes keys and collects them into lines, as it did at first."""
+        usual = termios.ECHO | termios.ICANON
+        return termios.tcgetattr(self._ours)[3] & usual == usual
+
+    def finish(self):
+        """Show the rest of the program's output, and return its exit status."""
         deadline = time.monotonic() + PATIENCE_S
         while self.read(deadline - time.monotonic()):
             pass

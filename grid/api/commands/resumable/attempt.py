@@ -77,7 +77,9 @@ def execute(
         if ended.status:
             was_killed = all(status < 0 for status in attempt.statuses)
             saver.take_last_snapshot(was_killed=was_killed, was_disturbed=was_disturbed)
-            if not (ended.is_unfinished or ended.status in BLAMELESS_STATUSES or saver.fail()):
+            # A shell's status is only that of the user's last command.
+            is_blameless = ended.status in BLAMELESS_STATUSES or session.setup.is_shell
+            if not (ended.is_unfinished or is_blameless or saver.fail()):
                 record.has_given_up = not ended.why
                 if record.search is not None and record.search.is_exhausted:
                     streams[1].write(ALL_HAVE_FAILED)

@@ -1,0 +1,267 @@
+"""Connects the user to a command in a job, until that ends or the user leaves.
+
+A shell job's *main terminal* outlives its connections. If one breaks, the visit connects again and
+says how much output it has had, so that it misses none and repeats none. Any other command ends
+with its connection, as it does under ssh.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from cli.commands.results import point_to_results, see_files
+from cli.display.console import console
+from cli.display.text import clean, short
+from cli.errors import DETACHED, GRID_FAILED, status_of_outcome
+from cli.interrupts import termination_raises
+from cli.selection import ENDED
+from cli.shell import keyboard
+from cli.shell.keyboard import Keyboard
+from cli.submitting import folders
+from grid.ipc import frames, terminal
+from grid.ipc.answers.following import Result
+from grid.ipc.answers.jobs import Description, Explanation
+from grid.ipc.answers.watching import Place
+from grid.ipc.channel import Channel, ChannelClosed
+from grid.ipc.control_client import Client, ConnectionLost, ControlError, NoPeer
+from grid.ipc.phrases import format_size
+from grid.peer.home import Home
+from grid.protocol import features
+
+RETRY_S: Final = 0.2
+"""The pause between attempts to enter a job that isn't running or can't be reached."""
+QUIET_S: Final = 2.0
+"""The reason for a wait is looked up at this interval, so that a short wait needs no words."""
+PASSING: Final = "not-running", "unreachable"
+
+
+class JobEnded(Exception):
+    """The job has ended, and can't be entered."""
+
+
+@dataclass
+class Visit:
+    """One run of `grid shell`. Without a `command`, it gets a main terminal or else a shell."""
+
+    home: Home
+    job: str
+    task: tuple[int, int] | None = None
+    command: Sequence[str] = ()
+    is_new: bool = False
+    """True if the job was submitted for this visit."""
+    output: Path | None = None
+    """The folder for a shell's files, if they don't belong in the working folder."""
+    _keyboard: Keyboard = field(default_factory=Keyboard)
+    _attached: terminal.Attached | None = None
+    """The server's answer on the latest connection."""
+    _offset: int = 0
+    _has_lost_output: bool = False
+    _has_ended: bool = False
+
+    def run(self) -> int:
+        """Return the exit status of `grid shell`. Raises ControlError."""
+        id_ = short(self.job)
+        try:
+            with termination_raises():
+                status = self._converse()
+        except JobEnded:
+            return self._finish()
+        except KeyboardInterrupt:
+            if self._is_main:
+                console.say(f"\nThe shell goes on. To return to it: grid shell {id_}")
+            return 0 if self._keyboard.has_detached else DETACHED
+        except BrokenPipeError:
+            return 128 + signal.SIGPIPE
+        if status is None:
+            console.say(f"\nThe terminal was opened elsewhere. To take it back: grid shell {id_}")
+            return DETACHED
+        if self._is_main:
+            status = self._finish()
+        return GRID_FAILED if self._has_lost_output else status
+
+    @contextlib.contextmanager
+    def cancelling_if_unused(self) -> Iterator[None]:
+        """Cancel a new job that was never entered. It would hold a GPU that nobody knows of."""
+        try:
+            yield
+        finally:
+            if self.job and self._attached is None and not self._has_ended:
+                with Client.open(self.home.path) as client:
+                    client.call("cancel", job=self.job)
+                console.say(f"The shell {short(self.job)} was cancelled before it began")
+
+    @property
+    def _is_main(self) -> bool:
+        return self._attached is not None and self._attached.ticket != 0
+
+    def enter(self) -> tuple[Channel, str]:
+        """Wait until the job runs, and return a connection to its shell server and its machine.
+
+        Raises JobEnded or ControlError.
+        """
+        stage, index = self.task or (None, None)
+        explain_at_s = time.monotonic() + QUIET_S
+        told = ""
+        while True:
+            try:
+                with Client.open(self.home.path) as client:
+                    try:
+                        place = client.ask(Place, "enter", job=self.job, stage=stage, index=index)
+                        return Channel(client.detach(), terminal.from_server_decoder), place.machine
+                    except ControlError as error:
+                        description = client.ask(Description, "show", job=self.job)
+                        # A machine that is cut off may wrongly think that the job has failed.
+                        if description.state in ENDED and not description.failed_alone:
+                            self._has_ended = True
+                            raise JobEnded from None
+                        if error.code not in (*PASSING, "task-ended" if self._is_main else ""):
+                            raise
+                        why = error.message
+                    if self._attached is None and time.monotonic() > explain_at_s:
+                        explain_at_s = time.monotonic() + QUIET_S
+                        told = self._say_why(client, why, told)
+            except ControlError as error:
+                # A laptop that has just woken may not have found its grid, or its own peer, again.
+                is_passing = isinstance(error, NoPeer | ConnectionLost) or error.code in PASSING
+                if not (self._is_main and is_passing):
+                    raise
+            time.sleep(RETRY_S)
+
+    def _say_why(self, client: Client, error: str, told: str) -> str:
+        """Say what the visit waits for, unless `told` is of the same kind. Return the kind."""
+        reasons = client.ask(Explanation, "explain", job=self.job).reasons
+        kind = " ".join(reason.code for reason in reasons) or error
+        if kind != told:
+            why = "; ".join(reason.text or reason.code for reason in reasons) or error
+            ctrl_c = "Ctrl-C cancels the shell" if self.is_new else "Ctrl-C stops waiting"
+            console.say(f"Waiting: {clean(why)}. {ctrl_c}.", "cyan")
+        return kind
+
+    def _converse(self) -> int | None:
+        """Return the command's exit status, or None if another connection has replaced ours."""
+        with contextlib.ExitStack() as stack:
+            while True:
+                channel, machine = self.enter()
+                try:
+                    is_first = self._attached is None
+                    if (attached := self._attach(channel)) is None:
+                        return None
+                    if is_first:
+                        is_raw = attached.has_terminal and keyboard.has_terminal()
+                        self._greet(machine, is_raw=is_raw)
+                        stack.enter_context(self._keyboard.reading(is_raw=is_raw))
+                    self._keyboard.connect(channel)
+                    return self._show_output(channel)
+                except (ChannelClosed, frames.FrameError):
+                    self._keyboard.disconnect()
+                    if self._attached is not None and not self._is_main:
+                        raise ControlError(
+                            "connection-lost",
+                            f"the program on {machine} has ended or moved, or the connection to "
+                            "it was lost, and your command has ended with it",
+                            f"see: grid status {short(self.job)}",
+                        ) from None
+                    time.sleep(RETRY_S)
+                    self._notice("the connection was lost, and is being restored", after_loss=True)
+                finally:
+                    channel.close()
+
+    def _attach(self, channel: Channel) -> terminal.Attached | None:
+        earlier = self._attached
+        attach = terminal.Attach(
+            [*map(os.fsencode, self.command)],
+            (os.environ.get("TERM") or "xterm") if keyboard.has_terminal() else "",
+            keyboard.size() if keyboard.has_terminal() else (24, 80),
+            earlier.ticket if earlier else 0,
+            self._offset,
+        )
+        channel.send(attach)
+        answer, _ = channel.receive()
+        if not isinstance(answer, terminal.Attached):
+            return None
+        if (dropped := answer.offset - self._offset) > 0 and (earlier or not answer.has_terminal):
+            self._has_lost_output = not answer.has_terminal
+            self._notice(f"{format_size(dropped)} of output were dropped while nobody was reading")
+        if earlier is None:
+            self._keyboard.sent_bytes = answer.input_bytes
+        elif not answer.has_terminal and answer.input_bytes != self._keyboard.sent_bytes:
+            raise ControlError(
+                "connection-lost",
+                "a part of the command's input was lost with the connection",
+                f"cancel the shell with grid cancel {short(self.job)}, and start it again",
+            )
+        self._attached, self._offset = answer, answer.offset
+        return answer
+
+    def _greet(self, machine: str, *, is_raw: bool) -> None:
+        if not (is_raw and self._is_main):
+            return
+        console.say(
+            f"Shell {short(self.job)} on {clean(machine)}. For packages, start a shell with --with "
+            "NAME, and for the internet with --network. ~. detaches, and exit ends it.",
+            "green",
+        )
+
+    def _notice(self, text: str, *, after_loss: bool = False) -> None:
+        """Print a message among the command's output. One `after_loss` is for a live job only."""
+        if after_loss and (self._attached is None or not self._keyboard.is_raw):
+            return
+        line = f"\r\ngrid: {text}\r\n" if self._keyboard.is_raw else f"grid: {text}\n"
+        _write(2, line.encode())
+
+    def _show_output(self, channel: Channel) -> int:
+        while True:
+            message, body = channel.receive()
+            if isinstance(message, terminal.Exit):
+                return message.status
+            _write(2 if message.fd == 2 else 1, body)
+            self._offset += len(body)
+
+    def _finish(self) -> int:
+        """Say why the job has ended, fetch a shell's files, and return the job's exit status."""
+        from cli.download import OUTPUT_PREFIX, fetch, fetch_in_place
+
+        with Client.open(self.home.path) as client:
+            description = client.ask(Description, "show", job=self.job)
+            id_ = short(self.job)
+            if not (self._is_main or self.is_new):
+                is_shell = features.SHELLS in description.needs and description.state != "finished"
+                raise ControlError(
+                    "job-ended",
+                    f"{description.name} ({id_}) has ended",
+                    f"to open it again: grid retry {id_}"
+                    if is_shell
+                    else f"see: grid status {id_}",
+                )
+            console.busy("Waiting for the shell's files")
+            outcome = client.ask(Result, "result", job=self.job, stdout=False)
+            see_files(client, self.job)
+            if outcome.error:
+                console.fail(outcome.error)
+            # The working folder stands for the script's folder, within which files may be written.
+            script, files, submitted_s = Path("shell"), outcome.files, description.submitted_s
+            if self.output is not None:
+                fetch(client, self.job, files, self.output, OUTPUT_PREFIX, submitted_s=submitted_s)
+            elif folders.of_job(self.home, self.job) == os.getcwd():
+                fetch_in_place(client, self.job, files, script, [], submitted_s=submitted_s)
+            elif files:
+                point_to_results(self.job, client.ask(Description, "show", job=self.job))
+        return status_of_outcome(outcome)
+
+
+def _write(fd: int, data: bytes | bytearray) -> None:
+    rest = memoryview(data)
+    while rest:
+        try:
+            rest = rest[os.write(fd, rest) :]
+        except BlockingIOError:
+            # Another program that shares the descriptor has made it non-blocking.
+            select.select([], [fd], [])

@@ -1,0 +1,22 @@
+"""Opens the local end of a forwarded port."""
+
+from __future__ import annotations
+
+import errno
+import socket
+
+from grid.ipc.control_client import ControlError
+
+
+def listen_on(port: int) -> socket.socket:
+    """Listen on a port that only this machine can reach. Raises ControlError."""
+    try:
+        return socket.create_server(("127.0.0.1", port), backlog=socket.SOMAXCONN)
+    except OSError as error:
+        is_taken = error.errno == errno.EADDRINUSE
+        why = "is taken by another program" if is_taken else f"can't be used: {error.strerror}"
+        raise ControlError(
+            "port",
+            f"port {port} of this machine {why}",
+            f"put another local port in front, as in {port % 10_000 + 10_000}:{port}, or 0 for any",
+        ) from None

@@ -1,0 +1,97 @@
+"""Defines what `grid shell` and the peer say to a shell server, which runs in a job's sandbox.
+
+The peer gives the server *orders* of a fixed size. Two kinds come with a socket that leads to the
+user, and the server answers those with one byte on that socket. From then on the peers only copy
+the socket's bytes. For a terminal or a command, these are the frames below (see `frames.py`).
+
+`grid.worker.child.shell` has the server, and `grid.peer.shells` the way to it.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, TypeAlias
+
+from grid import msgpack
+from grid.ipc.wire import Message
+
+ORDER: Final = struct.Struct("<BI")
+"""An order's kind and its number."""
+CONNECT: Final = 1
+"""Connect the attached socket to the port with this number, or with 0 to a terminal or command."""
+WARN_IDLE: Final = 2
+"""Tell the user that the shell ends after this many more idle seconds."""
+END_IDLE: Final = 3
+"""End the shell, which has been idle for this many seconds."""
+CONNECTED: Final = b"+"
+REFUSED: Final = b"-"
+"""These are the answers to `CONNECT`. A port is refused if nothing listens on it."""
+DEFAULT_SHELL: Final = "bash"
+"""As a whole command, this word stands for the machine's best shell."""
+
+Size: TypeAlias = tuple[int, int]
+"""A terminal's rows and columns."""
+
+
+class Attach(Message, tag=1, frozen=True):
+    """Asks to run `command`, or without one for a shell job's main terminal, or else a shell."""
+
+    command: list[bytes] = []
+    term: str = ""
+    """The value of TERM, or "" if the user has no terminal."""
+    size: Size = (24, 80)
+    ticket: int = 0
+    """After a lost connection, the `Attached.ticket` of that connection."""
+    offset: int = 0
+    """With a ticket, the number of bytes of output that have arrived."""
+
+
+class Input(Message, tag=2, frozen=True):
+    """The body is input for the command, or a part of a `File`. An empty one is the end."""
+
+
+class Resize(Message, tag=3, frozen=True):
+    """The user's terminal has a new size."""
+
+    size: Size
+
+
+class File(Message, tag=4, frozen=True):
+    """Begins a file for the job's working folder. The answer is `Exit`, with an error as body."""
+
+    path: bytes
+    mode: int
+
+
+class Attached(Message, tag=10, frozen=True):
+    """The answer to `Attach`. Output follows."""
+
+    ticket: int
+    """A number for this connection to a main terminal, or 0 if the command ends with it."""
+    has_terminal: bool
+    offset: int
+    """The position of the output that follows. Earlier output is not sent, or has been dropped."""
+    input_bytes: int
+    """The number of bytes of input that the command has been given."""
+
+
+class Replaced(Message, tag=11, frozen=True):
+    """The answer to an `Attach` with a ticket, if a later connection has taken the terminal."""
+
+
+class Output(Message, tag=12, frozen=True):
+    """The body is output of the command. An empty one only tests the connection."""
+
+    fd: int
+
+
+class Exit(Message, tag=13, frozen=True):
+    """The command has ended, and all its output was sent. A signal gives 128 plus its number."""
+
+    status: int
+
+
+ToServer: TypeAlias = Attach | Input | Resize | File
+FromServer: TypeAlias = Attached | Replaced | Output | Exit
+to_server_decoder: msgpack.Decoder[ToServer] = msgpack.Decoder(ToServer)
+from_server_decoder: msgpack.Decoder[FromServer] = msgpack.Decoder(FromServer)

@@ -1,0 +1,258 @@
+"""Takes the peer's orders, and serves each of the user's connections in a thread.
+
+The package's docstring says in which two ways the server runs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import platform
+import re
+import select
+import shutil
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NoReturn
+
+import msgspec
+
+from grid.api.commands.process import NOT_FOUND, NOT_RUNNABLE, TIMED_OUT
+from grid.api.folders import opens
+from grid.api.settings import locales
+from grid.ipc import frames, terminal, umask, wire
+from grid.ipc.channel import Channel
+from grid.ipc.phrases import format_duration
+from grid.platform import holding, open_filter, processes, shutdown, termination
+from grid.worker.child import import_path
+from grid.worker.child.shell import transfers
+from grid.worker.child.shell.session import LOOK_S, Session
+
+FIRST_READER_S: Final = 90.0
+"""A shell job's command waits this long for its user, whose terminal it should get from the start.
+`grid shell` connects only once another machine could take the job over, which may take a minute.
+"""
+UNATTENDED: Final = terminal.Attach(term="xterm-256color")
+"""The terminal of a command that has had to start without its user."""
+THREAD_STACK_BYTES: Final = 512 << 10
+"""Each connection has two threads, whose stacks count against the job's memory."""
+LAST_OUTPUT_S: Final = 1.0
+"""The time that a stopped shell's last output gets to reach its reader."""
+
+
+def run_beside(sock: socket.socket) -> NoReturn:
+    """Serve beside a script or a task, whose `Setup` is the first message on `sock`."""
+    channel = Channel(sock, wire.to_child_decoder)
+    setup, _ = channel.receive()
+    os.environ.clear()
+    os.environ.update(setup.env | setup.pinned)
+    os.environb.update(locales.usable_variables(os.environb))
+    if (mask := umask.of_job(setup.env)) is not None:
+        os.umask(mask)
+        del os.environ[umask.VARIABLE]
+    # Without the seccomp filter, a file that has yet to be downloaded would read as zeros. Only a
+    # worker's kind of filter can handle a folder that is an overlay.
+    if setup.placeholders:
+        role = "worker" if os.path.ismount(setup.code) else "driver"
+        opens.watch(msgspec.structs.replace(setup, role=role))
+        if not open_filter.widen(open_filter.AT_START):
+            sys.exit("the kernel refuses the seccomp filter that fetches the job's files")
+    os.chdir(setup.workdir)
+    # This is called for PYTHONPATH. The job's modules must not replace this process's own.
+    own_path = sys.path[:]
+    import_path.enter(setup)
+    sys.path[:] = own_path
+    channel.send(wire.Ready(os.getpid(), platform.python_version()))
+    Server(setup.job_name, setup.name, dict(os.environb)).run()
+
+
+def run_as_command(arguments: Sequence[str]) -> NoReturn:
+    """Serve as a shell job's command. `grid.api.commands.task` gives the `arguments`."""
+    job_name, machine, grace_s, *command = arguments
+    # Python may have changed its own locale, which the user's programs must not inherit.
+    env = processes.initial_environment()
+    Server(job_name, machine, env, [*map(os.fsencode, command)], float(grace_s)).run()
+
+
+class Server:
+    """The server. With a `command`, it has a main terminal, and exits when that ends."""
+
+    def __init__(
+        self,
+        job_name: str,
+        machine: str,
+        env: dict[bytes, bytes],
+        command: Sequence[bytes] = (),
+        grace_s: float = 0.0,
+    ) -> None:
+        # A shell would expand other characters in its prompt.
+        self._place = re.sub(r"[^\w .+@-]", "_", f"{job_name}@{machine}")
+        _put_python_on_path()
+        # Keystrokes are not saved. Without a sandbox, the file would be the machine owner's own.
+        self._env = env | {b"PATH": os.environb[b"PATH"], b"HISTFILE": b""}
+        self._command = command
+        self._grace_s = grace_s
+        self._main: Session | None = None
+        self._sessions: list[Session] = []
+        self._lock = threading.RLock()
+        """Held while a session starts, whose process would otherwise be taken for an orphan."""
+        self._is_stopping = False
+        self._idle_end: termination.Termination | None = None
+        self._kill_at_s = math.inf
+
+    def run(self) -> NoReturn:
+        """Serve until the main terminal has ended, or until this process is killed."""
+        processes.adopt_orphans()
+        threading.stack_size(THREAD_STACK_BYTES)
+        for number in shutdown.SIGNALS if self._command else ():
+            signal.signal(number, self._on_signal)
+        orders = socket.socket(fileno=os.dup(0))
+        unattended_s = time.monotonic() + (FIRST_READER_S if self._command else math.inf)
+        while not self._has_ended():
+            if select.select([orders], [], [], LOOK_S)[0]:
+                order, fds, _, _ = socket.recv_fds(orders, terminal.ORDER.size, 1)
+                kind, number = terminal.ORDER.unpack(order)
+                self._obey(kind, number, fds)
+            self._reap_orphans()
+            if time.monotonic() > unattended_s and not self._is_stopping:
+                unattended_s = math.inf
+                with self._lock:
+                    if self._main is None:
+                        _in_thread(self._start(UNATTENDED, is_main=True).pump)
+        if self._is_stopping:
+            time.sleep(LOOK_S)
+        status = self._main.status if self._main else None
+        os._exit(
+            TIMED_OUT if self._idle_end else 128 + signal.SIGTERM if status is None else status
+        )
+
+    def _obey(self, kind: int, number: int, fds: list[int]) -> None:
+        if kind == terminal.CONNECT:
+            for fd in fds:
+                os.set_inheritable(fd, False)
+                # The job may be at its limit of threads, and then the connection just closes.
+                with contextlib.suppress(RuntimeError):
+                    _in_thread(self._serve, socket.socket(fileno=fd), number)
+        elif kind == terminal.WARN_IDLE:
+            self._announce(
+                f"this shell is idle, and ends in {format_duration(number)} unless it is used. "
+                "Its files will be kept"
+            )
+        elif not self._is_stopping:
+            self._announce(
+                f"this shell ends, because it was idle for {format_duration(number)}. "
+                "To allow more, start one with --idle-timeout"
+            )
+            self._idle_end = termination.Termination(holding.children(os.getpid()), self._grace_s)
+            self._kill_at_s = time.monotonic() + self._grace_s
+            self._begin_stop()
+
+    def _on_signal(self, *_: object) -> None:
+        # The worker has signalled the user's programs too, and kills them after their time to save.
+        if not self._is_stopping:
+            self._show(f"the job is being stopped. Its programs have {self._grace_s:g} s to save")
+            self._begin_stop()
+
+    def _begin_stop(self) -> None:
+        self._is_stopping = True
+        termination.wake_descendants()
+
+    def _has_ended(self) -> bool:
+        if not self._is_stopping:
+            return self._main is not None and self._main.status is not None
+        if self._idle_end is not None:
+            self._idle_end.advance()
+        return time.monotonic() > self._kill_at_s or not termination.has_programs()
+
+    def _announce(self, text: str) -> None:
+        """Show a notice in all terminals, and in the job's log."""
+        print(f"grid: {text}", file=sys.stderr, flush=True)
+        self._show(text)
+
+    def _show(self, text: str) -> None:
+        for session in self._sessions:
+            line = f"\r\ngrid: {text}\r\n" if session.has_terminal else f"grid: {text}\n"
+            _in_thread(session.emit, 2, line.encode())
+
+    def _reap_orphans(self) -> None:
+        with self._lock:
+            self._sessions = [each for each in self._sessions if each.status is None]
+            own = {session.pid for session in self._sessions}
+            for pid in set(holding.children(os.getpid())) - own:
+                with contextlib.suppress(ChildProcessError):
+                    os.waitpid(pid, os.WNOHANG)
+
+    def _serve(self, connection: socket.socket, port: int) -> None:
+        # ChannelClosed is an OSError too.
+        with connection, contextlib.suppress(OSError, frames.FrameError):
+            connection.setblocking(True)  # noqa: FBT003
+            if port:
+                transfers.connect_port(connection, port)
+                return
+            connection.sendall(terminal.CONNECTED)
+            channel = Channel(connection, terminal.to_server_decoder)
+            request, _ = channel.receive()
+            if isinstance(request, terminal.File):
+                transfers.receive_files(channel, request)
+            else:
+                self._attach(connection, channel, request)
+
+    def _attach(self, connection: socket.socket, channel: Channel, attach: terminal.Attach) -> None:
+        with self._lock:
+            session = self._main
+            is_main = bool(self._command) and not attach.command
+            # A script that pipes commands in wants a shell of its own, and not the user's terminal.
+            if session is not None and session.has_terminal and not (attach.term or attach.ticket):
+                is_main = False
+            if is_new := session is None or not is_main:
+                session = self._start(attach, is_main=is_main)
+        assert session is not None
+        try:
+            is_attached = session.attach(connection, channel, attach)
+        finally:
+            # The pump begins only now, so that the first reader gets all output.
+            if is_new:
+                _in_thread(session.pump)
+        if is_attached:
+            session.serve(channel)
+
+    def _start(self, attach: terminal.Attach, *, is_main: bool) -> Session:
+        """Start a command. If that fails, the session only tells the user why."""
+        argv = self._command if is_main else attach.command
+        env = self._env.copy()
+        prompt = f"{self._place}$ "
+        if list(argv) in ([], [terminal.DEFAULT_SHELL.encode()]):
+            argv = [b"sh"]
+            if shutil.which("bash"):
+                # The machine's startup files would replace the prompt, and perhaps the job's PATH.
+                argv, prompt = [b"bash", b"--norc"], f"{self._place}:\\W\\$ "
+        if attach.term:
+            env |= {b"TERM": attach.term.encode(), b"PS1": prompt.encode()}
+        try:
+            session = Session(argv, env, attach, is_main)
+        except OSError as error:
+            status = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE
+            why = f"grid: {os.fsdecode(argv[0])} can't be started: {error.strerror}"
+            failure = ["/bin/sh", "-c", f'printf "%s\\n" "$0" >&2; exit {status}', why]
+            session = Session([*map(os.fsencode, failure)], env, attach, is_main)
+        self._sessions.append(session)
+        if is_main:
+            self._main = session
+        return session
+
+
+def _put_python_on_path() -> None:
+    """Make `python` the job's Python. A job without packages has only the machine's PATH."""
+    found = shutil.which("python") or shutil.which("python3")
+    is_jobs = found and os.path.samefile(found, sys.executable)
+    if not (is_jobs or "GRID_CONDA_PYTHON" in os.environ):
+        os.environ["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
+
+
+def _in_thread(function: Callable[..., None], *arguments: Any) -> None:
+    threading.Thread(target=function, args=arguments, daemon=True).start()

@@ -1,0 +1,261 @@
+"""Runs one command of `grid shell`, on a pseudo-terminal or with three pipes.
+
+One thread runs `pump`, which sends the output to the user's connection, the *reader*. The send
+blocks while the reader is slow, and so does the command once its terminal or pipe is full. Each
+connection has another thread, which runs `serve` and passes the input on.
+
+An ordinary command gets SIGHUP when its connection ends, as under ssh. A *main* terminal goes on.
+Its output is then only added to a bounded backlog, from which the next reader continues.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import math
+import os
+import select
+import signal
+import socket
+import struct
+import termios
+import threading
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+from io import FileIO
+from typing import Final
+
+from grid.ipc import terminal
+from grid.ipc.channel import Channel, ChannelClosed
+
+READ_BYTES: Final = 64 << 10
+BACKLOG_BYTES_MAX: Final = 8 << 20
+"""This exceeds the output that can be on its way when a connection breaks, so none is missed."""
+CHUNK_OVERHEAD_BYTES: Final = 128
+"""The memory that each piece of the backlog takes beyond its bytes."""
+RECENT_BYTES: Final = 256 << 10
+"""A user who returns to a terminal is shown this much of its latest output."""
+LOOK_S: Final = 0.1
+"""The interval at which a silent command is checked for its end."""
+PING_S: Final = 5.0
+"""A silent connection is tested this often. Unread input would hide that the user has left."""
+LINGER_S: Final = 2.0
+"""After a command's end, pipes that other processes hold are read until they are silent so long."""
+LAST_READS_MAX: Final = 64
+"""This many reads empty a terminal after its command's end. Background jobs may write for ever."""
+DEFAULT_SIGNALS: Final = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
+
+
+class Session:
+    """One command. The constructor starts it, and raises OSError if that fails.
+
+    The descriptors close when the last thread has let go of this object, so that none can be given
+    to another file while a thread is still using it.
+    """
+
+    def __init__(
+        self,
+        argv: Sequence[bytes],
+        env: Mapping[bytes, bytes],
+        attach: terminal.Attach,
+        is_main: bool,
+    ) -> None:
+        self.has_terminal = bool(attach.term)
+        self.status: int | None = None
+        """The exit status, once all output has been sent."""
+        self._is_main = is_main
+        self._exit_code: int | None = None
+        self._lock = threading.Lock()
+        """Held while output is added and sent, so that a new reader misses and repeats none."""
+        self._reader: Channel | None = None
+        self._newest: socket.socket | None = None
+        """The socket of the latest connection, which may be waiting for the lock."""
+        self._ticket = 0
+        self._backlog: deque[tuple[int, bytes]] = deque()
+        """The latest pieces of output, each with the descriptor that it was written to."""
+        self._backlog_bytes = self._output_bytes = self._input_bytes = 0
+        self._outputs: dict[FileIO, int] = {}
+        with contextlib.ExitStack() as far_ends:
+            connect = self._open_terminal if self.has_terminal else self._open_pipes
+            actions = connect(far_ends)
+            self._resize(attach.size)
+            self.pid = os.posix_spawnp(
+                argv[0],
+                [*argv],
+                env,
+                file_actions=actions,
+                setsid=True,
+                setsigdef=DEFAULT_SIGNALS,
+                setsigmask=(),
+            )
+
+    def _open_terminal(self, far_ends: contextlib.ExitStack) -> list[tuple[object, ...]]:
+        master, slave = os.openpty()
+        far_ends.callback(os.close, slave)
+        self._input = FileIO(master, "r+")
+        self._outputs[self._input] = 1
+        # A process that has begun a session makes the first terminal that it opens its own. That
+        # is what gives Ctrl-C and Ctrl-Z their effect.
+        opening = os.POSIX_SPAWN_OPEN, 0, os.ttyname(slave), os.O_RDWR, 0
+        return [opening, (os.POSIX_SPAWN_DUP2, 0, 1), (os.POSIX_SPAWN_DUP2, 0, 2)]
+
+    def _open_pipes(self, far_ends: contextlib.ExitStack) -> list[tuple[object, ...]]:
+        actions: list[tuple[object, ...]] = []
+        for fd in 0, 1, 2:
+            read_end, write_end = os.pipe()
+            if fd:
+                self._outputs[FileIO(read_end)] = fd
+            else:
+                self._input = FileIO(write_end, "w")
+            far_end = write_end if fd else read_end
+            far_ends.callback(os.close, far_end)
+            actions.append((os.POSIX_SPAWN_DUP2, far_end, fd))
+        return actions
+
+    # ---- output ----
+
+    def pump(self) -> None:
+        """Pass the output on until the command has ended, and then its exit status."""
+        poll = select.poll()
+        files = {file.fileno(): file for file in self._outputs}
+        for fd in files:
+            poll.register(fd, select.POLLIN)
+        reads_left = LAST_READS_MAX if self.has_terminal else math.inf
+        linger_s = LOOK_S if self.has_terminal else LINGER_S
+        sent_s = time.monotonic()
+        while not self._has_exited() or (files and reads_left):
+            has_exited = self._exit_code is not None
+            reads_left -= int(has_exited)
+            # A command closes its output just before it exits.
+            wait_s = LOOK_S if files else LOOK_S / 10
+            events = poll.poll(1000 * (linger_s if has_exited else wait_s))
+            if has_exited and not events:
+                break
+            for fd, _ in events:
+                if data := _read(files[fd]):
+                    self.emit(self._outputs[files[fd]], data)
+                else:
+                    poll.unregister(files.pop(fd))
+            if time.monotonic() > sent_s + PING_S:
+                sent_s = time.monotonic()
+                self.emit(1, b"")
+        assert self._exit_code is not None
+        with self._lock:
+            self._send(terminal.Exit(self._exit_code))
+            self.status = self._exit_code
+
+    def _has_exited(self) -> bool:
+        if self._exit_code is None:
+            pid, wait_status = os.waitpid(self.pid, os.WNOHANG)
+            if pid:
+                code = os.waitstatus_to_exitcode(wait_status)
+                self._exit_code = code if code >= 0 else 128 - code
+        return self._exit_code is not None
+
+    def emit(self, fd: int, data: bytes) -> None:
+        """Add to the command's output. This blocks while a reader is stalled."""
+        with self._lock:
+            self._output_bytes += len(data)
+            if data and self._is_main:
+                self._backlog.append((fd, data))
+                self._backlog_bytes += len(data) + CHUNK_OVERHEAD_BYTES
+                while self._backlog_bytes > BACKLOG_BYTES_MAX:
+                    self._backlog_bytes -= len(self._backlog.popleft()[1]) + CHUNK_OVERHEAD_BYTES
+            self._send(terminal.Output(fd), data)
+
+    def _send(self, message: terminal.FromServer, body: bytes = b"") -> None:
+        try:
+            if self._reader is not None:
+                self._reader.send(message, body)
+        except ChannelClosed:
+            self._lose_reader()
+
+    def _lose_reader(self) -> None:
+        self._reader = None
+        if not self._is_main:
+            self._signal(signal.SIGHUP)
+            self._signal(signal.SIGCONT)
+
+    # ---- connections ----
+
+    def attach(self, connection: socket.socket, channel: Channel, attach: terminal.Attach) -> bool:
+        """Make a connection the reader, and return True. Raises ChannelClosed.
+
+        A new connection replaces the present one, which may be that of a closed laptop. One that
+        resumes is refused if another has come since, or the two would keep replacing each other.
+        """
+        if attach.ticket not in (0, self._ticket):
+            channel.send(terminal.Replaced())
+            return False
+        self._ticket += int(self._is_main)
+        ticket = self._ticket
+        previous, self._newest = self._newest, connection
+        if previous is not None:
+            # This also ends a send that is stalled, and so frees the lock.
+            with contextlib.suppress(OSError):
+                previous.shutdown(socket.SHUT_RDWR)
+        with self._lock:
+            offset = attach.offset
+            if self.has_terminal and not attach.ticket:
+                offset = self._output_bytes - RECENT_BYTES
+            position = self._output_bytes - sum(len(data) for _, data in self._backlog)
+            offset = max(offset, position)
+            channel.send(terminal.Attached(ticket, self.has_terminal, offset, self._input_bytes))
+            for fd, data in self._backlog:
+                if unseen := data[max(0, offset - position) :]:
+                    channel.send(terminal.Output(fd), unseen)
+                position += len(data)
+            self._reader = channel
+        if attach.term and self.has_terminal and offset + len(self._backlog):
+            # A full-screen program redraws itself at this signal, even if the size is the same.
+            self._resize(attach.size)
+            self._signal(signal.SIGWINCH)
+        return True
+
+    def serve(self, channel: Channel) -> None:
+        """Pass a connection's input on, until that raises ChannelClosed."""
+        try:
+            while True:
+                message, body = channel.receive()
+                if isinstance(message, terminal.Resize):
+                    self._resize(message.size)
+                elif body:
+                    self._write(memoryview(body))
+                elif not self.has_terminal:
+                    self._input.close()
+        finally:
+            with self._lock:
+                if self._reader is channel:
+                    self._lose_reader()
+            if not (self._is_main or self.has_terminal):
+                self._input.close()
+
+    def _write(self, data: memoryview) -> None:
+        self._input_bytes += len(data)
+        # The command may have closed its input. ValueError means that its end has been sent.
+        with contextlib.suppress(OSError, ValueError):
+            while data:
+                data = data[self._input.write(data) :]
+
+    def _resize(self, size: terminal.Size) -> None:
+        if self.has_terminal:
+            fcntl.ioctl(self._input, termios.TIOCSWINSZ, struct.pack("4H", *size, 0, 0))
+
+    def _signal(self, number: signal.Signals) -> None:
+        """Signal the command's process group, and the one in its terminal's foreground."""
+        groups = [self.pid] if self._exit_code is None else []
+        with contextlib.suppress(OSError):
+            groups += [os.tcgetpgrp(self._input.fileno())] if self.has_terminal else []
+        # A terminal without a foreground gives 0, which would mean the server's own group.
+        for group in dict.fromkeys(filter(None, groups)):
+            with contextlib.suppress(OSError):
+                os.killpg(group, number)
+
+
+def _read(file: FileIO) -> bytes:
+    try:
+        return file.read(READ_BYTES)
+    except OSError:
+        # This is how Linux reports that no process has the terminal open any more.
+        return b""

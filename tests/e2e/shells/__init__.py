@@ -1,0 +1,1 @@
+"""Tests of `grid shell` and `grid forward` on real peers."""
