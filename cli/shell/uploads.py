@@ -12,6 +12,7 @@ from typing import Final
 from cli.display.console import console
 from cli.display.text import clean, short
 from cli.errors import UsageError
+from cli.shell import sent_files
 from cli.shell.visit import JobEnded, Visit
 from cli.submitting import folders
 from grid.ipc import terminal
@@ -38,21 +39,25 @@ def send(visit: Visit, specs: Sequence[str]) -> None:
         raise UsageError(
             f"{outside[0]} is outside the shell's folder", f"copy it into {folder}, and send that"
         )
+    versions = []
     try:
         channel, machine = visit.enter()
         with contextlib.closing(channel):
             for name, path in names.items():
                 console.busy(f"Sending {name}")
-                _send_file(channel, name, path)
+                versions.append(_send_file(channel, name, path))
     except (ChannelClosed, JobEnded):
         text = "the shell has ended or can't be reached, and has not got all files"
         raise ControlError("unreachable", text, f"see: grid status {short(visit.job)}") from None
+    finally:
+        sent_files.remember(visit.home, versions)
     console.say(f"Sent to {clean(machine)}: {first_few([*names], 5)}")
 
 
-def _send_file(channel: Channel, name: str, path: str) -> None:
+def _send_file(channel: Channel, name: str, path: str) -> sent_files.Version:
     with open(path, "rb") as file:
-        channel.send(terminal.File(os.fsencode(name), os.fstat(file.fileno()).st_mode & 0o777))
+        status = os.fstat(file.fileno())
+        channel.send(terminal.File(os.fsencode(name), status.st_mode & 0o777, status.st_mtime_ns))
         for piece in iter(partial(file.read, PIECE_BYTES), b""):
             channel.send(terminal.Input(), piece)
     channel.send(terminal.Input())
@@ -60,3 +65,4 @@ def _send_file(channel: Channel, name: str, path: str) -> None:
     if answer.status:
         text = f"{name} can't be written in the shell: {why.decode(errors='replace')}"
         raise ControlError("upload", text, "remove what is in its way there, and send it again")
+    return status.st_size, status.st_mtime_ns

@@ -17,15 +17,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from cli.commands.results import point_to_results, see_files
+from cli.commands.results import logs, point_to_results, see_files
 from cli.display.console import console
 from cli.display.text import clean, short
-from cli.errors import DETACHED, GRID_FAILED, status_of_outcome
+from cli.errors import DETACHED, GRID_FAILED, TIMED_OUT, status_of_outcome
 from cli.interrupts import termination_raises
 from cli.selection import ENDED
-from cli.shell import keyboard
+from cli.shell import keyboard, sent_files
 from cli.shell.keyboard import Keyboard
-from cli.submitting import folders
+from cli.submitting import folders, reruns
 from grid.ipc import frames, terminal
 from grid.ipc.answers.following import Result
 from grid.ipc.answers.jobs import Description, Explanation
@@ -41,6 +41,7 @@ RETRY_S: Final = 0.2
 QUIET_S: Final = 2.0
 """The reason for a wait is looked up at this interval, so that a short wait needs no words."""
 PASSING: Final = "not-running", "unreachable"
+RECONNECTING: Final = "the connection was lost, and is being restored. Ctrl-C stops trying"
 
 
 class JobEnded(Exception):
@@ -63,6 +64,7 @@ class Visit:
     _attached: terminal.Attached | None = None
     """The server's answer on the latest connection."""
     _offset: int = 0
+    _last_byte: bytes = b"\n"
     _has_lost_output: bool = False
     _has_ended: bool = False
 
@@ -76,12 +78,12 @@ class Visit:
             return self._finish()
         except KeyboardInterrupt:
             if self._is_main:
-                console.say(f"\nThe shell goes on. To return to it: grid shell {id_}")
+                console.say(f"The shell goes on. To return to it: grid shell {id_}")
             return 0 if self._keyboard.has_detached else DETACHED
         except BrokenPipeError:
             return 128 + signal.SIGPIPE
         if status is None:
-            console.say(f"\nThe terminal was opened elsewhere. To take it back: grid shell {id_}")
+            console.say(f"The terminal was opened elsewhere. To take it back: grid shell {id_}")
             return DETACHED
         if self._is_main:
             status = self._finish()
@@ -110,6 +112,7 @@ class Visit:
         stage, index = self.task or (None, None)
         explain_at_s = time.monotonic() + QUIET_S
         told = ""
+        is_doubt_told = False
         while True:
             try:
                 with Client.open(self.home.path) as client:
@@ -125,6 +128,12 @@ class Visit:
                         if error.code not in (*PASSING, "task-ended" if self._is_main else ""):
                             raise
                         why = error.message
+                        if description.failed_alone and not is_doubt_told:
+                            is_doubt_told = True
+                            self._notice(
+                                "the shell's machine is off, or this one is cut off from it. If it "
+                                f"is gone for good, type Ctrl-C and grid retry {short(self.job)}"
+                            )
                     if self._attached is None and time.monotonic() > explain_at_s:
                         explain_at_s = time.monotonic() + QUIET_S
                         told = self._say_why(client, why, told)
@@ -158,6 +167,7 @@ class Visit:
                         is_raw = attached.has_terminal and keyboard.has_terminal()
                         self._greet(machine, is_raw=is_raw)
                         stack.enter_context(self._keyboard.reading(is_raw=is_raw))
+                        stack.callback(self._end_line)
                     self._keyboard.connect(channel)
                     return self._show_output(channel)
                 except (ChannelClosed, frames.FrameError):
@@ -170,7 +180,7 @@ class Visit:
                             f"see: grid status {short(self.job)}",
                         ) from None
                     time.sleep(RETRY_S)
-                    self._notice("the connection was lost, and is being restored", after_loss=True)
+                    self._notice(RECONNECTING, after_loss=True)
                 finally:
                     channel.close()
 
@@ -224,10 +234,17 @@ class Visit:
                 return message.status
             _write(2 if message.fd == 2 else 1, body)
             self._offset += len(body)
+            self._last_byte = bytes(body[-1:]) or self._last_byte
+
+    def _end_line(self) -> None:
+        """Keep later messages, and the user's own prompt, off an unfinished line of a terminal."""
+        if self._keyboard.is_raw and self._last_byte != b"\n":
+            with contextlib.suppress(OSError):
+                _write(1, b"\r\n")
 
     def _finish(self) -> int:
         """Say why the job has ended, fetch a shell's files, and return the job's exit status."""
-        from cli.download import OUTPUT_PREFIX, fetch, fetch_in_place
+        from cli.download import OUTPUT_PREFIX, FileList, fetch, fetch_in_place
 
         with Client.open(self.home.path) as client:
             description = client.ask(Description, "show", job=self.job)
@@ -245,16 +262,23 @@ class Visit:
             outcome = client.ask(Result, "result", job=self.job, stdout=False)
             see_files(client, self.job)
             if outcome.error:
-                console.fail(outcome.error)
+                # A shell's log has only the grid's own lines, which say what led to the error.
+                logs(self.job, follow=False, task=None, json=False)
             # The working folder stands for the script's folder, within which files may be written.
             script, files, submitted_s = Path("shell"), outcome.files, description.submitted_s
             if self.output is not None:
                 fetch(client, self.job, files, self.output, OUTPUT_PREFIX, submitted_s=submitted_s)
             elif folders.of_job(self.home, self.job) == os.getcwd():
+                sent = set(sent_files.recall(self.home))
+                every = FileList(client, self.job, files)
+                files = [file for file in every if (file.size, file.time_ns) not in sent]
                 fetch_in_place(client, self.job, files, script, [], submitted_s=submitted_s)
             elif files:
                 point_to_results(self.job, client.ask(Description, "show", job=self.job))
-        return status_of_outcome(outcome)
+            status = status_of_outcome(outcome)
+            if status in (DETACHED, TIMED_OUT) and not outcome.error:
+                reruns.offer(self.home, client, self.job)
+        return status
 
 
 def _write(fd: int, data: bytes | bytearray) -> None:

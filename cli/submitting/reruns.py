@@ -168,6 +168,10 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
         console.say(f"It was retried as {retry_id}{outcome}. See: grid status {retry_id}")
         offer(home, client, retry.id)
         return
+    if features.SHELLS in description.needs:
+        if "grid retry" not in description.error:
+            console.say(f"To open the shell again with its files: grid retry {short(job)}")
+        return
     is_resumable = features.RESUMABLE in description.needs
     has_items = features.COMMANDS in description.needs and any(stage.total > 1 for stage in stages)
     exported = _offer_retry(home, client, description) if has_items or is_resumable else []

@@ -61,6 +61,7 @@ class File(Message, tag=4, frozen=True):
 
     path: bytes
     mode: int
+    time_ns: int
 
 
 class Attached(Message, tag=10, frozen=True):

@@ -228,7 +228,8 @@ class Execution:
             *self.extensions,
             Pauses(run, helpers, place, partial(self._root, place)),
         ]
-        if features.AS_IS in run.spec.needs and run.replica is not None:
+        is_as_is = features.AS_IS in run.spec.needs and not place.runner.is_shell
+        if is_as_is and run.replica is not None:
             self.extensions.append(OneMachine(run.spec, helpers, run.replica.job_state.notes))
         place.data.discard_with(partial(self._discard, helpers))
         for extension in self.extensions:

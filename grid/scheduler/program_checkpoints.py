@@ -162,9 +162,9 @@ class ProgramCheckpoints(Extension):
         self, program: _Program, peer: PeerId, request: TaskResume
     ) -> TaskSaved:
         if program.request != (peer, request.id):
-            # `CommandRuns` tells the cause, but misses a new shell that was lost with its leader.
+            # `CommandRuns` tells the cause, but can't be sure of every end, so this is the guard.
             if self._scheduler.runner.is_shell and program.saved.writer:
-                self._end_shell("it was lost")
+                self._end_shell("it was interrupted")
                 raise NotLeadingError("the job has ended")
             program.request = peer, request.id
             attempt = program.saved.attempt + 1

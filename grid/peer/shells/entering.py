@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 from trio.socket import from_stdlib_socket
 
-from dht.core.identity import PeerId, peer_from_hex
+from dht.core.identity import PeerId, peer_from_hex, short_id
 from grid.ipc.answers.following import Listening
 from grid.ipc.answers.watching import Place
 from grid.ipc.control_client import ControlError
@@ -90,6 +90,10 @@ class Entering:
         The event "listening" is sent for each. A note tells why connections fail, once in a row.
         """
         target = _Target.of(call)
+        job = JobId(target.request.job)
+        if await self._has_ended(job):
+            id_ = short_id(job)
+            raise ControlError("job-ended", f"job {id_} has ended", f"see: grid status {id_}")
         room = trio.Semaphore(CONNECTIONS_MAX)
         told = ""
 
@@ -136,7 +140,7 @@ class Entering:
                 for listener, port in listeners:
                     nursery.start_soon(listen, listener, port)
                     await call.event("listening", Listening(listener.socket.getsockname()[1], port))
-                while not await self._has_ended(JobId(target.request.job)):  # noqa: ASYNC110
+                while not await self._has_ended(job):  # noqa: ASYNC110
                     await trio.sleep(END_LOOK_S)
                 nursery.cancel_scope.cancel()
 

@@ -131,7 +131,7 @@ class CommandRuns:
         for task in listed:
             if (earlier := self._runs.get(task)) and earlier.ended_s is not None:
                 # A heartbeat that was overtaken may have left out a shell that still runs.
-                if self._scheduler.runner.is_shell and earlier.peer == peer:
+                if self._scheduler.runner.is_shell and earlier.peer == peer != self._scheduler.me:
                     earlier.ended_s, earlier.is_stopped, earlier.why = None, False, ""
                 else:
                     self._tell_interruption(earlier)

@@ -27,7 +27,13 @@ class Window(contextlib.AbstractContextManager):
         kept = {k: v for k, v in environment.items() if k not in ("COLUMNS", "LINES", "NO_COLOR")}
         env = kept | {"TERM": "xterm-256color", "LC_ALL": "C.UTF-8"} | variables
         self.process = subprocess.Popen(
-            command, stdin=theirs, stdout=theirs, stderr=theirs, env=env, cwd=folder, start_new_session=True
+            command,
+            stdin=theirs,
+            stdout=theirs,
+            stderr=theirs,
+            env=env,
+            cwd=folder,
+            start_new_session=True,
         )
         os.close(theirs)
 

@@ -66,7 +66,9 @@ def _runs(desk: Desk, *arguments: str) -> bool:
 def test_without_a_terminal_the_streams_are_separate_binary_and_complete(desk: Desk) -> None:
     job = running(desk.laptop)
     data = random.Random(1).randbytes(20 << 20) + b"\n~.\r\n\x03\x04"
-    done = piped(desk.laptop, job, "--", "sh", "-c", "tee copy; cat copy >&2; rm copy; exit 3", data=data)
+    done = piped(
+        desk.laptop, job, "--", "sh", "-c", "tee copy; cat copy >&2; rm copy; exit 3", data=data
+    )
     assert (done.returncode, done.stdout == data, done.stderr == data) == (3, True, True)
 
     assert piped(desk.laptop, job, data=b"echo $((6 * 7))\n").stdout == b"42\n"

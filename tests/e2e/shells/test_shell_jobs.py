@@ -67,7 +67,9 @@ def test_detaching_returning_and_a_second_terminal(desk: Desk) -> None:
     laptop = desk.laptop
     with Shell(laptop, "shell", "--name", "desk") as first:
         first.ready().run("kept=$((6 * 7))")
-        first.press("until [ -e go ]; do sleep 0.02; done; yes | head -c 30000000; echo end-$kept; touch over\r")
+        first.press(
+            "until [ -e go ]; do sleep 0.02; done; yes | head -c 30000000; echo end-$kept; touch over\r"
+        )
         first.press("~.")
         assert first.finish() == 0
         assert "To return to it: grid shell" in first.text
@@ -102,7 +104,6 @@ def test_edited_files_are_sent_into_the_shell(desk: Desk) -> None:
         laptop.script("print('third')", "model.py")
         shell.press("exit\r")
         assert shell.finish() == 0, shell.text
-        print(shell.text)
     assert (laptop.folder / "model.py").read_text() == "print('third')"
 
 
@@ -114,7 +115,8 @@ def test_at_a_stop_programs_save_and_retry_opens_the_shell_with_their_files(desk
         shell.press("python train.py\r", "^trains$")
         assert laptop("cancel", job).status == 0
         assert shell.finish() == 130, shell.text
-        print(shell.text)
+        assert f"again with its files: grid retry {job}" in shell.text
+        assert "connection was lost" not in shell.text
     with Shell(laptop, "retry", job) as shell:
         assert "state" in shell.ready().run("cat saved; echo")
         # An idle shell ends at once. This would outlast the test's patience otherwise.
@@ -124,9 +126,10 @@ def test_at_a_stop_programs_save_and_retry_opens_the_shell_with_their_files(desk
 
 def test_a_forgotten_shell_ends_with_its_files(desk: Desk) -> None:
     keeps_printing = "echo kept > notes.txt; while sleep 0.5; do echo tick; done"
-    with Shell(desk.laptop, "shell", "--idle-timeout", "4s", "--", "sh", "-c", keeps_printing) as shell:
+    with Shell(
+        desk.laptop, "shell", "--idle-timeout", "4s", "--", "sh", "-c", keeps_printing
+    ) as shell:
         assert shell.finish() == 124
-        print(shell.text)
         assert b"is idle, and ends in 2" in shell.written
         assert b"because it was idle for 4" in shell.written
     assert (desk.laptop.folder / "notes.txt").read_text() == "kept\n"
@@ -135,7 +138,6 @@ def test_a_forgotten_shell_ends_with_its_files(desk: Desk) -> None:
 def test_a_shell_says_what_it_waits_for_and_ctrl_c_cancels_it(desk: Desk) -> None:
     with Shell(desk.laptop, "shell", "--name", "hopeful", "--tag", "moon") as shell:
         shell.see(r"Waiting: (.|\n)*moon(.|\n)*Ctrl-C cancels")
-        print(shell.text)
         shell.process.send_signal(2)
         assert shell.finish() == 130
     until(lambda: desk.laptop.show("hopeful")["state"] == "cancelled", "the job is cancelled")

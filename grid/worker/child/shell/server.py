@@ -124,12 +124,14 @@ class Server:
                 with self._lock:
                     if self._main is None:
                         _in_thread(self._start(UNATTENDED, is_main=True).pump)
-        if self._is_stopping:
+        if not self._is_stopping and self._main and self._main.status is not None:
+            os._exit(self._main.status)
+        status = TIMED_OUT if self._idle_end else 128 + signal.SIGTERM
+        if self._main is not None:
+            # The programs' last words come first.
             time.sleep(LOOK_S)
-        status = self._main.status if self._main else None
-        os._exit(
-            TIMED_OUT if self._idle_end else 128 + signal.SIGTERM if status is None else status
-        )
+            _in_thread(self._main.finish, status).join(LAST_OUTPUT_S)
+        os._exit(status)
 
     def _obey(self, kind: int, number: int, fds: list[int]) -> None:
         if kind == terminal.CONNECT:
@@ -254,5 +256,7 @@ def _put_python_on_path() -> None:
         os.environ["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
 
 
-def _in_thread(function: Callable[..., None], *arguments: Any) -> None:
-    threading.Thread(target=function, args=arguments, daemon=True).start()
+def _in_thread(function: Callable[..., None], *arguments: Any) -> threading.Thread:
+    thread = threading.Thread(target=function, args=arguments, daemon=True)
+    thread.start()
+    return thread

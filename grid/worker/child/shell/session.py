@@ -141,9 +141,13 @@ class Session:
                 sent_s = time.monotonic()
                 self.emit(1, b"")
         assert self._exit_code is not None
+        self.finish(self._exit_code)
+
+    def finish(self, status: int) -> None:
+        """Send the exit status. This blocks while a reader is stalled."""
         with self._lock:
-            self._send(terminal.Exit(self._exit_code))
-            self.status = self._exit_code
+            self._send(terminal.Exit(status))
+            self.status = status
 
     def _has_exited(self) -> bool:
         if self._exit_code is None:

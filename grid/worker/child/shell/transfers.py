@@ -62,6 +62,7 @@ def receive_files(channel: Channel, file: terminal.File) -> None:
             with open(partial, "wb") as target:
                 target.writelines(pieces)
             os.chmod(partial, file.mode)
+            os.utime(partial, ns=(file.time_ns, file.time_ns))
             os.replace(partial, file.path)
             channel.send(terminal.Exit(0))
         except OSError as error:
