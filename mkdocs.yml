@@ -42,6 +42,7 @@ nav:
       - start/machines.md
       - start/python.md
       - start/training.md
+      - start/shell.md
       - start/sweeps.md
       - start/slurm.md
       - start/packages.md
@@ -53,6 +54,7 @@ nav:
       - use/files.md
       - use/packages.md
       - use/watching.md
+      - use/shells.md
       - use/commands.md
       - use/slurm.md
       - use/queue.md

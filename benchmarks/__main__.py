@@ -28,6 +28,7 @@ PROGRAMS = {
     "new-values": "benchmarks.new_values",
     "pool": "benchmarks.pool",
     "resuming": "benchmarks.resuming",
+    "shell": "benchmarks.shell",
     "tracing": "benchmarks.tracing",
     "page": "benchmarks.page",
     "top-keys": "benchmarks.top_keys",

@@ -87,6 +87,13 @@ class Terminal:
             stdin=self._theirs, stdout=self._theirs, stderr=self._theirs, start_new_session=True,
         )  # fmt: skip
 
+    def press(self, film: Film, keys: str) -> None:
+        """Type into the running program, which echoes the keys itself."""
+        for at in range(0, len(keys), 3):
+            os.write(self._ours, keys[at : at + 3].encode())
+            time.sleep(0.05)
+            film.frame(0.1)
+
     def read(self) -> None:
         """Show what the program has written, and a prompt once it has ended."""
         ended = self._program is not None and self._program.poll() is not None
@@ -282,4 +289,5 @@ def finished(folder: str) -> str:
     return "\n".join(line for line in found.splitlines() if "finished" in line)
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -123,6 +123,8 @@ def _jobs(tour: Tour, machine: Machine) -> None:
     tour.step("start", machine, "start", "last")
     tour.step("cancel", machine, "cancel", "last")
     tour.step("wait, cancelled", machine, "wait", "last")
+    tour.facts["shell, ended: exit status"] = machine("shell", "last", "--", "true").status
+    tour.facts["forward, ended: exit status"] = machine("forward", "last", "0:80").status
     tour.step("stack, ended", machine, "stack", "last")
     tour.step("forget", machine, "forget", "last")
 

@@ -140,7 +140,9 @@ def _warnings(tasks: NotableTasks, description: Description) -> Iterator[Line]:
 def _next_commands(job: Description, rows: list[TaskRun]) -> Iterator[tuple[str, str]]:
     """Yield the commands that the user may want next, each after its purpose."""
     id_ = short(job.id)
-    if job.state == "running":
+    if job.state == "running" and features.SHELLS in job.needs:
+        yield "return to it", f"grid shell {id_}"
+    elif job.state == "running":
         yield "see where it is now", f"grid stack {id_}"
     # A resumable program's output goes only to the job's log. That of other tasks is kept only by
     # the leader, and `kept_on` lists the machines that can be reached.

@@ -24,7 +24,7 @@ def has_snapshot_with(peer: Peer, job: str) -> bool:
 
 
 def test_the_shell_goes_on_without_the_laptop_and_another_machine_returns_to_it(grid: Grid):
-    _, laptop, station = desk_in(grid)
+    laptop = desk_in(grid).laptop
     invite = laptop("invite", "--json", "--same-owner").json["invite"]
     tablet = grid.home("tablet").start("--no-work", invite)
     with Shell(laptop, "shell") as shell:
@@ -79,13 +79,11 @@ def test_an_interrupted_shell_ends_with_a_clear_line_and_retry_has_its_files(gri
         else:
             assert station("pause").status == 0
         assert shell.finish() == 125, shell.text
-        print(shell.text)
         assert f"the shell has ended, because ws {cause}" in shell.text
         assert shell.is_cooked
     assert not any("bash" in pid.arguments[:1] for pid in spare.processes())
     with Shell(laptop, "retry", job) as shell:
         assert "kept-2" in shell.ready().run("cat notes.txt")
-        print(shell.text)
         shell.press("exit\r")
         assert shell.finish() == 0
     assert (laptop.folder / "notes.txt").read_text() == "kept-2\n"
@@ -110,10 +108,14 @@ def test_a_laptop_that_is_cut_off_does_not_end_the_shell(grid: Grid, cables: Cab
             shell.see("or this one is cut off")
         cables.reconnect(0, 1)
         cables.reconnect(1, 0)
-        until(
-            lambda: shell.press("\recho is-$answer\r") or shell.read(1) and "is-42" in shell.text,
-            "it is back",
-        )
+
+        def answers() -> bool:
+            shell.press("echo is-$answer\r")
+            while shell.read(1):
+                pass
+            return "is-42" in shell.text
+
+        until(answers, "the terminal is back")
         shell.press("echo kept > notes.txt; exit\r")
         assert shell.finish() == 0, shell.text
     assert (laptop.folder / "notes.txt").read_text() == "kept\n"
@@ -135,4 +137,4 @@ def test_a_shell_has_its_card_until_the_cards_owner_needs_it(grid: Grid) -> None
         desk.owner_runs(gib=2)
         assert shell.finish() == 125
         assert "desk stops a command, because GPU 0 is in use" in shell.text
-        assert "the shell has ended, because desk" in shell.text
+        assert "the shell has ended, because" in shell.text

@@ -44,6 +44,23 @@ def test_earlier_release_finds_all_blobs_of_a_record(old):
     assert probe("program_blobs", old, progress.encode(record).hex()) == blobs
 
 
+def test_earlier_release_gets_no_shell_or_stream_and_is_named(grid, old):
+    station, laptop = start(grid, old, None, same_owner=True)
+    assert laptop("set", "--slots", "0").status == 0
+    (laptop.folder / "waits.py").write_text(
+        "import time; print('begun', flush=True); time.sleep(1000)"
+    )
+    job = queue(laptop, "waits.py")
+    until(lambda: "begun" in laptop("logs", job).out, "the script begins")
+    for words in ("shell", job, "--", "true"), ("forward", job, "0:80"):
+        assert (
+            f"{station.home.name} leads the job, and has a release before 0.14.0"
+            in laptop(*words).error
+        )
+    shell = laptop.begin("shell", "--", "true")
+    assert station.home.name in shell.lines_until("stderr", "update peergrid there")
+
+
 @pytest.mark.parametrize(("at_stop", "step"), [("save", 2), ("tear", 1)])
 def test_running_program_resumes_from_its_last_complete_save(grid, old, training, at_stop, step):
     (machine,) = start(grid, old)
