@@ -10,7 +10,7 @@ fields of a `Flags` struct instead.
 - Watching jobs: `watching/` (tasks, stack, report, ui). `grid top` has the package `cli.top`.
 - Jobs: `submit.py`, `run.py`, `jobs.py` (jobs, show, cancel, start, explain), `results.py` (logs,
   wait, result), `retry.py` and `forget.py`.
-- Working in a job: `shell.py` (shell, forward), which uses the package `cli.shell`.
+- Working in a job: `shell/` (shell, forward).
 - SQL: `sql.py`, `sql_views.py`, `secrets.py`, and their helper `sql_tables.py`.
 - The shared file system, grid://: `fs.py` (ls, mv, rm, fsck) and `fs_transfer.py` (put, get, cat).
 """
@@ -84,8 +84,8 @@ COMMANDS = {
     "keys": Command("cli.commands.keys", "keys", GRID),
     "submit": Command("cli.commands.submit", "submit", JOBS, SCRIPT_EXIT_STATUS, verbatim=True),
     "run": Command("cli.commands.run", "run", JOBS, verbatim=True),
-    "shell": Command("cli.commands.shell", "shell", JOBS, SHELL_EXIT_STATUS),
-    "forward": Command("cli.commands.shell", "forward", JOBS),
+    "shell": Command("cli.commands.shell.command", "shell", JOBS, SHELL_EXIT_STATUS),
+    "forward": Command("cli.commands.shell.command", "forward", JOBS),
     "sql": Command("cli.commands.sql", "sql", JOBS),
     "view": Command("cli.commands.sql_views", "view", JOBS),
     "secret": Command("cli.commands.secrets", "secret", JOBS),

@@ -110,7 +110,7 @@ def retry(
     def follow(job_id: str) -> int:
         for new_id in retries[job_id]:
             if features.SHELLS in client.ask(Description, "show", job=new_id).needs:
-                from cli.shell.visit import Visit
+                from cli.commands.shell.visit import Visit
 
                 visit = Visit(home, new_id, is_new=True)
                 with visit.cancelling_if_unused():

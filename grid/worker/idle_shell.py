@@ -28,7 +28,7 @@ LOOKS_IN_PERIOD: Final = 12
 BUSY_SHARE: Final = 0.05
 """A shell that takes more than this share of one core or of a GPU is in use."""
 BUSY_BYTES_PER_S: Final = 10_000
-"""The same for forwarded ports. An untouched JupyterLab causes about a tenth of this."""
+"""The same for forwarded ports. An open JupyterLab that nobody touches stays below it."""
 
 
 class Use(NamedTuple):

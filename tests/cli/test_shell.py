@@ -2,8 +2,8 @@
 
 import pytest
 
-from cli.shell import ports
-from cli.shell.keyboard import Escapes
+from cli.commands.shell import ports
+from cli.commands.shell.keyboard import Escapes
 from grid.ipc.control_client import ControlError
 
 

@@ -54,4 +54,4 @@ async def test_a_failed_task_starts_again_unless_it_is_declared_to_run_once(auto
 @simulated
 async def test_a_peer_handles_each_message_that_another_may_send(lab):
     router = (await lab.join()).peer.router
-    assert {*router.messages, *router.requests} == set(RULES)
+    assert {*router.messages, *router.requests, *router._wiring.streams} == set(RULES)

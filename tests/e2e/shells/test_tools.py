@@ -66,7 +66,6 @@ def test_jupyterlab_runs_a_cell_and_an_open_notebook_is_idle(grid: Grid, page: P
     assert (laptop.folder / "answer").read_text() == "42"
     log = laptop("logs", job)
     assert token not in log.out + log.err
-    print(shell.text)
 
 
 def test_tensorboard_beside_a_training_shows_a_curve_that_grows(grid: Grid, page: Page) -> None:
@@ -125,8 +124,8 @@ class Debugger:
 
     @classmethod
     def connect(cls, port: int) -> Debugger | None:
-        debugger = cls(port)
         try:
+            debugger = cls(port)
             debugger.send("initialize", adapterID="python", linesStartAt1=True, pathFormat="path")
             debugger.await_one("initialize")
         except ConnectionError:

@@ -77,7 +77,9 @@ class _Job:
         self._scenario = scenario
         self._root, self._spool = path / "folder", path / "spool"
         self._leader = Leader(self.referee, self._spool, lambda: self.now_s)
-        setup = SimpleNamespace(job="job", name="desk", sandbox=None, in_place=False)
+        setup = SimpleNamespace(
+            job="job", name="desk", sandbox=None, in_place=False, is_shell=False
+        )
         setup.home = str(path)
         setup.spool, setup.code, setup.workdir = str(self._spool), str(self._root), str(self._root)
         self._session = SimpleNamespace(

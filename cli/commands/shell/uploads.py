@@ -9,11 +9,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from cli.commands.shell import sent_files
+from cli.commands.shell.visit import JobEnded, Visit
 from cli.display.console import console
 from cli.display.text import clean, short
 from cli.errors import UsageError
-from cli.shell import sent_files
-from cli.shell.visit import JobEnded, Visit
 from cli.submitting import folders
 from grid.ipc import terminal
 from grid.ipc.channel import Channel, ChannelClosed

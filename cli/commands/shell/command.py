@@ -1,4 +1,4 @@
-"""Implements `grid shell` and `grid forward`, with the parts in `cli.shell`."""
+"""Implements `grid shell` and `grid forward`."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from typing import Final
 
 import msgspec
 
+from cli.commands.shell import ports as forwarding
+from cli.commands.shell.visit import Visit
 from cli.display.console import console
 from cli.display.text import short
 from cli.errors import DETACHED, Exit, UsageError
 from cli.interrupts import termination_raises
 from cli.options import JOB, complete_job, open_job, parse_task, requirements_option, show_notes
 from cli.parameters import Flags, Repeated, argument, option, options_of
-from cli.shell import ports as forwarding
-from cli.shell.visit import Visit
 from cli.submitting.submit_options import SubmitFlags
 from grid.ipc.answers.jobs import Description
 from grid.ipc.units import PRIORITY_MAX
@@ -116,7 +116,7 @@ def _enter(flags: ShellFlags, job: str, command: Sequence[str], ports: forwardin
             )
     visit = Visit(home, job_id, task, command, output=flags.output)
     if flags.file:
-        from cli.shell import uploads
+        from cli.commands.shell import uploads
 
         uploads.send(visit, flags.file)
         if not (command or ports):
@@ -126,7 +126,7 @@ def _enter(flags: ShellFlags, job: str, command: Sequence[str], ports: forwardin
 
 
 def _start(flags: ShellFlags, command: Sequence[str], ports: forwarding.Ports) -> int:
-    from cli.shell import new_job
+    from cli.commands.shell import new_job
 
     if flags.task:
         raise UsageError("--task needs a job", "write: grid shell JOB --task S:I")

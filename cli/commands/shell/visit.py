@@ -18,13 +18,13 @@ from pathlib import Path
 from typing import Final
 
 from cli.commands.results import logs, point_to_results, see_files
+from cli.commands.shell import keyboard, sent_files
+from cli.commands.shell.keyboard import Keyboard
 from cli.display.console import console
 from cli.display.text import clean, short
 from cli.errors import DETACHED, GRID_FAILED, TIMED_OUT, status_of_outcome
 from cli.interrupts import termination_raises
 from cli.selection import ENDED
-from cli.shell import keyboard, sent_files
-from cli.shell.keyboard import Keyboard
 from cli.submitting import folders, reruns
 from grid.ipc import frames, terminal
 from grid.ipc.answers.following import Result
