@@ -133,6 +133,8 @@ def run(name: str, argv: list[str], loaded: Container[str]) -> int:
         if name == "submit" and (advice := gnu_parallel.advice(option)):
             message = f"grid submit has no option {option}"
             hint = advice
+        if name == "shell" and option:
+            hint = f"if that is for a command, put -- before the command. Or {hint}"
         if name in EQUIVALENTS:
             message = f"no such command {name!r}. Did you mean {EQUIVALENTS[name]!r}?"
             hint = f"grid {EQUIVALENTS[name]}"

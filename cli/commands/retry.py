@@ -110,7 +110,13 @@ def retry(
     def follow(job_id: str) -> int:
         for new_id in retries[job_id]:
             if features.SHELLS in client.ask(Description, "show", job=new_id).needs:
+                from cli.commands.shell import keyboard
                 from cli.commands.shell.visit import Visit
+
+                # The end of a script's stdin would end the shell at once.
+                if not keyboard.has_terminal():
+                    console.say(f"To enter it: grid shell {short(new_id)}")
+                    continue
 
                 visit = Visit(home, new_id, is_new=True)
                 with visit.cancelling_if_unused():
@@ -139,7 +145,8 @@ def _check(home: Home, client: Client, job: Description) -> list[str]:
     # A dependent may not have noticed the failure yet, so wait for it to end.
     client.call("wait", job=job.id)
     answer = check(client, job, folders.of_job(home, job.id))
-    if answer.edited:
+    # A shell's own files have come home, and would be taken for edits.
+    if answer.edited and features.SHELLS not in job.needs:
         line = reruns.line_of(home, job.id) or f"its grid submit line, with --reuse {short(job.id)}"
         console.warn(
             f"{label(job)} runs with the files that were sent with it, and not with your newer "

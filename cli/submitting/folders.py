@@ -37,6 +37,16 @@ def of_job(home: Home, job: str) -> str:
     return str(_folders(home).get(job, ""))
 
 
+def remember_output(home: Home, job: str, folder: str) -> None:
+    """Save the `--output` of a shell job, which a later command may have to apply."""
+    remember(home, f"{job} output", folder)
+
+
+def output_of(home: Home, *jobs: str) -> str:
+    """Return the `--output` of the first of these shell jobs that has one, or ""."""
+    return next(filter(None, (of_job(home, f"{job} output") for job in jobs)), "")
+
+
 def _folders(home: Home) -> dict[str, str]:
     try:
         return dict(json.loads((home.path / FOLDERS).read_bytes()))

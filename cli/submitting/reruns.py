@@ -169,7 +169,7 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
         offer(home, client, retry.id)
         return
     if features.SHELLS in description.needs:
-        if "grid retry" not in description.error:
+        if stages and "grid retry" not in description.error:
             console.say(f"To open the shell again with its files: grid retry {short(job)}")
         return
     is_resumable = features.RESUMABLE in description.needs

@@ -1,4 +1,4 @@
-"""Declares the arguments and options of `grid submit`, and checks their values."""
+"""Declares the arguments and options of `grid submit` and `grid shell`, and checks their values."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from cli.errors import UsageError
-from cli.options import parse_grace, requirements_option
+from cli.options import complete_job, parse_grace, requirements_option
 from cli.parameters import Flags, Repeated, argument, option
 from cli.submitting import notify
 from cli.submitting.reuse import check_options
@@ -27,6 +27,10 @@ _items = partial(
     option,
     rich_help_panel="Run a command for each item (in it: {} {.} {/} {//} {/.} {#} {1} {name})",
 )
+NEW_SHELL = "For a new shell"
+_new = partial(option, rich_help_panel=NEW_SHELL)
+IDLE_TIMEOUT = "1h"
+TASK = option(metavar="S:I", help="Choose task I of stage S (see: grid tasks).")
 
 
 class SubmitFlags(Flags, frozen=True):
@@ -321,6 +325,53 @@ class SubmitFlags(Flags, frozen=True):
             "dry-run": self.dry_run or None,
         }
         return {key: value for key, value in options.items() if value is not None}
+
+
+class ShellFlags(Flags, frozen=True):
+    """The command line of `grid shell`. A field that `SubmitFlags` has too means the same."""
+
+    words: Repeated = argument(
+        metavar="[JOB] [-- COMMAND]",
+        help="The running job to enter, and a command to run in place of bash.",
+        autocompletion=complete_job,
+    )
+    task: str | None = TASK
+    port: Repeated = option(
+        metavar="[LOCAL:]PORT",
+        help="Forward this port meanwhile, as grid forward does. Repeatable.",
+    )
+    file: Repeated = option(
+        metavar="PATH",
+        help="Send this file, folder or pattern, also into a running shell. Repeatable.",
+    )
+    output: Path | None = option(metavar="DIR", help="When the shell ends, save its files in DIR.")
+    gpus: str | None = _new(metavar="N", help="GPUs, or a part of one, e.g. 0.5.")
+    gpu_memory: str | None = _new(
+        metavar="SIZE", help="Memory that must be free on each GPU, e.g. 20G. Implies --gpus 1."
+    )
+    cpus: int | None = _new(metavar="N", min=1, max=4096, help="CPU cores (default 1).")
+    memory: str | None = _new(metavar="SIZE", help="Memory, e.g. 4G.")
+    tag: Repeated = _new(metavar="T", help="Use only a machine with this tag. Repeatable.")
+    requirement: Repeated = _new(
+        "--with", metavar="REQUIREMENT", help="Install this package. Repeatable."
+    )
+    requirements: Repeated = requirements_option(NEW_SHELL)
+    env: Repeated = _new(metavar="NAME[=VALUE]", help="Set an environment variable. Repeatable.")
+    network: bool = _new(help="Give it network access, on a machine that allows this.")
+    in_place: bool = _new(help="Work in this folder itself, on a machine that shares it.")
+    name: str | None = _new(metavar="NAME", help="The job's name (default: shell).")
+    idle_timeout: str | None = _new(
+        metavar="TIME",
+        help=f"End it when it has been unused for this long (default {IDLE_TIMEOUT}, 0: never).",
+    )
+    timeout: str | None = _new(metavar="TIME", help="End it after this long, e.g. 8h.")
+    grace: str | None = _new(metavar="TIME", help="Give its programs this long to save at a stop.")
+    priority: int | None = _new(
+        metavar="N",
+        min=-PRIORITY_MAX,
+        max=PRIORITY_MAX,
+        help="Put it before your jobs with a lower priority (default 0).",
+    )
 
 
 def check_local(options: JobOptions) -> None:

@@ -8,8 +8,8 @@ import socket
 from grid.ipc.control_client import ControlError
 
 
-def listen_on(port: int) -> socket.socket:
-    """Listen on a port that only this machine can reach. Raises ControlError."""
+def listen_on(port: int, target: int) -> socket.socket:
+    """Listen on 127.0.0.1 for the job's port `target`. Raises ControlError."""
     try:
         return socket.create_server(("127.0.0.1", port), backlog=socket.SOMAXCONN)
     except OSError as error:
@@ -18,5 +18,5 @@ def listen_on(port: int) -> socket.socket:
         raise ControlError(
             "port",
             f"port {port} of this machine {why}",
-            f"put another local port in front, as in {port % 10_000 + 10_000}:{port}, or 0 for any",
+            f"choose another local port, as in {port % 10_000 + 10_000}:{target}, or 0 for any",
         ) from None

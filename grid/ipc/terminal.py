@@ -57,11 +57,13 @@ class Resize(Message, tag=3, frozen=True):
 
 
 class File(Message, tag=4, frozen=True):
-    """Begins a file for the job's working folder. The answer is `Exit`, with an error as body."""
+    """Begins a file for the job's working folder.
+
+    The answer is `Exit`. Its body is an error, or with status 0 the path of any backup.
+    """
 
     path: bytes
     mode: int
-    time_ns: int
 
 
 class Attached(Message, tag=10, frozen=True):

@@ -324,6 +324,17 @@ def grace_of(spec: JobSpec) -> float:
     return max(spec.grace_s, STOP_S)
 
 
+def why_nobody_enters(spec: JobSpec) -> tuple[str, str] | None:
+    """Return the reason and a hint if not even its owner may open a shell or a port in a job."""
+    if spec.options.verify:
+        text = "a job with --verify can't be entered, because that could change its results"
+        return text, "submit it without --verify to debug it"
+    if kind_of(spec) is JobKind.SESSION:
+        text = "a job of grid.connect() can't be entered, because it runs in your own process"
+        return text, "for a shell on another machine, type: grid shell"
+    return None
+
+
 def _implied_kind(spec: JobSpec) -> JobKind:
     """Return the kind of a spec that states none, as those of releases up to 0.10 never do."""
     if features.COMMANDS in spec.needs:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
@@ -15,65 +15,17 @@ from cli.display.console import console
 from cli.display.text import short
 from cli.errors import DETACHED, Exit, UsageError
 from cli.interrupts import termination_raises
-from cli.options import JOB, complete_job, open_job, parse_task, requirements_option, show_notes
-from cli.parameters import Flags, Repeated, argument, option, options_of
-from cli.submitting.submit_options import SubmitFlags
+from cli.options import JOB, job_rows, open_client, parse_task, resolve_job, show_notes
+from cli.parameters import argument, options_of
+from cli.selection import ENDED
+from cli.submitting import folders
+from cli.submitting.submit_options import IDLE_TIMEOUT, NEW_SHELL, TASK, ShellFlags, SubmitFlags
 from grid.ipc.answers.jobs import Description
-from grid.ipc.units import PRIORITY_MAX
+from grid.ipc.answers.status import Status
+from grid.ipc.control_client import Client
+from grid.ipc.phrases import first_few
 from grid.peer.home import Home, parse_duration
 from grid.protocol import features
-
-IDLE_TIMEOUT: Final = "1h"
-NEW: Final = "For a new shell"
-TASK: Final = option(metavar="S:I", help="Choose task I of stage S (see: grid tasks).")
-_new = partial(option, rich_help_panel=NEW)
-
-
-class ShellFlags(Flags, frozen=True):
-    """The command line of `grid shell`. A field that `SubmitFlags` has too means the same."""
-
-    words: Repeated = argument(
-        metavar="[JOB] [-- COMMAND]",
-        help="The running job to enter, and a command to run in place of bash.",
-        autocompletion=complete_job,
-    )
-    task: str | None = TASK
-    port: Repeated = option(
-        metavar="[LOCAL:]PORT",
-        help="Forward this port meanwhile, as grid forward does. Repeatable.",
-    )
-    file: Repeated = option(
-        metavar="PATH",
-        help="Send this file, folder or pattern, also into a running shell. Repeatable.",
-    )
-    output: Path | None = option(metavar="DIR", help="When the shell ends, save its files in DIR.")
-    gpus: str | None = _new(metavar="N", help="GPUs, or a part of one, e.g. 0.5.")
-    gpu_memory: str | None = _new(
-        metavar="SIZE", help="Memory that must be free on each GPU, e.g. 20G. Implies --gpus 1."
-    )
-    cpus: int | None = _new(metavar="N", min=1, max=4096, help="CPU cores (default 1).")
-    memory: str | None = _new(metavar="SIZE", help="Memory, e.g. 4G.")
-    tag: Repeated = _new(metavar="T", help="Use only a machine with this tag. Repeatable.")
-    requirement: Repeated = _new(
-        "--with", metavar="REQUIREMENT", help="Install this package. Repeatable."
-    )
-    requirements: Repeated = requirements_option(NEW)
-    env: Repeated = _new(metavar="NAME[=VALUE]", help="Set an environment variable. Repeatable.")
-    network: bool = _new(help="Give it network access, on a machine that allows this.")
-    in_place: bool = _new(help="Work in this folder itself, on a machine that shares it.")
-    name: str | None = _new(metavar="NAME", help="The job's name (default: shell).")
-    idle_timeout: str | None = _new(
-        metavar="TIME",
-        help=f"End it when it has been unused for this long (default {IDLE_TIMEOUT}, 0: never).",
-    )
-    timeout: str | None = _new(metavar="TIME", help="End it after this long, e.g. 8h.")
-    grace: str | None = _new(metavar="TIME", help="Give its programs this long to save at a stop.")
-    priority: int | None = _new(
-        metavar="N",
-        min=-PRIORITY_MAX,
-        max=PRIORITY_MAX,
-        help="Put it before your jobs with a lower priority (default 0).",
-    )
 
 
 def shell(flags: ShellFlags, line: Sequence[str]) -> None:
@@ -91,7 +43,8 @@ def shell(flags: ShellFlags, line: Sequence[str]) -> None:
     if len(jobs) > 1:
         raise UsageError(
             f"grid shell takes one job, and {jobs[1]!r} is a second word",
-            f"put -- before a command, as in: grid shell [JOB] -- {' '.join(jobs)}",
+            f"put -- before a command: grid shell {jobs[0]} -- {shlex.join(jobs[1:])}, or for a "
+            f"new shell: grid shell -- {shlex.join(jobs)}",
         )
     ports = forwarding.parse(flags.port or ())
     if jobs:
@@ -99,22 +52,43 @@ def shell(flags: ShellFlags, line: Sequence[str]) -> None:
     raise Exit(_start(flags, command, ports))
 
 
+def _resolve(home: Home, client: Client, word: str) -> str:
+    """Return the id of the job that `word` names. A name stands for the user's only live job."""
+    status = client.ask(Status, "status")
+    owner = next(machine.owner for machine in status.peers if machine.id == status.me)
+    rows = job_rows(client.call("jobs"))
+    live = [
+        row.id for row in rows if (row.name, row.owner) == (word, owner) and row.state not in ENDED
+    ]
+    if len(live) > 1:
+        raise UsageError(
+            f"{len(live)} of your unfinished jobs are named {word}",
+            f"name one by its id, newest first: {first_few([*map(short, live)], 5)}",
+        )
+    return live[0] if live else resolve_job(home, client, word)
+
+
 def _enter(flags: ShellFlags, job: str, command: Sequence[str], ports: forwarding.Ports) -> int:
     for spelling, (parameter, _) in options_of(shell).items():
-        is_for_new = parameter.declared.settings.get("rich_help_panel") == NEW
+        is_for_new = parameter.declared.settings.get("rich_help_panel") == NEW_SHELL
         if is_for_new and getattr(flags, parameter.name) != parameter.default:
             raise UsageError(
                 f"{spelling} can't change a job that is running",
                 f"leave out {spelling}, or leave out {job} to start a new shell",
             )
     task = parse_task(flags.task) if flags.task else None
-    with open_job(job) as (home, client, job_id):
-        if flags.file and features.SHELLS not in client.ask(Description, "show", job=job_id).needs:
-            raise UsageError(
-                f"--file sends files only into a job of grid shell, and {job} is none",
-                "submit the job again with its edited files",
-            )
-    visit = Visit(home, job_id, task, command, output=flags.output)
+    home, client = open_client()
+    with client:
+        job_id = _resolve(home, client, job)
+        is_shell = features.SHELLS in client.ask(Description, "show", job=job_id).needs
+    if not is_shell and (flags.file or flags.output):
+        raise UsageError(
+            f"--file and --output are only for a job of grid shell, and {job} is none",
+            f"submit the job again with its edited files, or type: grid result {job} -o DIR",
+        )
+    if flags.output:
+        folders.remember_output(home, job_id, str(flags.output))
+    visit = Visit(home, job_id, task, command)
     if flags.file:
         from cli.commands.shell import uploads
 
@@ -138,10 +112,12 @@ def _start(flags: ShellFlags, command: Sequence[str], ports: forwarding.Ports) -
         0.0 if flags.idle_timeout == "0" else parse_duration(flags.idle_timeout or IDLE_TIMEOUT)
     )
     home = Home.open()
-    visit = Visit(home, "", is_new=True, output=flags.output)
+    visit = Visit(home, "", is_new=True)
     with termination_raises(), visit.cancelling_if_unused():
         on_submitted = partial(setattr, visit, "job")
         new_job.submit(home, submit_flags.job_options(), command, idle_s, on_submitted)
+        if flags.output:
+            folders.remember_output(home, visit.job, str(flags.output))
         with forwarding.forwarded(home, visit.job, None, ports):
             return visit.run()
 
@@ -159,7 +135,9 @@ def forward(
     This lasts until Ctrl-C or the job's end, and follows the job if it moves.
     """
     pairs = forwarding.parse(ports)
-    with open_job(job) as (_, client, job_id):
+    home, client = open_client()
+    with client:
+        job_id = _resolve(home, client, job)
         try:
             with termination_raises():
                 stream = forwarding.listen(

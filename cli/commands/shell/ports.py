@@ -31,7 +31,7 @@ def parse(words: Sequence[str]) -> Ports:
                 raise UsageError(
                     f"{word!r} is not a port", "write PORT or LOCAL:PORT, as in 16006:6006"
                 )
-            listeners.enter_context(listen_on(local))
+            listeners.enter_context(listen_on(local, port))
             ports.append((local, port))
     return ports
 

@@ -9,6 +9,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from blake3 import blake3
+
 from cli.commands.shell import sent_files
 from cli.commands.shell.visit import JobEnded, Visit
 from cli.display.console import console
@@ -39,30 +41,40 @@ def send(visit: Visit, specs: Sequence[str]) -> None:
         raise UsageError(
             f"{outside[0]} is outside the shell's folder", f"copy it into {folder}, and send that"
         )
-    versions = []
+    sent = []
     try:
         channel, machine = visit.enter()
         with contextlib.closing(channel):
             for name, path in names.items():
                 console.busy(f"Sending {name}")
-                versions.append(_send_file(channel, name, path))
+                sent.append(sent_files.Sent(visit.job, name, *_send_file(channel, name, path)))
     except (ChannelClosed, JobEnded):
         text = "the shell has ended or can't be reached, and has not got all files"
         raise ControlError("unreachable", text, f"see: grid status {short(visit.job)}") from None
     finally:
-        sent_files.remember(visit.home, versions)
-    console.say(f"Sent to {clean(machine)}: {first_few([*names], 5)}")
+        sent_files.remember(visit.home, sent)
+    console.say(
+        f"Sent to the shell {short(visit.job)} on {clean(machine)}: {first_few([*names], 5)}"
+    )
 
 
-def _send_file(channel: Channel, name: str, path: str) -> sent_files.Version:
+def _send_file(channel: Channel, name: str, path: str) -> tuple[int, str]:
+    """Send one file, and return its size and hash."""
+    size, digest = 0, blake3()
     with open(path, "rb") as file:
-        status = os.fstat(file.fileno())
-        channel.send(terminal.File(os.fsencode(name), status.st_mode & 0o777, status.st_mtime_ns))
+        channel.send(terminal.File(os.fsencode(name), os.fstat(file.fileno()).st_mode & 0o777))
         for piece in iter(partial(file.read, PIECE_BYTES), b""):
             channel.send(terminal.Input(), piece)
+            size += len(piece)
+            digest.update(piece)
     channel.send(terminal.Input())
-    answer, why = channel.receive()
+    answer, body = channel.receive()
     if answer.status:
-        text = f"{name} can't be written in the shell: {why.decode(errors='replace')}"
+        text = f"{name} can't be written in the shell: {clean(os.fsdecode(bytes(body)))}"
         raise ControlError("upload", text, "remove what is in its way there, and send it again")
-    return status.st_size, status.st_mtime_ns
+    if body:
+        backup = clean(os.fsdecode(bytes(body)))
+        console.warn(
+            f"{name} had been changed in the shell. That version is kept there as {backup}"
+        )
+    return size, digest.hexdigest()

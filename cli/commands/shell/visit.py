@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from cli.commands.results import logs, point_to_results, see_files
-from cli.commands.shell import keyboard, sent_files
+from cli.commands.shell import keyboard
 from cli.commands.shell.keyboard import Keyboard
 from cli.display.console import console
 from cli.display.text import clean, short
@@ -58,8 +58,6 @@ class Visit:
     command: Sequence[str] = ()
     is_new: bool = False
     """True if the job was submitted for this visit."""
-    output: Path | None = None
-    """The folder for a shell's files, if they don't belong in the working folder."""
     _keyboard: Keyboard = field(default_factory=Keyboard)
     _attached: terminal.Attached | None = None
     """The server's answer on the latest connection."""
@@ -146,7 +144,8 @@ class Visit:
 
     def _say_why(self, client: Client, error: str, told: str) -> str:
         """Say what the visit waits for, unless `told` is of the same kind. Return the kind."""
-        reasons = client.ask(Explanation, "explain", job=self.job).reasons
+        # The job's own reasons say nothing about one task.
+        reasons = [] if self.task else client.ask(Explanation, "explain", job=self.job).reasons
         kind = " ".join(reason.code for reason in reasons) or error
         if kind != told:
             why = "; ".join(reason.text or reason.code for reason in reasons) or error
@@ -212,7 +211,10 @@ class Visit:
         return answer
 
     def _greet(self, machine: str, *, is_raw: bool) -> None:
-        if not (is_raw and self._is_main):
+        if not (self._is_main and keyboard.has_terminal()):
+            return
+        if not is_raw:
+            console.say("This shell was started without a terminal. Ctrl-C detaches.", "green")
             return
         console.say(
             f"Shell {short(self.job)} on {clean(machine)}. For packages, start a shell with --with "
@@ -244,6 +246,7 @@ class Visit:
 
     def _finish(self) -> int:
         """Say why the job has ended, fetch a shell's files, and return the job's exit status."""
+        from cli.commands.shell import sent_files
         from cli.download import OUTPUT_PREFIX, FileList, fetch, fetch_in_place
 
         with Client.open(self.home.path) as client:
@@ -266,12 +269,11 @@ class Visit:
                 logs(self.job, follow=False, task=None, json=False)
             # The working folder stands for the script's folder, within which files may be written.
             script, files, submitted_s = Path("shell"), outcome.files, description.submitted_s
-            if self.output is not None:
-                fetch(client, self.job, files, self.output, OUTPUT_PREFIX, submitted_s=submitted_s)
+            if output := folders.output_of(self.home, self.job, description.reuses or ""):
+                fetch(client, self.job, files, Path(output), OUTPUT_PREFIX, submitted_s=submitted_s)
             elif folders.of_job(self.home, self.job) == os.getcwd():
-                sent = set(sent_files.recall(self.home))
                 every = FileList(client, self.job, files)
-                files = [file for file in every if (file.size, file.time_ns) not in sent]
+                files = [*sent_files.changed(self.home, client, description, every)]
                 fetch_in_place(client, self.job, files, script, [], submitted_s=submitted_s)
             elif files:
                 point_to_results(self.job, client.ask(Description, "show", job=self.job))

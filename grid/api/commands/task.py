@@ -154,7 +154,7 @@ def _under_shell_server(argv: list[str]) -> list[str]:
     keeps the job's PYTHONPATH, which is meant for the user's programs, away from it.
     """
     setup = current().setup
-    words = setup.job_name, setup.name, setup.grace_s, *argv
+    words = setup.job_name, setup.name, setup.spool, setup.grace_s, *argv
     return [sys.executable, "-E", *sys.orig_argv[1:], *(f"shell={word}" for word in words)]
 
 

@@ -130,7 +130,7 @@ class Entering:
             listeners = [
                 (
                     trio.SocketListener(
-                        sockets.enter_context(from_stdlib_socket(listen_on(local)))
+                        sockets.enter_context(from_stdlib_socket(listen_on(local, port)))
                     ),
                     port,
                 )

@@ -22,7 +22,7 @@ from grid.ipc.control_client import ControlError
 from grid.peer.shells.locating import Locating, not_running
 from grid.peer.shells.splicing import End, splice
 from grid.protocol import features
-from grid.protocol.job import JobId, JobKind, JobSpec, kind_of
+from grid.protocol.job import JobId, JobSpec, why_nobody_enters
 from grid.protocol.messages import Enter, Entered
 from grid.protocol.policy import Refusal
 from grid.worker.processes.fork_server import WorkerStartError
@@ -123,12 +123,8 @@ class Hosting:
                 f"{self.services.name} trusts the job, but not this machine",
                 f"on {self.services.name}, type: {Refusal.TRUST.remedy(as_submitted_by_user)}",
             )
-        if spec.options.verify:
-            text = "a job with --verify can't be entered, because that could change its results"
-            raise ControlError("refused", text, "submit it without --verify to debug it")
-        if kind_of(spec) is JobKind.SESSION:
-            text = "a job of grid.connect() can't be entered, because it runs in your own process"
-            raise ControlError("refused", text, "for a shell on another machine, type: grid shell")
+        if refusal := why_nobody_enters(spec):
+            raise ControlError("refused", *refusal)
 
     async def _end_if_refused(
         self, user: Certificate, spec: JobSpec, scope: trio.CancelScope

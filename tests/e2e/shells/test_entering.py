@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import random
 import signal
+import subprocess
+from subprocess import DEVNULL, PIPE
 
 import pytest
 
-from tests.e2e.grids import tree, until
+from tests.e2e.grids import until
 from tests.e2e.shells.desks import WAITS, Desk, Shell, piped, release, running
+from tests.program import PROGRAM
 
 pytestmark = pytest.mark.slow
 
@@ -140,12 +143,16 @@ def test_a_large_input_that_was_not_yet_downloaded_is_read_whole(desk: Desk) -> 
 
 def test_a_stalled_reader_stops_the_command_and_nothing_else(desk: Desk) -> None:
     job = running(desk.laptop)
-    count = "import sys\nfor n in range(1000): sys.stdout.buffer.write(bytes(1 << 20)); open('n', 'w').write(str(n))"
-    stalled = desk.laptop.begin("shell", job, "--", "python", "-c", count)
+    count = (
+        "import sys\n"
+        "for n in range(1000): sys.stdout.buffer.write(bytes(1 << 20)); print(n, file=open('n', 'a'))"
+    )
+    words = [*PROGRAM, "shell", job, "--", "python", "-c", count]
+    # Nobody reads this pipe.
+    stalled = subprocess.Popen(words, stdin=DEVNULL, stdout=PIPE, env=desk.laptop.environment())
     until(lambda: piped(desk.laptop, job, "--", "cat", "n").stdout, "the output begins")
-    for pid in tree(stalled.pid):
-        pid.send(signal.SIGSTOP)
     assert piped(desk.laptop, job, "--", "echo", "alive").stdout == b"alive\n"
-    assert int(piped(desk.laptop, job, "--", "cat", "n").stdout or 0) < 50
+    assert len(piped(desk.laptop, job, "--", "cat", "n").stdout.split()) < 50
     stalled.kill()
+    stalled.communicate()
     release(desk.laptop, job)

@@ -56,6 +56,31 @@ def test_breakpoint_works(desk: Desk) -> None:
         assert shell.finish() == 5
 
 
+@pytest.mark.parametrize("options", [(), ("--with", "six")])
+def test_breakpoint_works_in_a_call_of_a_script_that_imports_grid(desk: Desk, options) -> None:
+    text = "import grid\ndef square(x):\n    if x == 7:\n        breakpoint()\n    return x * x\n"
+    desk.laptop.script(text + "print('sum', sum(grid.map(square, range(10))))")
+    with Shell(desk.laptop, "shell", *options, "--", "python", "job.py") as shell:
+        shell.see(r"^\(Pdb\)$")
+        shell.press("p x\r", "^7$")
+        shell.press("c\r", "^sum 285$")
+        assert shell.finish() == 0
+
+
+def test_a_name_means_the_live_shell_which_remembers_its_output(desk: Desk) -> None:
+    laptop = desk.laptop
+    with Shell(laptop, "shell", "--name", "twin", "--output", "out") as first:
+        first.ready().run("echo work > notes.txt")
+        with Shell(laptop, "shell", "--name", "twin") as second:
+            assert f"{second.ready().job} and {first.job}" in laptop("shell", "twin").error
+            second.press("exit\r")
+            assert second.finish() == 0
+    with Shell(laptop, "shell", "twin") as again:
+        again.ready().press("exit\r")
+        assert again.finish() == 0
+    assert [*laptop.folder.rglob("notes.txt")] == [laptop.folder / "out/notes.txt"]
+
+
 def test_without_a_terminal_a_new_shell_is_a_filter(desk: Desk) -> None:
     data = bytes(range(256)) * 50_000
     done = piped(desk.laptop, "--", "sh", "-c", "cat; echo oops >&2; exit 9", data=data)
@@ -99,6 +124,10 @@ def test_edited_files_are_sent_into_the_shell(desk: Desk) -> None:
         laptop.script("rate: 3\n", "conf/a.yml")
         assert laptop("shell", job, "--file", "model.py", "--file", "conf").status == 0
         assert "second\nrate: 3\n" in shell.run("python model.py; cat conf/a.yml")
+        assert "kept there" not in laptop("shell", job, "--file", "conf").err
+        shell.run("echo precious > conf/a.yml")
+        assert "kept there as conf/a.yml.~1~" in laptop("shell", job, "--file", "conf").err
+        assert "precious\n" in shell.run("cat conf/a.yml.~1~")
         assert "no file matches" in laptop("shell", job, "--file", "missing.py").error
         # The user goes on editing here, and the shell's older copy must not undo that.
         laptop.script("print('third')", "model.py")

@@ -30,7 +30,7 @@ from grid.ipc.channel import Channel
 from grid.ipc.phrases import format_duration
 from grid.platform import holding, open_filter, processes, shutdown, termination
 from grid.worker.child import import_path
-from grid.worker.child.shell import transfers
+from grid.worker.child.shell import transfers, variables
 from grid.worker.child.shell.session import LOOK_S, Session
 
 FIRST_READER_S: Final = 90.0
@@ -68,14 +68,14 @@ def run_beside(sock: socket.socket) -> NoReturn:
     import_path.enter(setup)
     sys.path[:] = own_path
     channel.send(wire.Ready(os.getpid(), platform.python_version()))
-    Server(setup.job_name, setup.name, dict(os.environb)).run()
+    Server(setup.job_name, setup.name, variables.for_commands(dict(os.environb), setup.spool)).run()
 
 
 def run_as_command(arguments: Sequence[str]) -> NoReturn:
     """Serve as a shell job's command. `grid.api.commands.task` gives the `arguments`."""
-    job_name, machine, grace_s, *command = arguments
+    job_name, machine, scratch_folder, grace_s, *command = arguments
     # Python may have changed its own locale, which the user's programs must not inherit.
-    env = processes.initial_environment()
+    env = variables.for_commands(processes.initial_environment(), scratch_folder)
     Server(job_name, machine, env, [*map(os.fsencode, command)], float(grace_s)).run()
 
 
@@ -92,9 +92,10 @@ class Server:
     ) -> None:
         # A shell would expand other characters in its prompt.
         self._place = re.sub(r"[^\w .+@-]", "_", f"{job_name}@{machine}")
-        _put_python_on_path()
-        # Keystrokes are not saved. Without a sandbox, the file would be the machine owner's own.
-        self._env = env | {b"PATH": os.environb[b"PATH"], b"HISTFILE": b""}
+        self._env = env
+        # Commands are looked up on this process's own PATH.
+        os.environb[b"PATH"] = env[b"PATH"]
+        self._uploads = transfers.Uploads()
         self._command = command
         self._grace_s = grace_s
         self._main: Session | None = None
@@ -200,7 +201,7 @@ class Server:
             channel = Channel(connection, terminal.to_server_decoder)
             request, _ = channel.receive()
             if isinstance(request, terminal.File):
-                transfers.receive_files(channel, request)
+                self._uploads.receive(channel, request)
             else:
                 self._attach(connection, channel, request)
 
@@ -246,14 +247,6 @@ class Server:
         if is_main:
             self._main = session
         return session
-
-
-def _put_python_on_path() -> None:
-    """Make `python` the job's Python. A job without packages has only the machine's PATH."""
-    found = shutil.which("python") or shutil.which("python3")
-    is_jobs = found and os.path.samefile(found, sys.executable)
-    if not (is_jobs or "GRID_CONDA_PYTHON" in os.environ):
-        os.environ["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
 
 
 def _in_thread(function: Callable[..., None], *arguments: Any) -> threading.Thread:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import socket
 import threading
+import time
 from typing import Final
 
 from grid.ipc import terminal
@@ -47,28 +49,47 @@ def _copy(source: socket.socket, target: socket.socket) -> None:
         source.shutdown(socket.SHUT_RD)
 
 
-def receive_files(channel: Channel, file: terminal.File) -> None:
-    """Write `file` and those that follow it, until that raises ChannelClosed.
+class Uploads:
+    """Receives the files of `grid shell --file`."""
 
-    Each replaces the old file in one step. A running program thus never reads half of one, and a
-    broken connection changes nothing.
-    """
-    while True:
-        folder = os.path.dirname(file.path) or b"."
-        partial = b"%s/.grid-upload-%d" % (folder, channel.fileno())
-        pieces = iter(lambda: channel.receive()[1], b"")
-        try:
-            os.makedirs(folder, exist_ok=True)
-            with open(partial, "wb") as target:
-                target.writelines(pieces)
-            os.chmod(partial, file.mode)
-            os.utime(partial, ns=(file.time_ns, file.time_ns))
-            os.replace(partial, file.path)
-            channel.send(terminal.Exit(0))
-        except OSError as error:
-            with contextlib.suppress(OSError):
-                os.unlink(partial)
-            for _ in pieces:
-                pass
-            channel.send(terminal.Exit(1), str(error.strerror).encode())
-        file, _ = channel.receive()
+    def __init__(self) -> None:
+        self._began_ns = time.time_ns()
+        self._written_ns: dict[bytes, int] = {}
+        """The modification time that each received file got."""
+
+    def receive(self, channel: Channel, file: terminal.File) -> None:
+        """Write `file` and those that follow it, until that raises ChannelClosed.
+
+        Each replaces the old file in one step. A running program thus never reads half of one, and
+        a broken connection changes nothing.
+        """
+        while True:
+            folder = os.path.dirname(file.path) or b"."
+            partial = b"%s/.grid-upload-%d" % (folder, channel.fileno())
+            pieces = iter(lambda: channel.receive()[1], b"")
+            try:
+                os.makedirs(folder, exist_ok=True)
+                with open(partial, "wb") as target:
+                    target.writelines(pieces)
+                os.chmod(partial, file.mode)
+                backup = self._keep_if_edited(file.path)
+                os.replace(partial, file.path)
+                self._written_ns[file.path] = os.stat(file.path).st_mtime_ns
+                channel.send(terminal.Exit(0), backup)
+            except OSError as error:
+                with contextlib.suppress(OSError):
+                    os.unlink(partial)
+                for _ in pieces:
+                    pass
+                channel.send(terminal.Exit(1), str(error.strerror).encode())
+            file, _ = channel.receive()
+
+    def _keep_if_edited(self, path: bytes) -> bytes:
+        """Give a file that was written in the shell a second name, and return that, or else b""."""
+        changed_ns = os.stat(path).st_mtime_ns if os.path.isfile(path) else 0
+        if changed_ns < self._began_ns or changed_ns == self._written_ns.get(path):
+            return b""
+        names = (b"%s.~%d~" % (path, number) for number in itertools.count(1))
+        backup = next(itertools.filterfalse(os.path.lexists, names))
+        os.link(path, backup)
+        return backup

@@ -1,0 +1,51 @@
+"""Adjusts a job's environment variables for the commands of its user."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import shutil
+import sys
+import tempfile
+from importlib.machinery import PathFinder
+from typing import Final
+
+LENT_PACKAGES: Final = "grid", "cloudpickle", "msgspec"
+"""A job's own processes get these from the peer (see `grid.worker.child.bootstrap`)."""
+
+
+def for_commands(env: dict[bytes, bytes], scratch_folder: str) -> dict[bytes, bytes]:
+    """Return `env` with the job's Python as `python`, in which a script can import grid.
+
+    Such a script makes its calls in its own process, so that breakpoints work in them too.
+    """
+    changes = {
+        "PATH": _path(),
+        "PYTHONPATH": os.pathsep.join(
+            filter(None, [os.environ.get("PYTHONPATH"), _lend_packages(scratch_folder)])
+        ),
+        "GRID_IN_PROCESS": "1",
+        # Without a sandbox, bash would save keystrokes in the machine owner's own file.
+        "HISTFILE": "",
+    }
+    return env | {os.fsencode(name): os.fsencode(value) for name, value in changes.items()}
+
+
+def _path() -> str:
+    """Return PATH. That of a job without packages is the machine's, and may lack its Python."""
+    folders = os.get_exec_path()
+    found = shutil.which("python")
+    is_jobs = found and os.path.samefile(found, sys.executable)
+    if not (is_jobs or "GRID_CONDA_PYTHON" in os.environ):
+        folders.insert(0, os.path.dirname(sys.executable))
+    return os.pathsep.join(folders)
+
+
+def _lend_packages(scratch_folder: str) -> str:
+    """Return a new folder with links to those of `LENT_PACKAGES` that the job lacks."""
+    folder = tempfile.mkdtemp(prefix="shell-", dir=scratch_folder)
+    for name in LENT_PACKAGES:
+        spec = importlib.util.find_spec(name)
+        if spec and spec.origin and not PathFinder.find_spec(name):
+            os.symlink(os.path.dirname(spec.origin), os.path.join(folder, name))
+    return folder
