@@ -72,7 +72,7 @@ def test_a_name_means_the_live_shell_which_remembers_its_output(desk: Desk) -> N
     with Shell(laptop, "shell", "--name", "twin", "--output", "out") as first:
         first.ready().run("echo work > notes.txt")
         with Shell(laptop, "shell", "--name", "twin") as second:
-            assert f"{second.ready().job} and {first.job}" in laptop("shell", "twin").error
+            assert f"{second.ready().job}, {first.job}" in laptop("shell", "twin").error
             second.press("exit\r")
             assert second.finish() == 0
     with Shell(laptop, "shell", "twin") as again:

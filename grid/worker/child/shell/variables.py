@@ -43,7 +43,9 @@ def _path() -> str:
 
 def _lend_packages(scratch_folder: str) -> str:
     """Return a new folder with links to those of `LENT_PACKAGES` that the job lacks."""
-    folder = tempfile.mkdtemp(prefix="shell-", dir=scratch_folder)
+    # Under any other name, the packages would be taken for modules of the user's own.
+    folder = os.path.join(tempfile.mkdtemp(prefix="shell-", dir=scratch_folder), "site-packages")
+    os.mkdir(folder)
     for name in LENT_PACKAGES:
         spec = importlib.util.find_spec(name)
         if spec and spec.origin and not PathFinder.find_spec(name):
