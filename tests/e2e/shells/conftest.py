@@ -7,6 +7,12 @@ from tests.e2e.grids import Grid
 from tests.e2e.shells.desks import Desk, desk_in
 
 
+@pytest.fixture(autouse=True)
+def _no_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A shell would get all packages of the tests' own environment, if that is activated."""
+    monkeypatch.delenv("VIRTUAL_ENV", raising=False)
+
+
 @pytest.fixture(scope="module", params=["sandbox", "no-sandbox"])
 def _desk(request: pytest.FixtureRequest, tmp_path_factory) -> Iterator[Desk]:
     has_sandbox = request.param == "sandbox"

@@ -27,17 +27,17 @@ def test_a_shell_has_the_project_and_its_files_come_home(desk: Desk) -> None:
         job = shell.job
         assert "model 42" in shell.run("python model.py | tee out.txt")
         assert "shell" in laptop("jobs").out
-        shell.run("echo secret-$((1 + 1))")
+        shell.run("echo swordfish-$((1 + 1))")
         shell.press("exit\r")
         assert shell.finish() == 0, shell.text
         assert shell.is_cooked
     assert (laptop.folder / "out.txt").read_text() == "model 42\n"
     assert laptop.show(job)["state"] == "finished"
     log = laptop("logs", job)
-    assert "secret" not in log.out + log.err
+    assert "swordfish" not in log.out + log.err
     for peer in laptop, desk.station:
         files = (path for path in peer.home.rglob("*") if path.is_file())
-        assert not [path for path in [*files, peer.log] if _holds(path, b"secret-")]
+        assert not [path for path in [*files, peer.log] if _holds(path, b"swordfish-")]
 
 
 def _holds(path, text: bytes) -> bool:

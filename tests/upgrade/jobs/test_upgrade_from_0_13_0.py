@@ -44,7 +44,8 @@ def test_earlier_release_finds_all_blobs_of_a_record(old):
     assert probe("program_blobs", old, progress.encode(record).hex()) == blobs
 
 
-def test_earlier_release_gets_no_shell_or_stream_and_is_named(grid, old):
+def test_earlier_release_gets_no_shell_or_stream_and_is_named(grid, old, monkeypatch):
+    monkeypatch.delenv("VIRTUAL_ENV", raising=False)
     station, laptop = start(grid, old, None, same_owner=True)
     assert laptop("set", "--slots", "0").status == 0
     (laptop.folder / "waits.py").write_text(
