@@ -194,6 +194,29 @@ class Destination:
             self._is_startup_folder.cache_clear()
         return True
 
+    def extend(self, path: str, time_ns: int, bodies: Iterable[bytes]) -> bool:
+        """Make a file grow to the content `bodies`, or return False unless that begins with it.
+
+        A file with a second name is not changed, because that may be the user's backup.
+        """
+        old = os.lstat(path)
+        if not stat.S_ISREG(old.st_mode) or old.st_nlink > 1 or not os.access(path, os.W_OK):
+            return False
+        try:
+            with open(path, "r+b") as file:
+                for body in bodies:
+                    known = file.read(len(body))
+                    if not body.startswith(known):
+                        return False
+                    file.write(body[len(known) :])
+        except BaseException:
+            # Any other size or time would make the file count as the user's own.
+            os.truncate(path, old.st_size)
+            os.utime(path, ns=(old.st_atime_ns, old.st_mtime_ns))
+            raise
+        os.utime(path, ns=(time_ns, time_ns))
+        return True
+
     def _resolve(self, path: str) -> str:
         """Return `os.path.realpath(path)`, using the cached real path of the parent folder."""
         folder, name = os.path.split(path)

@@ -351,7 +351,9 @@ class _Download:
     ) -> None:
         self.written: list[str] = []
         self.refused: list[str] = []
-        """The files that would leave their bounds or replace a folder, and unsafe links."""
+        """The files that would leave their bounds or replace a folder."""
+        self.unsafe_links: list[str] = []
+        """The links that lead out of their bounds, or to a startup file. They hold no data."""
         self.startup: list[str] = []
         """The files that were not written because other programs would load them, like .bashrc."""
         self.lost: list[str] = []
@@ -438,11 +440,13 @@ class _Download:
             # rows, and may be replaced.
             elif not self._early.version(name) and aside.would_lose_rows(path, file):
                 appended_unseen[path] = file
-            elif self._place(destination, path, file):
+            elif self._extend(destination, name, path, file) or self._place(
+                destination, path, file
+            ):
                 self.written.append(name)
                 self.size += file.size
             else:
-                self.refused.append(clean(name))
+                self.unsafe_links.append(clean(name))
             if file_number % FILES_BETWEEN_UPDATES == 0:
                 count = f"{file_number:,} of {plural(len(names), 'file')}"
                 console.live([[(f"{bar(file_number, len(names), 20)} {count} fetched", "")]])
@@ -458,6 +462,11 @@ class _Download:
             console.warn(
                 f"{plural(cut_off, 'file')} of stopped commands may be unfinished, and went into "
                 f"{clean(os.path.join(into, folder))}"
+            )
+        if self.unsafe_links:
+            console.note(
+                f"left out: {listed(self.unsafe_links)}, because a job's symbolic link may lead "
+                "only to the job's own files"
             )
         self._dead_paths.warn()
         downloads.record(os.path.join(into, name) for name in self.written)
@@ -523,6 +532,16 @@ class _Download:
                 self._blob_users[file.blob] += len(group)
         # `complete` downloads the missing blobs. It first checks that `size` bytes fit on the disk.
         return self._staging.complete(self._client, blob_sizes, size)
+
+    def _extend(self, destination: Destination, name: str, path: str, file: File) -> bool:
+        """Append to our own earlier copy of a file that has only grown, and return True if so.
+
+        A program such as TensorBoard keeps the file open, and would never see a replacement.
+        """
+        version = self._early.version(name)
+        if version is None or version[0] >= file.size or stat.S_ISLNK(_mode(file)):
+            return False
+        return destination.extend(path, file.time_ns or 0, self._packs.bodies(file))
 
     def _place(self, destination: Destination, path: str, file: File) -> bool:
         """Write one file. The last file that needs a staged blob takes it over or deletes it."""

@@ -15,6 +15,7 @@ import pytest
 from blake3 import blake3
 
 from cli import dead_paths, download
+from cli.early_files import EarlyFiles
 from cli.errors import Failure
 from grid.ipc.answers.following import File
 from grid.protocol import limits, listing
@@ -177,9 +178,41 @@ def test_one_warning_names_the_files_with_paths_into_the_workspace(
 def test_link_into_another_workers_copy_is_explained(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with pytest.raises(Failure, match="not written: latest"):
-        fetch_contents(tmp_path, {"latest": DEAD}, stat.S_IFLNK)
+    fetch_contents(tmp_path, {"latest": DEAD}, stat.S_IFLNK)
     assert "the paths in latest lead into" in capsys.readouterr().err
+    assert not (tmp_path / "latest").is_symlink()
+
+
+def test_links_that_lead_out_are_left_out_with_one_note(tmp_path: Path, capsys) -> None:
+    links = {"log": b"/root/.cache/wandb/core.log", "up": b"../../x", "best": b"model.pt"}
+    fetch_contents(tmp_path, links, stat.S_IFLNK)
+    assert capsys.readouterr().err.count("left out: log and up") == 1
+    assert [path.name for path in tmp_path.iterdir() if path.is_symlink()] == ["best"]
+
+
+@pytest.mark.parametrize(
+    ("new", "case", "is_extended"),
+    [
+        (b"one two", "", True),
+        (b"ONE two", "", False),
+        (b"one two", "edited", False),
+        (b"one two", "linked", False),
+    ],
+)
+def test_an_early_copy_grows_in_place_only_if_it_is_ours_and_a_prefix(
+    tmp_path, new, case, is_extended
+):
+    (path := tmp_path / "events").write_bytes(b"one")
+    os.utime(path, ns=(10**18, 10**18))
+    EarlyFiles("job", str(tmp_path)).expect([File(name="events", size=3, time_ns=10**18)])
+    if case == "edited":
+        path.touch()
+    if case == "linked":
+        os.link(path, tmp_path / "backup")
+    with path.open("rb") as reader:
+        fetch_contents(tmp_path, {"events": new})
+        assert reader.read() == (new if is_extended else b"one")
+    assert path.read_bytes() == new
 
 
 def test_startup_file_is_refused_only_if_the_job_has_changed_it(tmp_path: Path) -> None:
