@@ -31,7 +31,7 @@ from packaging.utils import canonicalize_name
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import series
 from grid.packing.packages import provided, wheels
-from grid.packing.packages.pinned import OWN_NAME, Package, Packages
+from grid.packing.packages.pinned import OWN_NAME, Package, Packages, names_in
 from grid.packing.packages.resolver import Request, Resolver, cache_key, is_fresh
 from grid.packing.project import PythonEnvironment
 from grid.packing.terms import Sizes, TomlTable, top_level
@@ -44,6 +44,21 @@ FOR_DEVELOPERS: Final = re.compile(
 """Matches the start of the names of extras that only a package's own developers need, and of
 those that combine all other extras.
 """
+PLATFORMS: Final = [
+    {
+        "sys_platform": name,
+        "platform_system": system,
+        "platform_machine": machine,
+        "os_name": "posix",
+    }
+    for name, system, machine in (
+        ("linux", "Linux", "x86_64"),
+        ("linux", "Linux", "aarch64"),
+        ("darwin", "Darwin", "arm64"),
+        ("darwin", "Darwin", "x86_64"),
+    )
+]
+"""The values of markers on the kinds of machine that can run a job."""
 WRITTEN_BY_INSTALLERS: Final = re.compile(
     r".*\.dist-info/(INSTALLER|REQUESTED|direct_url\.json|uv_\w+\.json)|.*\.pyc"
 )
@@ -156,6 +171,15 @@ class Installed:
 
     def requirements(self, name: str, extra: str = "") -> list[Requirement]:
         """Return a package's requirements on installed packages, with normalized names."""
+        marker_values = {"extra": extra, "python_version": self.environment.version}
+        return [
+            each
+            for each in self._all_requirements(name)
+            if each.name in self.distributions
+            and (each.marker is None or each.marker.evaluate(marker_values))
+        ]
+
+    def _all_requirements(self, name: str) -> list[Requirement]:
         if name not in self._requirements:
             self._requirements[name] = []
             for text in self.distributions[name].requires or ():
@@ -163,13 +187,40 @@ class Installed:
                     requirement = Requirement(text)
                     requirement.name = canonicalize_name(requirement.name)
                     self._requirements[name].append(requirement)
-        marker_values = {"extra": extra, "python_version": self.environment.version}
-        return [
-            each
-            for each in self._requirements[name]
-            if each.name in self.distributions
-            and (each.marker is None or each.marker.evaluate(marker_values))
-        ]
+        return self._requirements[name]
+
+    def _is_for_some_platforms(self, requirement: Requirement) -> bool:
+        """Return whether a requirement without an extra applies to some machines, but not all."""
+        if (marker := requirement.marker) is None:
+            return False
+        values = {"extra": "", "python_version": self.environment.version}
+        return {marker.evaluate(values | platform) for platform in PLATFORMS} == {True, False}
+
+    def _for_other_platforms(
+        self, packages: Packages, public: Iterable[str], resolver: Resolver
+    ) -> Packages:
+        """Return what the `public` ones among `packages` require only on other platforms.
+
+        On a Mac, PyTorch is installed without NVIDIA's libraries, which it needs on Linux. Private
+        packages are left out, because the index could have a stranger's package of such a name.
+        """
+        missing = {
+            str(requirement)
+            for name in public
+            for requirement in self._all_requirements(name)
+            if requirement.name not in self.distributions
+            if not requirement.url and self._is_for_some_platforms(requirement)
+        }
+        if not missing:
+            return []
+        with_versions = [each for each in packages if each.version]
+        request = Request(sorted(missing), preferred=self.versions(), installed=with_versions)
+        # The grid may have no machine of the other platform, so a failure must not stop the job.
+        with contextlib.suppress(PackError):
+            return [
+                each for each in resolver.resolve(request) if each.name not in names_in(packages)
+            ]
+        return []
 
     def files(self, name: str) -> Sizes:
         """Return the sizes of a package's files, by their paths relative to its site folder."""
@@ -186,7 +237,8 @@ class Installed:
     def packages(
         self, names: Collection[str], resolver: Resolver, required: bool = True
     ) -> Packages:
-        """Return the packages with these names, exactly as they are installed.
+        """Return the packages with these names, exactly as they are installed, and those that they
+        require only on other platforms.
 
         One that is not on the index and can't be sent either raises PackError if the packages are
         `required`, and is left out otherwise.
@@ -198,10 +250,11 @@ class Installed:
             raise self.not_on_index(
                 f"{name} {self.distributions[name].version}" for name in unsendable_names
             )
-        return [
+        packages = [
             *public.values(),
             *(self._own(name, resolver) for name in private_names if name not in unsendable_names),
         ]
+        return [*packages, *self._for_other_platforms(packages, public, resolver)]
 
     def private(self, names: Collection[str], resolver: Resolver) -> Packages:
         """Return those named packages that pip or uv has installed, but not from the index."""

@@ -6,7 +6,9 @@ import sys
 
 import pytest
 
+from grid.ipc.script_header import Header
 from grid.packing import project as projects
+from grid.packing.packages import choose
 from tests.doubles.packages import project, serve, wheel
 from tests.packing.packages.test_indexes import ACME, index_table, pinned_to, write_project
 from tests.packing.test_pack import told
@@ -271,3 +273,19 @@ def test_git_branch_stays_at_the_installed_commit(desk, tmp_path):
     environment(desk, "-r", desk.write("requirements.txt", f"acme @ git+{folder.as_uri()}"))
     subprocess.run(git, shell=True, cwd=write_project(folder, "second"), check=True)
     assert desk.packages("import acme") == {"acme": "first"}
+
+
+def test_environment_brings_what_its_packages_require_on_other_platforms(desk):
+    elsewhere = "darwin" if sys.platform == "linux" else "linux"
+    requires = f"kernels; sys_platform == '{elsewhere}'", "colours; os_name == 'nt'"
+    wheel(desk.public.folder, "tensors", requires=requires)
+    wheel(desk.public.folder, "kernels", requires=("runtime",))
+    for name in "runtime", "colours":
+        wheel(desk.public.folder, name)
+    environment(desk, "tensors")
+    found = choose.choose(
+        choose.Wanted(desk.write("job.py"), Header(exists=False), whole_environment=True)
+    )
+    conditions = {package.name: package.condition for package in found.packages}
+    only_there = f" ; sys_platform == '{elsewhere}'"
+    assert conditions == {"tensors": "", "kernels": only_there, "runtime": only_there}
