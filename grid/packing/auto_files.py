@@ -150,6 +150,8 @@ class FileCollector:
     """Says whether a file, such as one with credentials, stays here although a mentioned folder or
     pattern includes it.
     """
+    is_encrypted: Callable[[str], bool] = lambda path: False
+    """Says whether Git encrypts a file, which then stays here even if its own path is mentioned."""
     _match_cache: dict[tuple[str, str], Sizes | None] = field(default_factory=dict)
     """The cached results of `_matching`, by (folder, pattern)."""
     _listings: dict[str, list[tuple[str, str, int]] | None] = field(default_factory=dict)
@@ -455,7 +457,8 @@ class FileCollector:
             )
         if os.path.isdir(path):
             return Group(path, label + "/", self._matching(path, "**"), is_input=is_input)
-        files = {path: os.path.getsize(path)} if os.path.isfile(path) else {}
+        is_sent = os.path.isfile(path) and not self.is_encrypted(path)
+        files = {path: os.path.getsize(path)} if is_sent else {}
         return Group(path, label, files, is_input=is_input)
 
     def _matching(self, folder: str, pattern: str) -> Sizes | None:

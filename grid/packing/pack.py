@@ -225,10 +225,10 @@ def prepare(
     collector = FileCollector(
         Path.cwd(), script_path, module.name if module and not launcher else ""
     )
-    # `--as-is` leaves out keys and credentials, even from a folder that the code mentions.
     if "as-is" in options:
-        collector.is_withheld = credentials.is_secret
+        credentials.withhold(collector)
     script_imports = imports.walk(tree, collector, declared_by(header, options), module)
+    credentials.check_code(collector, script_imports.files, specs)
     source_files = (
         list(script_imports.files) if is_installed else [script_path, *script_imports.files]
     )

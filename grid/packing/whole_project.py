@@ -4,9 +4,9 @@ Code that was not written for the grid may open any file of its project, so the 
 
 The project consists of the tracked files of the Git repository, and of the files below the working
 folder that Git doesn't ignore. Every member of the grid can read what is sent, so these stay out:
-environments, peers' homes, links that lead outside, recognisable credentials, and most dotfiles
-(see `dotfiles.py`). For the same reason, neither the home folder nor a folder above it is ever
-taken for a project.
+environments, peers' homes, links that lead outside, recognisable credentials, files that Git
+encrypts, and most dotfiles (see `dotfiles.py`). For the same reason, neither the home folder nor a
+folder above it is ever taken for a project.
 """
 
 from __future__ import annotations
@@ -14,17 +14,15 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import subprocess
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterator
 from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from grid.ipc.errors import PackError
 from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size, plural, warning_note
-from grid.packing import auto_files, dotfiles, tarball, unsent
+from grid.packing import auto_files, dotfiles, repositories, tarball, unsent
 from grid.packing.auto_files import FileCollector
 from grid.packing.credentials import is_secret
 from grid.packing.dotfiles import InGit
@@ -66,8 +64,11 @@ def choose(
     room -= sum(chosen.values())
     excess = []
     secrets = []
+    encrypted = []
     for path in sorted(sizes, key=rank):
-        if sizes[path] > room or len(sent) + len(chosen) >= auto_files.FILES_MAX:
+        if collector.is_encrypted(path):
+            encrypted.append(path)
+        elif sizes[path] > room or len(sent) + len(chosen) >= auto_files.FILES_MAX:
             excess.append(path)
         elif is_secret(path):
             secrets.append(path)
@@ -75,7 +76,7 @@ def choose(
             chosen[path] = sizes[path]
             room -= sizes[path]
 
-    collector.withheld = [*withheld, *secrets]
+    collector.withheld = [*withheld, *secrets, *encrypted]
 
     verb = "would be" if is_dry_run else "is"
     line = (
@@ -83,11 +84,13 @@ def choose(
     )
     if secrets:
         line += f"; left out as keys or credentials: {_names(secrets)}"
+    if encrypted:
+        line += f"; left out as secrets, because Git encrypts them: {_names(encrypted)}"
     if excess:
         line += f"; {_amount(excess)} not uploaded because of the size limits: {_names(excess)}"
     if len(paths) == auto_files.LOOKED_AT_MAX:
         line += f"; the search ended after {len(paths):,} names"
-    if excess:
+    if excess or encrypted:
         line += ". To send more, add --file PATH"
     return chosen, [*filter(None, (line, dotfiles_line))]
 
@@ -97,7 +100,7 @@ class _Project:
 
     def __init__(self, start: Path) -> None:
         self._start = start
-        repository = _repository(start)
+        repository = repositories.root_of(start)
         self._root = repository if repository and not _holds_home(repository) else start
         self._allows = functools.cache(self._may_send)
         self._listed: dict[Path, InGit] = {}
@@ -136,9 +139,9 @@ class _Project:
         }
         paths_by_repository = defaultdict(list)
         for path in found:
-            paths_by_repository[_repository(path.parent)].append(path)
+            paths_by_repository[repositories.root_of(path.parent)].append(path)
         for repository, paths in paths_by_repository.items():
-            found |= dict.fromkeys(_filtered(repository, paths), InGit.FILTERED)
+            found |= dict.fromkeys(repositories.filters(repository, paths), InGit.FILTERED)
         return found
 
     def _is_dotfile(self, path: Path) -> bool:
@@ -151,7 +154,7 @@ class _Project:
 
     def _entries(self, folder: Path) -> dict[Path, InGit]:
         """List a folder. Git lists recursively, but stops at links and at other repositories."""
-        if _repository(folder) is None:
+        if repositories.root_of(folder) is None:
             with contextlib.suppress(OSError):
                 return dict.fromkeys(sorted(folder.iterdir()), InGit.UNTRACKED)
             return {}
@@ -159,7 +162,7 @@ class _Project:
         if folder.is_relative_to(self._start):
             words += ["--others", "--exclude-standard"]
         entries = {}
-        for line in _git(folder, words):
+        for line in repositories.git(folder, words):
             tag, _, name = line.partition(" ")
             # In a submodule that is not checked out, Git lists the folder itself.
             if name != "./":
@@ -179,34 +182,6 @@ class _Project:
         if is_hidden(name, is_file) or name in CACHES or unsent.GRID_OUTPUT.fullmatch(name):
             return False
         return self._allows(path.parent) and (not path.is_symlink() or self._allows(path.resolve()))
-
-
-def _git(folder: Path, words: list[str], given: bytes = b"") -> list[str]:
-    """Run Git in a folder with the input `given`, and return its records. Raises PackError."""
-    command = ["git", "-c", "core.fsmonitor=", words[0], "-z", *words[1:]]
-    try:
-        done = subprocess.run(command, cwd=folder, input=given, capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
-        raise PackError(
-            f"--as-is needs Git to list the files in {folder}, but Git is missing or failed",
-            "to see why, type in that folder: git ls-files",
-        ) from None
-    return os.fsdecode(done.stdout).split("\0")[:-1]
-
-
-def _filtered(repository: Path | None, paths: list[Path]) -> list[Path]:
-    """Return those of a repository's files that have a Git filter."""
-    if repository is None:
-        return []
-    names = b"".join(os.fsencode(path.relative_to(repository)) + b"\0" for path in paths)
-    # Git answers with three records for each file: its name, the attribute and the value.
-    values = _git(repository, ["check-attr", "--stdin", "filter"], names)[2::3]
-    pairs = zip(paths, values, strict=True)
-    return [path for path, value in pairs if value not in ("unspecified", "unset")]
-
-
-def _repository(folder: Path) -> Path | None:
-    return next((each for each in (folder, *folder.parents) if os.path.exists(each / ".git")), None)
 
 
 def _holds_home(folder: Path) -> bool:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from grid.ipc.errors import PackError
 from grid.ipc.patterns import RECOVERY_KEY
 from grid.packing import auto_files, tarball
 from grid.worker.child.import_path import AT_HOME
@@ -102,3 +103,22 @@ def test_a_dry_run_lists_the_files_and_resolves_no_package(desk: Path) -> None:
     fill(desk, "data/a")
     notes = packed(desk, "import absent_package", as_is=True, dry_run=True).notes
     assert notes[1:] == ["  data/a", "  job.py"]
+
+
+@pytest.mark.parametrize("name", ["git-crypt", "git-crypt-prod", "crypt", "sops", "git-agecrypt"])
+def test_files_that_git_encrypts_go_only_with_file(desk: Path, name: str) -> None:
+    track(desk, "conf/a.yml", "conf/b.yml", "model.bin", "plain")
+    fill(desk, "conf/new.yml")
+    write(desk, ".gitattributes", f"conf/** filter={name}\n*.bin filter=lfs\nkeys.py filter={name}")
+    (desk / "alias.yml").symlink_to("conf/a.yml")
+    for text in "", "open('conf/a.yml')", "import glob; glob.glob('conf/*')":
+        assert sent(desk, text) - {".gitattributes"} == {"model.bin", "plain"}
+    notes = " ".join(packed(desk, "", as_is=True).notes)
+    assert "because Git encrypts them" in notes
+    assert all(each in notes for each in ("conf/a.yml", "conf/b.yml"))
+    assert "conf/b.yml" in members(packed(desk, "", as_is=True, files=["conf/b.yml"]))
+
+    write(desk, "keys.py", "KEY = 1")
+    with pytest.raises(PackError, match=r"imports keys\.py, which Git encrypts"):
+        sent(desk, "import keys")
+    assert "keys.py" in members(packed(desk, "import keys", as_is=True, files=["keys.py"]))

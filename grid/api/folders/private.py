@@ -55,7 +55,7 @@ from typing import Final, NamedTuple
 from grid.api.folders import changes
 from grid.api.folders.watcher import Watch
 from grid.api.patches import exists
-from grid.ipc import wire
+from grid.ipc import patterns, wire
 from grid.platform.files import SHARED_MEMORY
 
 SENT_BYTES_MAX: Final = 512 << 20
@@ -194,13 +194,17 @@ class Private:
         return any(any(self.files(path)) for path in paths)
 
     def _is_returned(self, path: str) -> bool:
-        """Return False for a mount, a known cache, a history, or a hidden folder that the job's own
-        code has never named (see `claim`).
+        """Return False for a mount, a known cache, a history, known credentials, or a hidden folder
+        that the job's own code has never named (see `claim`).
         """
         name = os.path.basename(path)
         if path in self.sandbox.mounted or re.fullmatch(CACHES, name):
             return False
         if name.startswith(".") and re.fullmatch(HISTORIES, name):
+            return False
+        # Libraries store a login in a hidden place of the home, and members can read all output.
+        portable = self.name(path)
+        if portable.startswith(("home/.", "home/_")) and patterns.SECRET_PATH.search(portable):
             return False
         return not name.startswith(".") or not os.path.isdir(path) or exists(self._marker(name))
 

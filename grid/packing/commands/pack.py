@@ -432,8 +432,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     collector = FileCollector(cwd, script)
     script_imports = imports.Imports()
     if "as-is" in options:
-        # Secrets stay here, even if a mentioned folder or pattern includes them.
-        collector.is_withheld = credentials.is_secret
+        credentials.withhold(collector)
     text = ""
     header = script_header.Header(exists=False)
     if program.is_python:
@@ -451,6 +450,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
                 "have the script call grid.map, and submit it by itself",
             )
     job_options, specs = with_header(header, options, script.parent)
+    credentials.check_code(collector, script_imports.files, specs)
     if "resumable" in options and job_options.get("verify", "none") != "none":
         raise PackError(
             "--verify can't check a program with --resumable, whose result depends on where it "

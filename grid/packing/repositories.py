@@ -1,0 +1,71 @@
+"""Asks Git about the files of the user's project, for `--as-is`."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from grid.ipc.errors import PackError
+
+ENCRYPTING: Final = re.compile(
+    r"crypt|cipher|secret|sops|gpg|pgp|ssl|vault|strongbox|\bage\b", re.I
+)
+"""Matches the names that tools such as git-crypt, transcrypt and SOPS give their filters."""
+
+
+def root_of(folder: Path) -> Path | None:
+    """Return the top folder of the repository that contains `folder`, if there is one."""
+    return next((each for each in (folder, *folder.parents) if os.path.exists(each / ".git")), None)
+
+
+def git(folder: Path, words: list[str], given: bytes = b"") -> list[str]:
+    """Run Git in a folder with the input `given`, and return its records. Raises PackError."""
+    command = ["git", "-c", "core.fsmonitor=", words[0], "-z", *words[1:]]
+    try:
+        done = subprocess.run(command, cwd=folder, input=given, capture_output=True, check=True)
+    except (OSError, subprocess.CalledProcessError):
+        raise PackError(
+            f"--as-is needs Git to list the files in {folder}, but Git is missing or failed",
+            "to see why, type in that folder: git ls-files",
+        ) from None
+    return os.fsdecode(done.stdout).split("\0")[:-1]
+
+
+def filters(repository: Path | None, paths: list[Path]) -> dict[Path, str]:
+    """Return the name of the filter for those of a repository's files that have one."""
+    if repository is None or not paths:
+        return {}
+    names = b"".join(os.fsencode(path.relative_to(repository)) + b"\0" for path in paths)
+    # Git answers with three records for each file: its name, the attribute and the value.
+    values = git(repository, ["check-attr", "--stdin", "filter"], names)[2::3]
+    pairs = zip(paths, values, strict=True)
+    return {path: value for path, value in pairs if value not in ("unspecified", "unset")}
+
+
+class Encryption:
+    """Knows which files Git encrypts. Such a file is readable in the working folder."""
+
+    def __init__(self) -> None:
+        self._root_of = functools.cache(root_of)
+        self._encrypted_in = functools.cache(self._list)
+
+    def covers(self, path: str | Path) -> bool:
+        """Return whether Git encrypts the file at `path`, or the one that it leads to."""
+        real = Path(os.path.realpath(path))
+        repository = self._root_of(real.parent)
+        return repository is not None and real in self._encrypted_in(repository)
+
+    def _list(self, repository: Path) -> set[Path]:
+        words = [
+            "ls-files",
+            "--cached",
+            "--others",
+            "--exclude-standard",
+            ":(exclude,attr:!filter)",
+        ]
+        found = filters(repository, [repository / name for name in git(repository, words)])
+        return {path for path, name in found.items() if ENCRYPTING.search(name)}
