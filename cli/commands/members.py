@@ -6,6 +6,7 @@ requests to this machine's peer.
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import sys
 import time
@@ -16,9 +17,10 @@ from cli.display.console import console, is_terminal
 from cli.display.ready import offer_invite
 from cli.display.text import clean, listed, short, table
 from cli.errors import DETACHED, Exit, UsageError
-from cli.options import JSON, call_peer, connect, show_notes, unless_json
+from cli.options import JSON, call_peer, connect, job_rows, listed_jobs, show_notes, unless_json
 from cli.parameters import Repeated, argument, option
 from cli.records import CodeStep, InviteTerms, Left
+from grid.ipc.answers.jobs import Description
 from grid.ipc.answers.members import (
     Joined,
     Member,
@@ -39,6 +41,10 @@ EXPIRES = "24h"
 """The default of `--expires`."""
 NAMED_MAX = 100
 """The most machines that one message lists. The output of `--json` lists all of them."""
+
+
+RESULTS_S_MAX = 30.0
+"""After a revocation, results are checked for this long, beginning with the newest."""
 
 
 class RoleName(enum.StrEnum):
@@ -260,6 +266,30 @@ def revoke(
             "These machines joined through a revoked machine and remain members: "
             f"{_machines(answer.kept)}. "
             "Revoke any that you don't know."
+        )
+    _list_lost_results()
+
+
+def _list_lost_results() -> None:
+    """Name the ended jobs with files that no remaining machine is known to have."""
+    lost = []
+    until_s = time.monotonic() + RESULTS_S_MAX
+    with connect() as client:
+        for job in job_rows(listed_jobs(client)):
+            if not job.files or job.ended_s is None or job.removed_s:
+                continue
+            if time.monotonic() > until_s:
+                console.note("The results of older jobs were not checked. See: grid status JOB")
+                break
+            console.busy("Checking that the results of ended jobs have other copies")
+            with contextlib.suppress(ControlError):
+                if not client.ask(Description, "show", job=job.id, reach=True).unreachable_files:
+                    continue
+            lost.append(f"{clean(job.name)} ({short(job.id)})")
+    if lost:
+        console.warn(
+            f"no other copy is known of some files of {', '.join(lost)}. A machine that is "
+            "switched off may still have them. To get the rest, type: grid result JOB -o DIR"
         )
 
 

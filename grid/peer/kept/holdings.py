@@ -63,6 +63,8 @@ class Census:
     """Maps each machine that has answered to True if it is borrowed, which means that it has joined
     with `--until` and will leave by then. Machines that are already leaving are left out.
     """
+    owners: dict[PeerId, bytes | None] = field(default_factory=dict)
+    """The owner of each machine in `is_borrowed`."""
 
 
 @dataclass
@@ -156,6 +158,7 @@ class Holdings:
             tenure = placement.tenure(hello.info) if hello else self.profile.tenure
             if is_staying:
                 census.is_borrowed[peer] = tenure == placement.Tenure.BORROWED
+                census.owners[peer] = self.mesh.owner_of(peer)
 
         await for_each(ask, [self.mesh.id, *filter(self.understands, self.mesh.connected())])
         return census

@@ -14,6 +14,8 @@ so A asks C to *adopt* the parts: to download them and keep them with the job.
 
 - A part should have two copies, of which one is on a machine that is not borrowed (joined with
   `--until`).
+- A colleague's machine sees to it that a machine of another owner has a copy. The colleague may
+  leave, and then all their machines go at once.
 - New copies go only to machines that may run the job. Borrowed machines come last, and before them
   the job's submitter, which is often a laptop.
 - Surplus copies stay, for example when a lost machine returns. They go with the job.
@@ -23,7 +25,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -68,12 +70,18 @@ class Goal(NamedTuple):
     copies: int
     counts_borrowed: bool
     """False if only the copies on machines that are not borrowed count."""
+    uncounted_owner: bytes = b""
+    """The owner whose machines' copies don't count, if any."""
 
     def machines(self, census: Census) -> list[PeerId]:
         """Return the machines whose copies count."""
         # `is_borrowed` has an entry for each machine that has answered and is not leaving.
-        machines = census.is_borrowed.items()
-        return [peer for peer, is_borrowed in machines if self.counts_borrowed or not is_borrowed]
+        return [
+            peer
+            for peer, is_borrowed in census.is_borrowed.items()
+            if self.counts_borrowed or not is_borrowed
+            if census.owners[peer] != self.uncounted_owner
+        ]
 
     def unmet(self, census: Census) -> list[Part]:
         """Return the parts that have too few copies."""
@@ -153,9 +161,19 @@ class Repair:
             due = [*{**self._due, **self._under_replicated}]
             self._due = {}
             if not self.holdings.is_leaving:
-                self._under_replicated = dict.fromkeys(
-                    job for job, _ in await self._meet(SAFE, due)
-                )
+                self._under_replicated = dict.fromkeys(job for job, _ in await self._make_safe(due))
+
+    async def _make_safe(self, jobs: Sequence[JobId]) -> list[Part]:
+        """Meet the normal goals for `jobs`, and return the parts that still lack copies."""
+        owner = self.access.membership.owner
+        archived = filter(None, map(self.jobs.archived_job, jobs))
+        own_jobs = {each.job for each in archived if each.spec.owner == owner}
+        elsewhere = Goal(1, counts_borrowed=True, uncounted_owner=owner)
+        # This goal comes first, because its copy may be the second one too.
+        return [
+            *await self._meet(SAFE, [job for job in jobs if job in own_jobs]),
+            *await self._meet((elsewhere, *SAFE), [job for job in jobs if job not in own_jobs]),
+        ]
 
     async def _has_lost_holder(self) -> bool:
         """Drop the unreachable machines from `_holders`, and return True if there were any.
@@ -275,9 +293,7 @@ class Repair:
             # Try the preferred machines first, then also the submitter, and then borrowed ones.
             for worst_rank in sorted({*ranks.values()}):
                 targets = {peer for peer in ranks if ranks[peer] <= worst_rank}
-                await self._copy_job(
-                    archived_job, goal, Census(states, census.is_borrowed), targets
-                )
+                await self._copy_job(archived_job, goal, replace(census, states=states), targets)
 
     async def _copy_job(
         self, archived_job: ArchivedJob, goal: Goal, census: Census, targets: Collection[PeerId]

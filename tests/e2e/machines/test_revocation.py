@@ -4,10 +4,12 @@ leak.
 
 from __future__ import annotations
 
+import random
 import subprocess
 from pathlib import Path
 
 import pytest
+from blake3 import blake3
 
 from dht.core.invite import Invite
 from tests import PATIENCE_S
@@ -152,3 +154,28 @@ def test_member_that_pastes_another_invite_is_told_how_to_take_its_role(grid: Gr
         )
     second.stop()
     assert second.start("--new-identity", new).job("print(1)").out == "1\n"
+
+
+@pytest.mark.clocks("failures")
+@pytest.mark.parametrize("has_copy", [True, False])
+def test_a_result_outlives_a_revoked_colleague_or_is_listed(grid: Grid, has_copy: bool) -> None:
+    desk = grid.home("desk").start("--no-work")
+    first = grid.home("ws1").start(desk.invite)
+    grid.home("ws2").start(first("invite", "--json", "--same-owner").json["invite"])
+    script = "import random\nopen('model.pt', 'wb').write(random.Random(1).randbytes(70_000_000))"
+    name = blake3(random.Random(1).randbytes(70_000_000)).hexdigest()
+    job = desk("submit", "-d", desk.script(script)).out.strip()
+    assert desk("wait", job).status == 0
+
+    def copies() -> list:
+        paths = (desk.home / "blobs").rglob(f"*{name[4:]}")
+        return [path for path in paths if path.parent.name != "partial"]
+
+    until(lambda: copies() and desk.id in desk.show(job)["kept_on"], "the owner has a copy")
+    if not has_copy:
+        for path in copies():
+            path.unlink()
+    done = desk("revoke", "ws1", "--with-invited")
+    assert (done.status, f"some files of job.py ({job[:8]})" in done.err) == (0, not has_copy)
+    done = desk("result", job, "-o", "got")
+    assert (desk.folder / "got/model.pt").exists() == has_copy, done.err
