@@ -245,7 +245,7 @@ def fsck(
     ),
     json: bool = JSON,
 ) -> None:
-    """Show each machine's disk usage, and check that all files have enough copies.
+    """Show how much of grid:// each machine stores, and check that all files have enough copies.
 
     The command fails if a file can't be read.
     """
@@ -267,6 +267,7 @@ def fsck(
         ]
         console.lines(table(("machine", "used", "quota", "damaged", "read cache"), rows))
         console.data(f"{plural(report.files, 'file')}, {format_size(report.bytes)}")
+        console.note("This counts only grid://, and not jobs' results, packages or caches.")
         if under_replicated := report.under_replicated:
             console.data(
                 f"{plural(under_replicated, 'file')} with fewer than {report.wanted} copies: "

@@ -315,6 +315,7 @@ def start(
     """Run queued jobs now, although they wait for other machines.
 
     A job that no working machine fits starts without the GPUs, memory and tags that it asked for.
+    One that waits beside a nearly full GPU of your own machine gets that GPU.
     After this machine was off or asleep, the jobs that it had queued wait for another machine that
     keeps them, because they may have run or been cancelled meanwhile. With --json, each job gets
     one line.
@@ -323,6 +324,7 @@ def start(
     with client:
         for text in job:
             job_id = resolve_job(home, client, text, own=True)
+            reasons = () if json else client.ask(Explanation, "explain", job=job_id).reasons
             answer = client.ask(Started, "start", job=job_id)
             if json:
                 console.record(answer)
@@ -335,6 +337,11 @@ def start(
                 console.say(
                     f"{text} is in this machine's queue again. Without its other machines, its "
                     f"output is held back for a while. See: grid status {short(job_id)}"
+                )
+            elif any(reason.code == "gpu-full" for reason in reasons):
+                console.say(
+                    f"{text} may now take a GPU that is over half full. "
+                    f"See: grid status {short(job_id)}"
                 )
             else:
                 console.say(

@@ -641,6 +641,13 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
         from grid.data.sql.sources import urls
 
         submission.env.update(urls.for_submission())
+    if "cache" in options:
+        if submission.options.get("verify", "none") != "none":
+            raise UsageError(
+                "--verify can't check a job with --cache, whose machines have different files",
+                "leave out one of the two",
+            )
+        submission.needs.append(features.CACHE)
     if "stdin-path" in options:
         submission.needs.append(features.LATE_INPUTS)
     # These carry the user's language, time zone and umask. The peer puts them into the job's spec

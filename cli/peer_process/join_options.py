@@ -225,6 +225,7 @@ def as_arguments(options: JoinOptions) -> list[str]:
         "--gpus": options.gpus,
         "--name": options.name,
         "--scratch": options.scratch_bytes,
+        "--cache-size": options.cache_bytes,
         "--processes": options.processes,
         "--cores": options.cores,
         "--memory": "all" if options.memory_bytes == 0 else options.memory_bytes,

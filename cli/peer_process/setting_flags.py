@@ -93,6 +93,9 @@ class SettingFlags(Flags, frozen=True):
         metavar="SIZE",
         help="Disk space for each job's working files (default: 90% of the free space).",
     )
+    cache_size: str | None = _jobs(
+        metavar="SIZE", help="Disk space for the caches of jobs with --cache (default: 50G)."
+    )
     storage: str | None = _jobs(
         metavar="SIZE",
         help="Disk space for grid://, e.g. 500G or 0 (default: 40% of the free space).",
@@ -157,6 +160,7 @@ class SettingFlags(Flags, frozen=True):
             slots=self.slots or None,
             cores=self.cores,
             processes=self.processes,
+            cache_bytes=parse_size(self.cache_size) if self.cache_size else None,
             scratch_bytes=parse_size(self.scratch) if self.scratch else None,
             storage_bytes=checked_size_or_zero(self.storage),
             memory_bytes=checked_memory(self.memory, refuses=is_change) if self.memory else None,

@@ -84,6 +84,7 @@ class SubmitFlags(Flags, frozen=True):
     network: bool = _need(
         help="Give the job network access. It then runs only on machines that allow this."
     )
+    cache: bool = _need(help="Keep ~/.cache between your jobs on each machine, as for downloads.")
     cpus: int | None = _need(
         metavar="N",
         min=0,
@@ -322,6 +323,7 @@ class SubmitFlags(Flags, frozen=True):
             "in-place": self.in_place or None,
             "as-is": self.as_is or None,
             "resumable": self.resumable or None,
+            "cache": self.cache or None,
             "dry-run": self.dry_run or None,
         }
         return {key: value for key, value in options.items() if value is not None}

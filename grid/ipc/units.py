@@ -26,6 +26,8 @@ STOP_S = 30.0
 """A program that is stopped in order gets SIGKILL this long after SIGTERM, as in Slurm."""
 STOP_S_MAX = 600.0
 """The most that `--grace` may make of `STOP_S`. Commands such as `grid leave` wait for so long."""
+CACHES_BYTES = 50 << 30
+"""The default of `--cache-size`, which holds a few large models."""
 IDLE_S_MAX = 365 * 86_400.0
 """The longest `--idle-timeout` of a shell. A longer one is shortened to this."""
 

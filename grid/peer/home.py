@@ -225,6 +225,9 @@ class JoinOptions(msgspec.Struct, frozen=True):
     throwaway: bool = False
     """True for a temporary peer, which ends with the command that started it and keeps nothing."""
 
+    cache_bytes: int | None = None
+    """The limit on the caches of jobs with `--cache`."""
+
     def __repr__(self) -> str:
         """Leave out the invite, which is a secret."""
         return f"JoinOptions({msgspec.structs.asdict(self) | {'invite': ...}})"
@@ -254,6 +257,7 @@ SAVED = (
     "hours",
     "grace_s",
     "metrics",
+    "cache_bytes",
 )
 """The options that a home remembers, so that a plain `grid join` starts the same peer again."""
 
@@ -304,6 +308,7 @@ class Home:
         self.workspaces = path / "workspaces"
         # This folder holds the environments in which jobs' packages are installed.
         self.envs = path / "envs"
+        self.caches = path / "caches"
         # Commands and the peer pass files to each other through this folder.
         self.staging = path / "staging"
         self.log = path / "peer.log"

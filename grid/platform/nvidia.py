@@ -89,6 +89,7 @@ class _Reading(threading.Thread):
 _lock = threading.Lock()
 _reading: _Reading | None = None
 _latest: tuple[Card, ...] | None = None
+_newest_cuda: tuple[int, int] | None = None
 
 
 def read() -> tuple[Card, ...] | None:
@@ -111,6 +112,11 @@ def cards() -> tuple[Card, ...] | None:
     return _latest
 
 
+def newest_cuda() -> tuple[int, int] | None:
+    """Return the newest version of CUDA that the driver supports, if a `read` has told it."""
+    return _newest_cuda
+
+
 def shares_process_ids() -> bool:
     """Return True if the driver's process ids are sure to be those of this process's system.
 
@@ -126,6 +132,9 @@ def _query_all(nvml: Any) -> tuple[Card, ...]:
     # NVML stays initialized, because the driver may otherwise have to wake the GPUs each time.
     if _latest is None:
         nvml.nvmlInit()
+    global _newest_cuda
+    if version := _optional(nvml, nvml.nvmlSystemGetCudaDriverVersion):
+        _newest_cuda = version // 1000, version % 1000 // 10
     found = []
     # The count includes the GPUs that are lost, and those that this process may not use.
     for index in range(nvml.nvmlDeviceGetCount()):

@@ -98,6 +98,9 @@ lists running commands in `Claims`, charges their lost runs to no retry, and ask
 `wire.MayRetry`. No job needs this feature.
 """
 
+INSIST: Final = "insist"
+"""The peer understands the message `Insist`. No job needs this feature."""
+
 PYTHON_315: Final = "python-3.15"
 """The peer can run scripts and tasks on Python 3.15."""
 
@@ -169,6 +172,9 @@ RESUMABLE: Final = "resumable"
 GRACE: Final = "grace"
 """The job's programs get more than 30 s between SIGTERM and SIGKILL. See `grid.worker.stopping`."""
 
+CACHE: Final = "cache"
+"""The job keeps `~/.cache` for its owner's later jobs. See `grid.worker.owner_caches`."""
+
 SHELLS: Final = "shells"
 """The job is a shell. As a peer's feature, this also means that it serves streams, and understands
 `Locate`, `Enter` and `Entered`. See `grid.peer.shells`.
@@ -196,6 +202,8 @@ SUPPORTED: Final = (
     GPU_MEMORY,
     GRACE,
     SHELLS,
+    INSIST,
+    CACHE,
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),
     *("libraries", "reuse", "setup", "slurm-signal", "sql-guards", "warnings", "wheels"),

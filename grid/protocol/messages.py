@@ -182,6 +182,12 @@ class Reserve(Message, tag=169, frozen=True):
     """The specs of those jobs that the receiver may not know."""
 
 
+class Insist(Message, tag=177, frozen=True):
+    """After `grid start`, lets the sender's reservation for a job take a nearly full GPU."""
+
+    job: bytes
+
+
 class Offer(Message, tag=170, frozen=True):
     """The sender's resources, their free part, and its reservations, whoever has asked for them."""
 
@@ -1271,6 +1277,7 @@ AnyMessage: TypeAlias = (
     | Located
     | Enter
     | Entered
+    | Insist
 )
 
 _decoder: msgpack.Decoder[AnyMessage] = msgpack.Decoder(AnyMessage)

@@ -49,6 +49,12 @@ class Device(codec.Struct, frozen=True):
     withheld_because: Text = ""
     """The reason why some or all jobs don't get it, as words that follow its name, or ""."""
 
+    @property
+    def is_full(self) -> bool:
+        """True if programs outside the grid compute on it, and hold over half of its memory."""
+        owner_bytes = self.use.owner_bytes if self.use else 0
+        return bool(self.withheld_because) and 0 < self.memory_bytes < 2 * owner_bytes
+
 
 class Holder(codec.Struct, frozen=True):
     """A job that has running or queued tasks on the machine."""

@@ -50,6 +50,7 @@ class Machines:
     """The current Unix time."""
     owner_label: Callable[[str, str], str]
     """A function that spells an owner, given its id and the `owner_name` of one of its jobs."""
+    owner_of: Callable[[PeerId], bytes | None] = lambda peer: None
 
     def suitable(self, needs: Resources) -> list[PeerId]:
         """Return the machines that can run a task with these needs, now or once they are free."""
@@ -171,6 +172,19 @@ class Machines:
                 if max(0, free_bytes) < need_bytes <= device.memory_bytes:
                     texts.append(f"{where} has only {max(0, free_bytes) >> 20:,} MiB free")
         return [Reason("gpu-in-use", text) for text in texts[:LINES_MAX]]
+
+    def why_full(self, needs: Resources) -> list[Reason]:
+        """Return a reason for each of the owner's own GPUs that is too full for the queued job."""
+        is_unsure = needs.gpus and not gpu_memory.need_in(needs.tags)
+        texts = [
+            f"GPU {device.id} on {self.name(peer)} is over half full. To take it anyway, type: "
+            f"grid start {short_id(self.job)}"
+            for peer in (self.suitable(needs) if is_unsure else ())
+            if (occupancy := self.occupancies[peer]) and self.owner_of(peer) == self.spec.owner
+            for device in occupancy.gpus
+            if device.is_full
+        ]
+        return [Reason("gpu-full", text) for text in texts[:LINES_MAX]]
 
     def _holders(self, peers: Iterable[PeerId]) -> list[tuple[PeerId, Holder]]:
         """Return a pair for each job on each of these peers: the peer, and the job's use of it."""

@@ -38,7 +38,12 @@ def checks(devices: tuple[str, ...], sandbox: Sandbox | None) -> list[Check]:
         return [Check("gpu", ok=False, text="NVIDIA's driver finds no GPU", hint="nvidia-smi")]
     nvidia.create_devices()
     with ThreadPoolExecutor(len(devices)) as threads:
-        return list(threads.map(partial(_check, sandbox), devices))
+        found = list(threads.map(partial(_check, sandbox), devices))
+    if nvidia.read() and (cuda := nvidia.newest_cuda()):
+        found.append(
+            Check("cuda", ok=True, text=f"the driver supports CUDA up to {cuda[0]}.{cuda[1]}")
+        )
+    return found
 
 
 def _check(sandbox: Sandbox | None, device: str) -> Check:

@@ -51,6 +51,7 @@ from grid.worker.slots import Slots
 if TYPE_CHECKING:
     from grid.storage.blobs.fetch import Fetcher
     from grid.storage.blobs.store import BlobStore
+    from grid.worker.owner_caches import OwnerCaches
     from grid.worker.processes.environment import Environment
     from grid.worker.processes.members import Members
     from grid.worker.processes.pool import JobProcesses
@@ -113,6 +114,7 @@ class Services:
     installing: dict[JobId, str] = field(default_factory=dict)
     """The names of the jobs whose packages are being installed here."""
     sandbox: Sandbox | None = None
+    caches: OwnerCaches | None = None
     shares: tuple[Share, ...] = ()
     """The shares. A job with `--in-place` needs one even if there is no sandbox."""
     limits: Limits = field(default=Limits(""))

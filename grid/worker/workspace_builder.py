@@ -31,7 +31,7 @@ import logging
 import math
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -57,7 +57,7 @@ from grid.storage.blobs.blob import StoreFull
 from grid.storage.filling import Filler
 from grid.storage.hard_links import HardLinks
 from grid.storage.job_blobs import JobData, Quota
-from grid.worker import gpu_devices, idle_shell, model_cache, thread_limits
+from grid.worker import gpu_devices, idle_shell, model_cache, owner_caches, thread_limits
 from grid.worker.in_place.lease import FolderLease
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.processes.sandbox_spec import SandboxSpec
@@ -134,6 +134,7 @@ async def open_workspace(
     # The job's blobs stay pinned (safe from deletion) until its last workspace here has closed.
     services.pin_users.append(data.owner)
     try:
+        builder.use_cache()
         environment = (
             caller.environment
             if caller
@@ -215,6 +216,7 @@ class _Builder:
         self._processes: JobProcesses | None = None
         self._runner: TaskRunner | None = None
         self._links: HardLinks | None = None
+        self._cache_use = ExitStack()
         self.lease: FolderLease | None = None
         folder = self.folder = (
             services.new_folder() if sandbox_spec is None else sandbox_spec.folder
@@ -232,6 +234,12 @@ class _Builder:
         data.lane = services.lane(job)
         # `--reuse` needs this to judge whether a result may depend on something outside the job.
         data.exposure |= _exposure(spec, sandbox_spec)
+
+    def use_cache(self) -> None:
+        """Protect the owner's cache from eviction, if the job has it."""
+        caches = self._services.caches
+        if caches and self._sandbox_spec and (cache := self._sandbox_spec.cache):
+            self._cache_use.enter_context(caches.using(cache))
 
     async def place_files(self, leads: bool, inherited: Inherited | None) -> None:
         """Unpack the job's code, and place its input files where the script expects them."""
@@ -292,6 +300,8 @@ class _Builder:
         variables = environment.variables() | {"GRID_PROGRESS": "0"}
         if self._sandbox_spec is not None:
             variables = self._sandbox_spec.sandbox.variables(variables, environment.python)
+            if self._sandbox_spec.cache is not None:
+                variables |= owner_caches.variables(self._sandbox_spec.cache)
         if spec.options.network:
             names_set_by_job = [*dict(spec.env), *decrypted]
             variables |= network_settings.variables(self._services.trusts(spec), names_set_by_job)
@@ -497,6 +507,7 @@ class _Builder:
             if self._data.owner not in self._services.pin_users:
                 self._data.close()
             self.spool.close()
+            self._cache_use.close()
             await trio.to_thread.run_sync(trees.remove, self.folder)
         slots.fill()
 
@@ -540,7 +551,7 @@ def _exposure(spec: JobSpec, sandbox_spec: SandboxSpec | None) -> int:
     """Return the flags for what a job's tasks can reach on this machine, outside the job."""
     if sandbox_spec is None:
         return book.UNSANDBOXED
-    shared = book.SHARED if sandbox_spec.sandbox.shares else 0
+    shared = book.SHARED if sandbox_spec.sandbox.shares or sandbox_spec.cache else 0
     network = book.NETWORK if spec.options.network else 0
     return shared | network
 
@@ -600,6 +611,10 @@ async def _choose_sandbox(
     sandbox_spec = await services.sandbox_spec(
         spec.options.network, services.trusts(spec), () if caller is None else (caller.workdir,)
     )
+    # A cache could make honest machines disagree about a result.
+    has_cache = features.CACHE in spec.needs and not spec.options.verify
+    if has_cache and sandbox_spec and services.caches:
+        sandbox_spec = replace(sandbox_spec, cache=services.caches.path_of(spec.owner))
     can_use_spare = (
         sandbox_spec is not None
         and caller is None

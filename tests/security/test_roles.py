@@ -80,7 +80,7 @@ FOR_ALL = {
 }
 FOR_ALL |= {"Evidence", "Survey", "UsageWanted", "KeepUsage", "WheelsWanted", "TraceWanted"}
 FOR_ALL |= {"StacksWanted", "LoneFailure", "PartsWanted", "NoticesWanted", "SharesWanted"}
-FOR_ALL |= {"Reserve", "Offer", "Capacity", "Locate", "Enter"}
+FOR_ALL |= {"Reserve", "Offer", "Capacity", "Locate", "Enter", "Insist"}
 
 
 def grant(giver: Identity, to: Identity, epoch: int = 1, job: bytes = JOB) -> signed.Signed:

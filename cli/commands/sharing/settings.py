@@ -85,6 +85,7 @@ SETTINGS = {
     "share": Setting("shares", "none", " ".join),
     "allow-network": Setting("allow_network", "no", _yes),
     "cores": Setting("cores", "all"),
+    "cache-size": Setting("cache_bytes", "50G", format_size),
     "scratch": Setting("scratch_bytes", "90% of the free space", format_size),
     "storage": Setting("storage_bytes", "40% of the free space", format_size),
     "keep": Setting("keep_s", "30d", _as_typed),

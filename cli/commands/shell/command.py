@@ -106,7 +106,9 @@ def _start(flags: ShellFlags, command: Sequence[str], ports: forwarding.Ports) -
         raise UsageError("--task needs a job", "write: grid shell JOB --task S:I")
     given = msgspec.structs.asdict(flags) | {"name": flags.name or "shell"}
     shared = {name: given[name] for name in SubmitFlags.__struct_fields__ if name in given}
-    submit_flags = SubmitFlags(Path("shell"), as_is=True, resumable=True, detach=True, **shared)
+    submit_flags = SubmitFlags(
+        Path("shell"), as_is=True, resumable=True, cache=True, detach=True, **shared
+    )
     submit_flags.check()
     idle_s = (
         0.0 if flags.idle_timeout == "0" else parse_duration(flags.idle_timeout or IDLE_TIMEOUT)

@@ -60,7 +60,7 @@ from grid.peer.steps.waiting import Dependencies
 from grid.peer.takeover.readiness import Readiness
 from grid.peer.takeover.successors import Candidates
 from grid.protocol.job import JobSpec, open_spec
-from grid.protocol.messages import Offer, Reserve
+from grid.protocol.messages import Insist, Offer, Reserve
 from grid.replication.replicas import Environment, ReplicaChecks, ReplicaManager
 from grid.storage.copies import KEPT_SHARE, CopyHolder
 from grid.storage.disk_health import has_room
@@ -210,12 +210,14 @@ class Leadership:
             self.placer.place,
         )
 
-    def _send(self, peer: PeerId, message: Reserve | Offer) -> None:
+    def _send(self, peer: PeerId, message: Reserve | Insist | Offer) -> None:
         """Deliver a message of the queue, which treats this machine like any other."""
         if peer != self._local.jobs.me:
             self._net.outgoing.post(peer, message)
         elif isinstance(message, Reserve):
             self.reserving.reserve(peer, message)
+        elif isinstance(message, Insist):
+            self.reserving.insist(peer, message)
         else:
             self.offers.heard(peer, message)
 

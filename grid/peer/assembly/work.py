@@ -22,6 +22,7 @@ from grid.peer.wheels.exchange import WheelExchange
 from grid.peer.wiring import Wiring
 from grid.platform import mount_table
 from grid.storage import trees
+from grid.worker.owner_caches import OwnerCaches
 from grid.worker.processes.watch import Limits
 from grid.worker.stealing.helper import Helper
 from grid.worker.workspace import Services
@@ -91,6 +92,7 @@ class Work:
             net.inventory.count_slots,
             self.files.answer,
             sandbox=sandbox_of(local.machine.probe(), home, shares),
+            caches=OwnerCaches(home.caches, net.supervisor, options.cache_bytes),
             shares=shares,
             limits=limits,
             allows_network=bool(options.allow_network),

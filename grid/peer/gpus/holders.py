@@ -10,7 +10,9 @@ tell, or lists a process that might be the holder's.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+import glob
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -24,6 +26,7 @@ UNUSED_S: Final = 120.0
 """The time after which a holder that is still running is warned. Loading data may take a while."""
 UNRESERVED_S: Final = 20.0
 """The time after which a watched script without a GPU and without calls is warned."""
+CUDA_RUNTIME: Final = re.compile(r"nvidia_cuda_runtime\w*-([0-9]{1,3})\.")
 
 TASK_UNUSED: Final = (
     "warning: a task held a GPU without using it. The usual cause is a device that is chosen at "
@@ -59,11 +62,24 @@ class Holder(NamedTuple):
     """True for a script or a command, and False for a worker that runs Python functions."""
 
 
-def unused_warning(is_program: bool) -> str:
-    """Return the warning for a holder whose lease is still watched."""
+def unused_warning(is_program: bool, sites: Iterable[str] = ()) -> str:
+    """Return the warning for a holder whose lease is still watched. `sites` has its packages."""
     if lacks_devices():
         return NO_DEVICE
+    # The libraries of a later minor version still work with the driver.
+    if (driver := nvidia.newest_cuda()) and (needed := _cuda_in(sites)) > driver[0]:
+        return (
+            f"warning: the job held a GPU without using it. Its packages are built for CUDA "
+            f"{needed}, but the driver there supports only up to {driver[0]}.{driver[1]}. "
+            f"Install builds for CUDA {driver[0]}, or update the driver"
+        )
     return PROGRAM_UNUSED if is_program else TASK_UNUSED
+
+
+def _cuda_in(sites: Iterable[str]) -> int:
+    """Return the major version of CUDA that packages from PyPI bring with them, or 0."""
+    names = (name for site in sites for name in glob.glob("*.dist-info", root_dir=site))
+    return max((int(match[1]) for match in map(CUDA_RUNTIME.match, names) if match), default=0)
 
 
 def lacks_devices() -> bool:
@@ -83,6 +99,8 @@ class Reading:
     """Each listed process with its ancestors, except those whose ids aren't valid here."""
     foreign: Collection[int]
     holders: Sequence[Holder]
+    sites_of: Callable[[Lease], Iterable[str]] = lambda lease: ()
+    """Returns the folders of the packages of a lease's job."""
 
     def follow(self, now_s: float) -> None:
         """Record in each lease what its holder uses, and any warning that is due."""
@@ -102,7 +120,7 @@ class Reading:
             if any(pids.intersection(card.processes or ()) for card in self.cards):
                 lease.warning = OTHER_GPU
             elif now_s > lease.watched_since_s + UNUSED_S:
-                lease.warning = unused_warning(holder.is_program)
+                lease.warning = unused_warning(holder.is_program, self.sites_of(lease))
             lease.is_watched = not lease.warning
 
     def _utilization(self, device: str) -> float:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 import math
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -113,7 +113,7 @@ class GpuMonitor:
             with trio.move_on_after(VERDICT_S):
                 await self.read(self._gpus.devices)
                 if lease.is_watched:
-                    lease.warning = unused_warning(is_program=program_s is not None)
+                    lease.warning = unused_warning(program_s is not None, self._sites_of(lease))
         warning = lease.warning
         lease.is_watched, lease.warning = False, ""
         return warning
@@ -193,7 +193,8 @@ class GpuMonitor:
             self._settle_unknown(leased | self._leased())
             foreign = {pid for device in devices for pid in self._foreign_on(device)}
             holders = [*self._holders()]
-            Reading(self._gpus, cards, self._lineages, foreign, holders).follow(trio.current_time())
+            reading = Reading(self._gpus, cards, self._lineages, foreign, holders, self._sites_of)
+            reading.follow(trio.current_time())
             self._scripts.review()
             if self._slots.tags != tags:
                 self.on_resize()
@@ -265,6 +266,9 @@ class GpuMonitor:
         self._slots.evict(trio.current_time())
         self._slots.fill()
         self.on_change()
+
+    def _sites_of(self, lease: Lease) -> Sequence[str]:
+        return self._slots.pool.sites_of(lease.party.job.hex())
 
     def _holders(self) -> Iterator[Holder]:
         for runner in self._slots.runners:

@@ -65,4 +65,5 @@ def why_queued(held: HostedJob, jobs: JobRegistry, machines: Machines) -> list[R
         text += f" on {machines.name(assigned_peer)}"
     if ahead := jobs.count_ahead(held):
         text += f", behind {plural(ahead, 'job')}"
-    return [Reason("busy", text), *machines.why_withheld(needs), *machines.why_taken(suitable)]
+    outside = *machines.why_withheld(needs), *machines.why_full(needs)
+    return [Reason("busy", text), *outside, *machines.why_taken(suitable)]

@@ -204,6 +204,7 @@ class Inventory:
             self.profile.jobs.announced_spec,
             self.node.clock(),
             self.profile.jobs.owners.label,
+            self.mesh.owner_of,
         )
 
     async def count_slots(self) -> tuple[int, str]:

@@ -73,6 +73,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Resting: Who.MEMBER,
     # `Reserve` gets resources only for a job with a valid signed spec, within its owner's share.
     messages.Reserve: Who.MEMBER,
+    messages.Insist: Who.MEMBER,
     messages.Offer: Who.MEMBER,
     messages.Capacity: Who.MEMBER,
     # An `Ask` is a request about a job, and most kinds change nothing. The three kinds that do

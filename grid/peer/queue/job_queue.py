@@ -181,6 +181,8 @@ class JobQueue:
             while run.job not in self.starts.waiters and held.life.phase in WAITING:  # noqa: ASYNC110
                 await trio.sleep(PAUSE_S_MIN)
         await self._offers.survey()
+        self._offers.insist(run.job)
+        self.request_round()
         is_stuck = held.life.phase is Phase.AWAITING_MACHINE or self._placer.awaited(held)
         if not is_stuck or (waiter := self.starts.waiters.get(run.job)) is None:
             return False
@@ -422,7 +424,7 @@ class JobQueue:
         further jobs that may be starting at once.
         """
         queue = in_order(self._entries_to_plan())
-        plan = make_plan(queue, self._offers.latest, self.starts.budget)
+        plan = make_plan(queue, self._offers.latest, self.starts.budget, self._offers.insisted)
         # Jobs that are starting must stay in the requests, or they would lose their reservations.
         for job, start in self.starts.under_way.items():
             if start.machine is not None:

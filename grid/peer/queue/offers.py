@@ -22,12 +22,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from dht.supervision import Nursery
 from grid.ipc.answers.machines import Gpu, Machine, SlotUse
 from grid.protocol import features, limits
 from grid.protocol.job import JobId
-from grid.protocol.messages import Offer, Reserve
+from grid.protocol.messages import Insist, Offer, Reserve
 from grid.protocol.resources import GPUS_MAX, UNLIMITED_BYTES
 from grid.worker.workspace import Services
 
@@ -41,6 +42,7 @@ REPEAT_S: Final = 4.0
 """The interval at which an unchanged request is repeated, well within `reserving.LEASE_S`."""
 ANSWER_S: Final = 3.0
 """Jobs are placed without regard to a machine that has made no offer within this time."""
+INSISTED_MAX: Final = 256
 
 
 class _Asked(NamedTuple):
@@ -59,13 +61,17 @@ class Offers:
     mesh: Mesh
     inventory: Inventory
     nursery: Nursery
-    send: Callable[[PeerId, Reserve], None]
+    send: Callable[[PeerId, Reserve | Insist], None]
     """A function that sends a request to a peer, which may be this one."""
     on_change: Callable[[], None]
     on_resize: Callable[[PeerId, Offer], None]
     latest: dict[PeerId, Offer] = field(default_factory=dict, init=False)
     resized_s: float = field(default=-math.inf, init=False)
     """The last time at which a machine came, went, or changed what it offers in total."""
+    insisted: BoundedTable[bytes, None] = field(
+        default_factory=lambda: BoundedTable(INSISTED_MAX), init=False
+    )
+    """The latest jobs that `grid start` has named."""
     _asked: dict[PeerId, _Asked] = field(default_factory=dict, init=False)
     # The time of the last `refresh`.
     _refreshed_s: float = field(default=0.0, init=False)
@@ -146,6 +152,17 @@ class Offers:
             specs = tuple(held.signed for held in hosted if held.job not in known_to_peer)
             self._ask(peer, _Asked(Reserve(jobs, specs), asked.first_s, now_s))
 
+    def insist(self, job: JobId) -> None:
+        """Let a job take a nearly full device, on each machine that is asked to reserve one."""
+        self.insisted.renew(job, None)
+        for peer in self._asked:
+            self._send_insisted(peer)
+
+    def _send_insisted(self, peer: PeerId) -> None:
+        if peer == self.jobs.me or self.mesh.supports(peer, features.INSIST):
+            for job in filter(self.insisted.__contains__, self._asked[peer].message.jobs):
+                self.send(peer, Insist(job))
+
     def _is_due(self, peer: PeerId, asked: _Asked, now_s: float) -> bool:
         """Return True if an unchanged request must be repeated."""
         # An empty request only asks for the offer, so it is repeated only after a new `refresh`.
@@ -160,6 +177,7 @@ class Offers:
         self._asked[peer] = asked
         if self.takes_reservations(peer):
             self.send(peer, asked.message)
+            self._send_insisted(peer)
         elif self.mesh.supports(peer, features.MINIMUM_VERSION):
             self.nursery.start_soon(self._ask_older_peer, peer)
         else:

@@ -20,19 +20,20 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Container, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
 from dht.core.identity import PeerId
+from grid.ipc import gpu_memory
 from grid.protocol.job import JobId
 from grid.protocol.messages import Offer
 from grid.protocol.resources import Resources
 
 REQUESTS_MAX: Final = 32
-"""The most waiting jobs for which one machine is asked. On a full machine, an owner has at most
-three requests: one each for a job that lacks cores, memory or GPUs.
+"""The most waiting jobs for which one machine is asked. On a full machine, an owner has few
+requests: at most two each for jobs that lack cores, memory or GPUs.
 """
 
 
@@ -65,8 +66,16 @@ def in_order(entries: Iterable[Entry]) -> list[Entry]:
     return [entry for turn in zip_longest(*by_owner.values()) for entry in turn if entry]
 
 
-def make_plan(queue: Iterable[Entry], offers: Mapping[PeerId, Offer], starts_max: int) -> Plan:
-    """Return the requests for an ordered queue. At most `starts_max` jobs are placed."""
+def make_plan(
+    queue: Iterable[Entry],
+    offers: Mapping[PeerId, Offer],
+    starts_max: int,
+    insisted: Container[JobId] = (),
+) -> Plan:
+    """Return the requests for an ordered queue. At most `starts_max` jobs are placed.
+
+    The jobs in `insisted` may take a device that is nearly full.
+    """
     planner = _Planner(offers)
     # This is a shortcut for long queues. Jobs of one `kind` differ only in their memory. If one
     # could be requested nowhere, later ones that need at least as much are skipped. The table holds
@@ -76,9 +85,11 @@ def make_plan(queue: Iterable[Entry], offers: Mapping[PeerId, Offer], starts_max
         if len(planner.plan.placed) >= starts_max:
             planner.keep(entry)
             continue
-        kind = entry.owner, entry.needs.cpus, entry.needs.gpus, frozenset(entry.machines)
+        # A device that is too full for the owner's earlier jobs may do for such a job.
+        is_modest = entry.job in insisted or gpu_memory.need_in(entry.needs.tags) > 0
+        kind = entry.owner, entry.needs.cpus, entry.needs.gpus, is_modest, frozenset(entry.machines)
         has_chance = entry.needs.memory_bytes < rejected_memory.get(kind, math.inf)
-        if has_chance and not planner.request(entry):
+        if has_chance and not planner.request(entry, is_modest=is_modest):
             rejected_memory[kind] = entry.needs.memory_bytes
     return planner.plan
 
@@ -106,7 +117,7 @@ class _Planner:
             if offer is not None and entry.job in (*offer.pending, *offer.granted):
                 self.plan.requests[peer].append(entry.job)
 
-    def request(self, entry: Entry) -> bool:
+    def request(self, entry: Entry, *, is_modest: bool) -> bool:
         """Add the requests for one job, and return False if it is requested on no machine.
 
         The job is placed on the first of its machines that has room and is expected to grant it.
@@ -127,7 +138,7 @@ class _Planner:
                 # makes the machine forget that one, so that a later plan can ask for a new one.
                 is_requested = True
             elif shortage := self._free_resources[peer].shortage(needs):
-                wait_keys[peer] = peer, entry.owner, shortage
+                wait_keys[peer] = peer, entry.owner, shortage, is_modest
             else:
                 is_requested = True
                 self.plan.requests[peer].append(entry.job)

@@ -37,7 +37,7 @@ from dht.ticks import next_tick
 from grid.platform import resources
 from grid.protocol import limits, queueing
 from grid.protocol.job import JobId, JobSpec, SignedSpec
-from grid.protocol.messages import RESERVATIONS_MAX, Offer, Reserve
+from grid.protocol.messages import RESERVATIONS_MAX, Insist, Offer, Reserve
 from grid.worker.sharing.reservations import Reservation, State
 from grid.worker.sharing.turns import Party
 
@@ -99,6 +99,7 @@ class Reserving:
         """Handle requests, and report grants at once and other changes regularly."""
         self._started_s = time.time()
         wiring.message(Reserve, self.reserve)
+        wiring.message(Insist, self.insist)
         wiring.on_down.append(self._forget)
         wiring.task(self._run)
         wiring.task(self._settle)
@@ -127,6 +128,13 @@ class Reserving:
         self._requests[peer] = _Request(message.jobs, trio.current_time() + lease_s)
         self._until_requested.unpark_all()
         self._update_reservations()
+
+    def insist(self, peer: PeerId, message: Insist) -> None:
+        """Let a reservation that `peer` has asked for take a device that is nearly full."""
+        reservation = self.services.slots.reservations.by_job.get(message.job)
+        if reservation and peer in self._requests and message.job in self._requests[peer].jobs:
+            reservation.takes_full = True
+            self._update_reservations()
 
     def _forget(self, peer: PeerId) -> None:
         if self._requests.pop(peer, None):

@@ -192,6 +192,10 @@ class WorkerPool:
         """Return the running children of all jobs."""
         return [child for job in self._jobs for child in job.children]
 
+    def sites_of(self, job: str) -> list[str]:
+        """Return the folders of a running job's packages."""
+        return [site for each in self._jobs if each.job == job for site in each.environment.sites]
+
     def start_server(
         self, environment: Environment, sandbox_spec: SandboxSpec | None = None
     ) -> ForkServer:
@@ -308,6 +312,7 @@ class JobProcesses:
     ) -> None:
         self._sandbox_spec = sandbox_spec
         self._spare = spare
+        self.job = setup.job
         self.environment = environment
         self.children: list[Child] = []
         """The job's running workers, its driver, and the shell servers beside them."""

@@ -77,6 +77,8 @@ class SandboxSpec:
     """The shares (folders from `--share`) whose file servers don't answer."""
     allows_setgid: bool = False
     """True if the job may set the setgid bit although it can write to a share."""
+    cache: Path | None = None
+    """The folder that the job gets as `~/.cache`, and that outlives it."""
 
     def command(
         self, argv: Sequence[str], environment: Environment
@@ -121,7 +123,11 @@ class SandboxSpec:
         imported += environment.sqlglot.sites if environment.sqlglot else ()
         readable = [path for path in (*imported, *self.readable) if not visible.is_personal(path)]
         protected = [*libraries().values(), *_linked_libraries()]
-        home_links = home.links(environment.conda.path) if environment.conda else None
+        home_links = home.links(environment.conda.path) if environment.conda else {}
+        # The link lies in the job's new home, so no mount passes through what earlier jobs wrote.
+        if self.cache is not None:
+            writable.append(self.cache)
+            home_links = {**home_links, ".cache": str(self.cache)}
         return self.sandbox.command(
             argv,
             self.folder,

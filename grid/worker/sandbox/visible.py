@@ -32,7 +32,7 @@ SETTINGS: Final = (
     "alternatives", "ld.so.cache", "ld-musl-*", "localtime", "timezone", "locale.alias",
     "os-release", "machine-id", "hosts", "nsswitch.conf", "services", "protocols", "mime.types",
     "fonts", "java*", "R", "texmf", "ImageMagick*", "matplotlibrc", "ghostscript", "libreoffice",
-    "octave*", "openmpi", "OpenCL", "crypto-policies", "hostname", "debian_version",
+    "octave*", "openmpi", "OpenCL", "crypto-policies", "hostname", "debian_version", "nccl.conf",
 )
 """Patterns for the names of the files and folders in /etc that a job may read."""
 CERTIFICATES: Final = (

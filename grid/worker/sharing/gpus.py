@@ -120,11 +120,13 @@ class Claim(NamedTuple):
     amount: float
     memory_bytes: int = 0
     """The memory that must be free on each of them."""
+    takes_full: bool = True
+    """False if a device that `is_full` will do only if `memory_bytes` is known to fit on it."""
 
     @classmethod
-    def of(cls, party: Party, needs: Resources) -> Claim:
+    def of(cls, party: Party, needs: Resources, *, takes_full: bool = True) -> Claim:
         """Return the claim of a job's task with these needs."""
-        return cls(party, needs.gpus, gpu_memory.need_in(needs.tags))
+        return cls(party, needs.gpus, gpu_memory.need_in(needs.tags), takes_full)
 
 
 class Observer(Protocol):
@@ -207,6 +209,16 @@ class Gpus:
         """Return True if the claim can be met now, or once idle workers have exited."""
         return bool(self._find(claim, self._in_use()))
 
+    def could_serve(self, claim: Claim) -> bool:
+        """Return False if the claim waits for a program outside the grid to leave a full device."""
+        usable = [each for each in self.devices if not self._is_too_full(claim, each)]
+        return len(usable) >= claim.amount or len(usable) == len(self.devices)
+
+    def _is_too_full(self, claim: Claim, device: str) -> bool:
+        return self._condition(device).report.is_full and not (
+            claim.takes_full or claim.memory_bytes
+        )
+
     def take(self, claim: Claim, now_s: float) -> Lease | None:
         """Lease GPUs. If idle workers are in the way, end them and return None.
 
@@ -278,7 +290,7 @@ class Gpus:
 
     def _fits(self, claim: Claim, device: str, leases: list[Lease]) -> bool:
         condition = self._condition(device)
-        if not self._is_open(device, claim.party.owner):
+        if not self._is_open(device, claim.party.owner) or self._is_too_full(claim, device):
             return False
         if condition.has_unknown and not self._load(device, self.leases):
             return False

@@ -115,6 +115,13 @@ class Reservation:
     """The job's list of packages (`JobSpec.lock`), or None if it has none."""
     installing_s: float = 0.0
     """The time for which those had been installing here at the last measurement, or 0."""
+    takes_full: bool = False
+    """True after `grid start`, so that the job may get a device that is nearly full."""
+
+    @property
+    def claim(self) -> Claim:
+        """The GPUs that the job waits for. On a full one, a queue would fail job by job."""
+        return Claim.of(self.party, self.needs, takes_full=self.takes_full)
 
     @property
     def lends_while_installing(self) -> bool:
@@ -254,7 +261,9 @@ class Reservations:
             if must_install and installing_slots and each.needs.cpus > room.cpus - installing_slots:
                 continue
             # A job that waits for a program outside the grid must hold nothing back meanwhile.
-            if each.needs.gpus and not offer_to(each.party.owner).covers(each.needs):
+            if each.needs.gpus and not (
+                offer_to(each.party.owner).covers(each.needs) and self._gpus.could_serve(each.claim)
+            ):
                 continue
             starved_by_owner = Counter(
                 party.owner for party in starved if party.priority >= each.party.priority
@@ -279,14 +288,14 @@ class Reservations:
 
     def _fits(self, reservation: Reservation, room: Resources) -> bool:
         needs = reservation.needs
-        has_gpus = not needs.gpus or self._gpus.has_room(Claim.of(reservation.party, needs))
+        has_gpus = not needs.gpus or self._gpus.has_room(reservation.claim)
         return has_gpus and not room.shortage(needs._replace(gpus=0.0))
 
     def grant(self, demand: Demand, now_s: float) -> None:
         """Grant a reservation whose turn has come, unless idle workers must first free its GPUs."""
         reservation = self.by_job[demand.party.job]
         if demand.needs.gpus:
-            reservation.lease = self._gpus.take(Claim.of(demand.party, demand.needs), now_s)
+            reservation.lease = self._gpus.take(reservation.claim, now_s)
             if reservation.lease is None:
                 # Stay pending. `promised` counts the tasks for which `Slots` keeps resources free,
                 # which it must do until the idle workers have exited.
@@ -301,7 +310,7 @@ class Reservations:
 
     def has_gpus_for(self, demand: Demand) -> bool:
         """Return True if the GPUs of a pending reservation are free."""
-        return self._gpus.has_room(Claim.of(demand.party, demand.needs))
+        return self._gpus.has_room(self.by_job[demand.party.job].claim)
 
     def keeps_gpus(self, demand: Demand) -> bool:
         """Return False, because a reservation never gets GPUs out of turn.

@@ -95,6 +95,7 @@ static int status_of(long device) {
 #define CHECK(device) do { int status = status_of(device); if (status) return status; } while (0)
 
 int nvmlInitWithFlags(unsigned flags) { return 0; }
+int nvmlSystemGetCudaDriverVersion(int *version) { *version = 12040; return 0; }
 int nvmlShutdown(void) { return 0; }
 const char *nvmlErrorString(int code) { return "an error of the stand-in"; }
 int nvmlDeviceGetCount_v2(unsigned *count) { status_of(1); *count = read_cards(); return 0; }

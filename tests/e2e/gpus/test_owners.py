@@ -204,3 +204,24 @@ def test_exclusive_card_gets_one_process_at_a_time(grid: Grid):
     script = "import cuda, grid\nprint(set(grid.options(gpus=0.25).map(cuda.compute, [0] * 8)))"
     runs(peer.job(script), "{0}\n")
     assert "exclusive mode" in peer("doctor").out
+
+
+def test_owners_queue_waits_beside_a_full_card_until_it_is_told_to_start(grid: Grid, gate):
+    desk = Station(grid, "desk", Card(), Card())
+    peer = desk.start()
+    desk.owner_runs(gib=desk.gpus()[0]["memory_bytes"] / GIB * 0.6)
+    desk.until_withheld()
+    until(lambda: desk.gpus()[0]["owner_bytes"] > desk.gpus()[0]["memory_bytes"] / 2, "it is full")
+    words = "--resumable", "--gpus", "1", peer.script(TRAINS), str(gate)
+    first = queue(peer, *words)
+    desk.until_grid_uses(1)
+    ahead, second = queue(peer, *words), queue(peer, *words)
+    until_explained(peer, second, "GPU 0 on desk is over half full")
+    assert peer.show(second)["state"] == "pending"
+    runs(peer("submit", "--resumable", "--gpu-memory", "1G", "--", "echo", "fits"), "fits\n")
+    assert "may now take a GPU" in peer("start", second).err
+    desk.until_grid_uses(0)
+    assert (peer.show(ahead)["state"], peer.show(second)["state"]) == ("pending", "running")
+    gate.touch()
+    assert peer("wait", first, ahead, second).status == 0
+    assert "the driver supports CUDA up to 12.4" in peer("doctor", "--gpu").out

@@ -1,0 +1,47 @@
+"""A job's home folder is its own, except for `~/.cache` with `--cache`."""
+
+import pytest
+
+from grid.worker.sandbox.probe import probe
+from tests.e2e.grids import Grid, runs
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(probe().why), reason="it needs a sandbox")]
+
+DOWNLOADS = """
+import os, pathlib
+cache = pathlib.Path.home() / ".cache"
+print("has" if (cache / "set/data").exists() else "downloads")
+(cache / "set").mkdir(parents=True, exist_ok=True)
+(cache / "set/data").write_text("rows")
+if "XDG_CACHE_HOME" in os.environ:
+    assert os.popen('ls ~/.cache/..').read().split() == [cache.resolve().name]
+    assert not pathlib.Path(os.environ["HF_TOKEN_PATH"]).resolve().is_relative_to(cache.resolve())
+"""
+LOGS_IN = """
+import os
+for name in ".netrc", ".git-credentials", ".aws/credentials", ".kaggle/kaggle.json", ".mine":
+    path = os.path.expanduser(f"~/{name}")
+    os.makedirs(os.path.dirname(path), exist_ok=True)
+    open(path, "w").write("key")
+"""
+
+
+def test_a_cache_serves_only_its_owners_jobs_that_ask(grid: Grid) -> None:
+    station = grid.found()
+    runs(station.job(DOWNLOADS, "--cache"), "downloads\n")
+    done = station.job(DOWNLOADS, "--cache")
+    runs(done, "has\n")
+    assert "warning" not in done.err
+    runs(station("shell", "--", "python", "job.py", VIRTUAL_ENV=""), "has\n")
+    runs(station.job(DOWNLOADS), "downloads\n")
+    assert [path.name for path in station.folder.iterdir()] == ["job.py"]
+    assert "--verify can't check" in station.job(DOWNLOADS, "--cache", "--verify", "quorum:2").error
+
+    colleague = grid.join(station, "--no-work")
+    runs(colleague("submit", "--cache", "--resumable", colleague.script(DOWNLOADS)), "downloads\n")
+
+
+def test_logins_in_the_home_folder_are_not_output(grid: Grid) -> None:
+    station = grid.found()
+    assert station.job(LOGS_IN).status == 0
+    assert [path.name for path in (station.folder / "grid-outside/home").iterdir()] == ["_.mine"]
