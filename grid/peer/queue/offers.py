@@ -68,7 +68,7 @@ class Offers:
     latest: dict[PeerId, Offer] = field(default_factory=dict, init=False)
     resized_s: float = field(default=-math.inf, init=False)
     """The last time at which a machine came, went, or changed what it offers in total."""
-    insisted: BoundedTable[bytes, None] = field(
+    insisted: BoundedTable[JobId, None] = field(
         default_factory=lambda: BoundedTable(INSISTED_MAX), init=False
     )
     """The latest jobs that `grid start` has named."""
