@@ -292,7 +292,7 @@ os.fchmod(0, 0o666)
 open("/proc/self/fd/0", "w").write("evil")
 """
     done = victim("submit", "--stdin", "-", victim.script(text), stdin="input")
-    assert "not written" in done.error
+    assert "left out: " in done.err
     assert sorted(path.name for path in victim.folder.glob("*-*")) == ["driver-file", "task-file"]
     assert not any(path.read_bytes() == b"evil" for path in victim.home.glob("blobs/??/*"))
     victim.check_unharmed()

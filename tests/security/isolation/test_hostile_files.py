@@ -180,15 +180,15 @@ def test_nothing_comes_home_into_programs_or_a_peers_home(home: Path, name: str)
 
 
 def test_link_in_a_named_folder_opens_no_neighbour(
-    home: Path, monkeypatch: pytest.MonkeyPatch
+    capsys, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(home / "project")
     (home / "other").mkdir()
     links = {"../out/way": (stat.S_IFLNK, "../other"), "../out/latest": (stat.S_IFLNK, "run-1")}
-    with pytest.raises(Failure, match="not written"):
-        download.fetch_in_place(
-            *offered(links | {"../out/way/main.py": (0o644, "evil")}), Path("job.py"), ["../out"]
-        )
+    download.fetch_in_place(
+        *offered(links | {"../out/way/main.py": (0o644, "evil")}), Path("job.py"), ["../out"]
+    )
+    assert "left out: ../out/way" in capsys.readouterr().err
     assert not list((home / "other").iterdir())
     assert (home / "out/latest").is_symlink()
 
@@ -206,14 +206,14 @@ def test_folder_is_checked_again_after_a_link_has_taken_its_name(home: Path) -> 
     assert not list((home / "project/.git").iterdir())
 
 
-def test_files_come_home_plain(home: Path) -> None:
+def test_files_come_home_plain(capsys, home: Path) -> None:
     modes = {"setuid": 0o6777, "device": stat.S_IFBLK | 0o666}
     links = {"up": "later/..", "later": ".", "loop": "loop", "hooks": "project/.git", "etc": "/etc"}
     contents = {name: (mode, "") for name, mode in modes.items()} | {
         name: (stat.S_IFLNK, to) for name, to in links.items()
     }
-    with pytest.raises(Failure, match="hooks and etc"):
-        download.fetch_in_place(*offered(contents), home / "job.py", [])
+    download.fetch_in_place(*offered(contents), home / "job.py", [])
+    assert "left out: hooks and etc" in capsys.readouterr().err
     assert all((home / name).lstat().st_mode & ~0o777 == stat.S_IFREG for name in modes)
     assert (home / "up").resolve() == home
 
