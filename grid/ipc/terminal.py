@@ -26,6 +26,10 @@ END_IDLE: Final = 3
 CONNECTED: Final = b"+"
 REFUSED: Final = b"-"
 """These are the answers to `CONNECT`. A port is refused if nothing listens on it."""
+FIRST_READER_S: Final = 90.0
+"""A shell job's command waits this long for its user, whose terminal it should get from the start.
+`grid shell` connects only once another machine could take the job over, which may take a minute.
+"""
 DEFAULT_SHELL: Final = "bash"
 """As a whole command, this word stands for the machine's best shell."""
 

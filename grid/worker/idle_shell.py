@@ -75,10 +75,16 @@ class IdleClock:
 async def watch(runner: TaskRunner, limit_s: float) -> None:
     """Have the job's shell end once it has been idle for `limit_s`. This ends with the runner."""
     clock = IdleClock(limit_s, trio.current_time())
+    began_s = trio.current_time()
     while not runner.closed:
         await trio.sleep(clock.period_s / LOOKS_IN_PERIOD)
         worker = next((worker for worker in runner.workers if worker.bundles), None)
         if worker is None or (server := worker.child.shell) is None:
+            began_s = trio.current_time()
+            clock = IdleClock(limit_s, began_s)
+            continue
+        # A shell that still waits for its first connection has not begun to be idle.
+        if not server.input_bytes and trio.current_time() < began_s + terminal.FIRST_READER_S:
             clock = IdleClock(limit_s, trio.current_time())
             continue
         use = Use(server.input_bytes, server.forwarded_bytes, *_work_of(worker))

@@ -7,6 +7,7 @@ import signal
 import subprocess
 from subprocess import DEVNULL, PIPE
 
+import psutil
 import pytest
 
 from tests.e2e.grids import until
@@ -44,6 +45,8 @@ def test_bash_has_the_jobs_folder_and_variables_and_a_real_terminal(desk: Desk, 
         until(lambda: _runs(desk, "sleep", "1000"), "the command starts")
         shell.press("\x1a", r"Stopped +sleep")
         shell.press("fg\r", "^sleep 1000$")
+        (sleep,) = (pid for pid in desk.station.processes() if pid.arguments == ["sleep", "1000"])
+        until(lambda: psutil.Process(sleep.number).status() != "stopped", "it has the terminal")
         shell.press("\x03")
         until(lambda: not _runs(desk, "sleep", "1000"), "Ctrl-C ends the command")
 

@@ -33,10 +33,6 @@ from grid.worker.child import import_path
 from grid.worker.child.shell import transfers, variables
 from grid.worker.child.shell.session import LOOK_S, Session
 
-FIRST_READER_S: Final = 90.0
-"""A shell job's command waits this long for its user, whose terminal it should get from the start.
-`grid shell` connects only once another machine could take the job over, which may take a minute.
-"""
 UNATTENDED: Final = terminal.Attach(term="xterm-256color")
 """The terminal of a command that has had to start without its user."""
 THREAD_STACK_BYTES: Final = 512 << 10
@@ -113,7 +109,7 @@ class Server:
         for number in shutdown.SIGNALS if self._command else ():
             signal.signal(number, self._on_signal)
         orders = socket.socket(fileno=os.dup(0))
-        unattended_s = time.monotonic() + (FIRST_READER_S if self._command else math.inf)
+        unattended_s = time.monotonic() + (terminal.FIRST_READER_S if self._command else math.inf)
         while not self._has_ended():
             if select.select([orders], [], [], LOOK_S)[0]:
                 order, fds, _, _ = socket.recv_fds(orders, terminal.ORDER.size, 1)
