@@ -214,7 +214,8 @@ class Destination:
             os.truncate(path, old.st_size)
             os.utime(path, ns=(old.st_atime_ns, old.st_mtime_ns))
             raise
-        os.utime(path, ns=(time_ns, time_ns))
+        if time_ns:
+            os.utime(path, ns=(time_ns, time_ns))
         return True
 
     def _resolve(self, path: str) -> str:

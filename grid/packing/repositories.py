@@ -15,6 +15,8 @@ ENCRYPTING: Final = re.compile(
     r"crypt|cipher|secret|sops|gpg|pgp|ssl|vault|strongbox|\bage\b", re.I
 )
 """Matches the names that tools such as git-crypt, transcrypt and SOPS give their filters."""
+WITH_FILTER: Final = ":(exclude,attr:!filter)"
+"""A pathspec for the files that have any filter."""
 
 
 def root_of(folder: Path) -> Path | None:
@@ -60,12 +62,12 @@ class Encryption:
         return repository is not None and real in self._encrypted_in(repository)
 
     def _list(self, repository: Path) -> set[Path]:
-        words = [
-            "ls-files",
-            "--cached",
-            "--others",
-            "--exclude-standard",
-            ":(exclude,attr:!filter)",
-        ]
-        found = filters(repository, [repository / name for name in git(repository, words)])
-        return {path for path, name in found.items() if ENCRYPTING.search(name)}
+        paths = [repository / name for name in git(repository, ["ls-files", WITH_FILTER])]
+        # Untracked files are sought only where a project has them. The repository may be a home.
+        cwd = Path.cwd()
+        if root_of(cwd) == repository and cwd != Path.home():
+            words = ["ls-files", "--others", "--exclude-standard", WITH_FILTER]
+            paths += [cwd / name for name in git(cwd, words)]
+        return {
+            path for path, name in filters(repository, paths).items() if ENCRYPTING.search(name)
+        }

@@ -122,3 +122,10 @@ def test_files_that_git_encrypts_go_only_with_file(desk: Path, name: str) -> Non
     with pytest.raises(PackError, match=r"imports keys\.py, which Git encrypts"):
         sent(desk, "import keys")
     assert "keys.py" in members(packed(desk, "import keys", as_is=True, files=["keys.py"]))
+
+
+def test_encrypted_files_are_found_from_a_subfolder_of_the_repository(desk: Path) -> None:
+    track(desk.parent, "keys/a.yml", "desk/keys/b.yml", "desk/plain")
+    fill(desk, "keys/new.yml")
+    write(desk.parent, ".gitattributes", "*.yml filter=git-crypt")
+    assert sent(desk) - {"../.gitattributes"} == {"plain"}
