@@ -45,8 +45,10 @@ NEWER_MODULES = frozenset(
         "grid.api.settings.watched_values",
         "grid.ipc.advice",
         "grid.ipc.gpu_memory",
+        "grid.ipc.ports",
         "grid.ipc.progress",
         "grid.ipc.sweeps",
+        "grid.ipc.terminal",
         "grid.ipc.thread_variables",
         "grid.platform.gpu_trial",
         "grid.platform.holding",
@@ -56,6 +58,7 @@ NEWER_MODULES = frozenset(
         "grid.worker.child.missing_packages",
         "grid.worker.child.program",
         "grid.worker.child.program.startup",
+        "grid.worker.child.shell",
     }
 )
 
