@@ -200,11 +200,11 @@ class Private:
         name = os.path.basename(path)
         if path in self.sandbox.mounted or re.fullmatch(CACHES, name):
             return False
-        if name.startswith(".") and re.fullmatch(HISTORIES, name):
-            return False
-        # Libraries store a login in a hidden place of the home, and members can read all output.
+        # Programs keep histories and logins in hidden places of the home. Members can read output.
         portable = self.name(path)
-        if portable.startswith(("home/.", "home/_")) and patterns.SECRET_PATH.search(portable):
+        is_hidden_at_home = portable.startswith(("home/.", "home/_"))
+        is_history = portable.startswith("home/") and re.fullmatch(HISTORIES, name)
+        if is_history or (is_hidden_at_home and patterns.SECRET_PATH.search(portable)):
             return False
         return not name.startswith(".") or not os.path.isdir(path) or exists(self._marker(name))
 

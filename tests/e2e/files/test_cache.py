@@ -45,3 +45,9 @@ def test_logins_in_the_home_folder_are_not_output(grid: Grid) -> None:
     station = grid.found()
     assert station.job(LOGS_IN).status == 0
     assert [path.name for path in (station.folder / "grid-outside/home").iterdir()] == ["_.mine"]
+
+
+def test_a_file_in_tmp_that_is_named_like_a_history_is_output(grid: Grid) -> None:
+    station = grid.found()
+    assert station.job("open('/tmp/.loss_history.csv', 'w').write('0.5')").status == 0
+    assert (station.folder / "grid-outside/tmp/_.loss_history.csv").read_text() == "0.5"
