@@ -112,6 +112,7 @@ COMMANDS = {
     "pause": Command("cli.commands.pause", "pause", MACHINE),
     "resume": Command("cli.commands.pause", "resume", MACHINE),
     "set": Command("cli.commands.sharing.settings", "set_", MACHINE),
+    "clean": Command("cli.commands.clean", "clean", MACHINE),
     "trust": Command("cli.commands.trust", "trust", MACHINE),
     "doctor": Command("cli.commands.doctor", "doctor", MACHINE),
 }

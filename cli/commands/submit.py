@@ -56,6 +56,7 @@ from cli.submitting.notify import notifying
 from cli.submitting.submit_options import SubmitFlags, check_local
 from grid.ipc.answers.following import Accepted, Copying, Note, PackageIndex, Result
 from grid.ipc.answers.jobs import Description
+from grid.ipc.answers.machines import Members
 from grid.ipc.control_client import (
     Client,
     ConnectionLost,
@@ -345,6 +346,11 @@ def _peers_index(client: Client) -> str:
     return client.ask(PackageIndex, "index").fingerprint
 
 
+def _shared_folders(client: Client) -> list[str]:
+    """Return the folders that any member shares. A peer of an earlier release names none."""
+    return client.ask(Members, "capacities").shares
+
+
 def _stored_packs(client: Client, hashes: Path, size: int) -> bytes:
     """Ask which packs (blobs of input files) the peer already has, and return their hashes.
 
@@ -589,11 +595,14 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     from grid.packing.staging import Recipient
 
     # Through these callbacks, packing shows its progress, and asks the peer which input files it
-    # has already and which package index it uses.
+    # has already, which package index it uses, and which folders the members share.
     recipient = Recipient(console.busy)
     if client:
         recipient = Recipient(
-            console.busy, partial(_stored_packs, client), partial(_peers_index, client)
+            console.busy,
+            partial(_stored_packs, client),
+            partial(_peers_index, client),
+            partial(_shared_folders, client),
         )
     options = dict(job.options)
     # 1. Choose the job's stdin. The option "stdin" names a file whose content is sent now.

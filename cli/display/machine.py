@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from cli.display import offers
 from cli.display.jobs import job_label, owner_of
@@ -14,9 +14,27 @@ from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.watching import MachineLoad
 from grid.ipc.phrases import format_size, plural
 
+DISK_KINDS = {
+    "job_files": "results, inputs and checkpoints",
+    "job_logs": "logs of jobs",
+    "grid_files": "grid://",
+    "running_jobs": "folders of running jobs",
+    "environments": "environments (grid clean removes unused ones)",
+    "job_caches": "caches of --cache (grid clean removes unused ones)",
+    "command_caches": "caches of the command line",
+}
 
-def machine_lines(machine: Machine, jobs: Sequence[JobRow], load: MachineLoad | None) -> Lines:
-    """Return a heading, and an unwrapped line for each fact that is known about the machine."""
+
+def machine_lines(
+    machine: Machine,
+    jobs: Sequence[JobRow],
+    load: MachineLoad | None,
+    disk: Mapping[str, int] | None = None,
+) -> Lines:
+    """Return a heading, and an unwrapped line for each fact that is known about the machine.
+
+    `disk` has the bytes that the peer's folders hold, by the keys of `DISK_KINDS`.
+    """
     names = {job.id: f"{job_label(job)} ({short(job.id)})" for job in jobs}
     offered = offers.columns([machine], models=True, chars_max=CELL_CHARS_MAX)
     slots = machine.slots
@@ -44,6 +62,9 @@ def machine_lines(machine: Machine, jobs: Sequence[JobRow], load: MachineLoad | 
         )
     facts["memory"] = ", ".join(memory)
     rows = [*facts.items()]
+    for kind, size in (disk or {}).items():
+        if size:
+            rows.append(("holds", f"{format_size(size)} of {DISK_KINDS.get(kind, kind)}"))
     runs = load.runs if load else {}
     for job, count in runs.items():
         rows.append(("runs", f"{names.get(job, short(job))} on {plural(count, 'slot')}"))

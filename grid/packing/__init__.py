@@ -25,6 +25,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `hash_cache.py` remembers the hashes of files, so that unchanged ones are not read again.
 - `models/` downloads the models that the user named with `--file hf://ORG/MODEL`.
 - `unsent.py` lists the names of the files that stay on the user's machine.
+- `shared_links.py` keeps the links that lead into folders which members share.
 - `sent_line.py` tells the user what is sent, and which of the other files the job may need.
 - `implied.py` adds the packages that `grid.sql` needs.
 - `project.py` finds the script's project and the user's environments.

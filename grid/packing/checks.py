@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Container, Iterable
+from collections.abc import Collection, Container, Iterable
 from fnmatch import fnmatch
 from itertools import islice
 from pathlib import Path
@@ -22,7 +22,7 @@ from grid.ipc.errors import PackError
 from grid.ipc.phrases import warning_note
 from grid.packing import credentials, locale
 from grid.packing.auto_files import SHOWN_MAX, FileCollector
-from grid.packing.terms import JobOptions, Notes, Sizes, Variables
+from grid.packing.terms import JobOptions, Notes, Variables
 from grid.platform import proxies
 
 GIVEN_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD", "_")
@@ -51,11 +51,11 @@ def check_dotenv(collector: FileCollector, env: Variables, inputs: Container[str
         )
 
 
-def check_outside(collector: FileCollector, inputs: Sizes, notes: Notes) -> None:
+def check_outside(collector: FileCollector, inputs: Collection[str], notes: Notes) -> None:
     """Add notes about paths that the script mentions but that lie outside its folder.
 
     Such files are not sent. Without a note, a script that searches for them would silently find
-    none.
+    none. Links that the job keeps must be among `inputs`.
     """
 
     def note(path: str, reason: str) -> None:

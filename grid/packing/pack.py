@@ -60,6 +60,7 @@ from grid.packing.auto_files import FileCollector, Group
 from grid.packing.own_code.runnable import Runnable
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
+from grid.packing.shared_links import SharedLinks
 from grid.packing.staging import NOBODY, Recipient, stage
 from grid.packing.submission import TARBALL, Submission, assemble, with_header
 from grid.packing.terms import FileSpec, InputPaths, JobOptions, Notes, Sizes
@@ -136,13 +137,17 @@ def pack(
     # 4. List the files that stay behind. The job uses the list to notice that it misses one, and
     # the user gets a summary. The WALs of step 3 (`superseded`) count as sent.
     # `collector.bases` are the working folder, the script's, and those of the user's other code.
+    links = SharedLinks(collector.bases, recipient.shares)
     scan = unsent.Scan(
         tarball_contents,
         collector.bases,
         [*pack_files, *database_copies.superseded],
         oversized=oversized,
         dotfiles=collector.suggested,
+        links=links,
     )
+    links.add_to(tarball_contents, submission)
+    checks.check_outside(collector, {*scan.sent, *input_sizes, *links.targets}, notes)
     # An unedited program may search all folders above its own for its settings.
     sought = collector.words if "as-is" in submission.options else ()
     submission.unsent = scan.write(staging, collector.withheld, sought)
@@ -390,12 +395,10 @@ def _divide_files(
     automatic_files += add_libraries(
         collector, {*priority_files, *automatic_files}, input_sizes, included, omitted, notes
     )
-    project_files = add_project(
+    automatic_files += add_project(
         collector, [*priority_files, *automatic_files], pack_files, submission
     )
-    automatic_files += project_files
     # Tell the user what is sent and what is not.
-    checks.check_outside(collector, input_sizes | project_files, notes)
     if included:
         sent_descriptions.append(auto_files.listed(included))
     for group in omitted:

@@ -65,6 +65,8 @@ class Recipient:
     """Returns the fingerprint of the peer's default package index. Only the packing of packages
     uses it.
     """
+    shares: Callable[[], list[str]] = list
+    """Returns the paths of the folders that the grid's members share with jobs."""
 
 
 NOBODY: Final = Recipient()

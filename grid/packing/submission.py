@@ -84,6 +84,8 @@ class Submission:
     """True for a script that asks for GPUs and can make no calls. The GPUs are then meant for the
     script itself, which therefore queues for them even if its user watches it.
     """
+    linked: list[str] = field(default_factory=list)
+    """The shared folders into which the tarball's links lead."""
 
 
 def with_header(

@@ -5,8 +5,8 @@ contains the script, the working folder and all packed files. That folder's pare
 root. Relative paths and folder names are therefore the same on every machine as on the user's
 machine.
 
-Files keep their modes and modification times, and symbolic links are followed. The same files
-always give the same tarball, byte for byte.
+Files keep their modes and modification times. Symbolic links are followed, except those of
+`shared_links.py`. The same files always give the same tarball, byte for byte.
 """
 
 from __future__ import annotations
@@ -57,6 +57,8 @@ class FolderSnapshot:
         """Maps names in the tarball to files that are packed under them, in place of any others."""
         self.folders = {folders[0], *empty}
         """The folders that have entries of their own in the tarball."""
+        self.links: dict[str, str] = {}
+        """The targets of the symbolic links that are packed as links, by the links' paths."""
 
     def name(self, path: Path) -> str:
         """Return the name that the absolute `path` has in the tarball."""
@@ -80,8 +82,9 @@ class FolderSnapshot:
         """Write the tarball to `path`. Raises PackError if a file can't be packed."""
         folders = [self.name(folder) for folder in sorted(self.folders - {self.root})]
         files = {self.name(file): file for file in sorted(self.files)}
+        links = sorted((self.name(Path(link)), target) for link, target in self.links.items())
         try:
-            write(path, folders, files | self.substitutes)
+            write(path, folders, files | self.substitutes, links)
         except OSError as error:
             raise PackError(
                 f"{error.filename or path} can't be packed: {error.strerror}",
@@ -110,8 +113,10 @@ def refuse_key(fd: int, path: str | Path) -> None:
         raise PackError(message, "move it off this machine, or at least out of this folder")
 
 
-def write(path: Path, folders: Iterable[str], files: NamedFiles) -> None:
-    """Write a tar file at `path` with these empty folders and files, in the given order.
+def write(
+    path: Path, folders: Iterable[str], files: NamedFiles, links: Iterable[tuple[str, str]] = ()
+) -> None:
+    """Write a tar file at `path` with these empty folders, links and files, in the given order.
 
     `files` maps each name in the tarball to the file to read. Raises OSError, or PackError if one
     of the files is a recovery key.
@@ -121,6 +126,11 @@ def write(path: Path, folders: Iterable[str], files: NamedFiles) -> None:
             info = tarfile.TarInfo(name)
             info.type = tarfile.DIRTYPE
             info.mode = 0o755
+            tarball.addfile(info)
+        for name, target in links:
+            info = tarfile.TarInfo(name)
+            info.type = tarfile.SYMTYPE
+            info.linkname = target
             tarball.addfile(info)
         for name, source in files.items():
             with source.open("rb") as file:

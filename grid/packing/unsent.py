@@ -50,6 +50,7 @@ from typing import Final
 from grid.ipc import advice
 from grid.ipc.patterns import LINKED, NOT_ABOVE, WITHHELD, is_peer_home
 from grid.packing import credentials
+from grid.packing.shared_links import SharedLinks
 from grid.packing.tarball import FolderSnapshot
 
 NAMES_MAX: Final = 5_000
@@ -102,13 +103,14 @@ class Scan:
         oversized: Collection[str] = (),
         logs: str = "",
         dotfiles: Iterable[str] = (),
+        links: SharedLinks | None = None,
     ) -> None:
         """Scan the folders, beginning with those in which a job most likely looks.
 
         `snapshot` describes the tarball, and `bases` are the base folders. `files` and `folders`
         are those that the job gets outside the tarball. `oversized` are the files and folders that
         are too large to send. The regular expression `logs` matches the job's own logs, which are
-        ignored. `dotfiles` are the only hidden paths to list.
+        ignored. `dotfiles` are the only hidden paths to list. `links` is offered each unsent link.
         """
         self.sent = {*map(str, snapshot.files), *files}
         self.missing: list[str] = []
@@ -116,6 +118,7 @@ class Scan:
         folder which may hold more.
         """
         self._snapshot = snapshot
+        self._links = links
         self._listed: list[tuple[str, str, str]] = [("./", path, "") for path in dotfiles]
         """The list so far, as (prefix "" or "./", absolute path, suffix "" or "/")."""
         self._empty_folders: list[str] = []
@@ -150,7 +153,7 @@ class Scan:
         snapshot.folders.update(map(Path, self._empty_folders))
         # The job will now have those folders and their parents, so they are no longer unsent. An
         # entry with a suffix is about a folder's contents, and stays.
-        created = _with_parents(self._empty_folders)
+        created = _with_parents([*self._empty_folders, *snapshot.links])
         names = [
             prefix + snapshot.name(Path(path)) + suffix
             for prefix, path, suffix in self._listed
@@ -192,8 +195,11 @@ class Scan:
         """Return whether nothing at or below `path` is sent.
 
         A path in a virtual environment or a peer's home gives False, since it could never be sent.
+        So does one behind a link that the job keeps.
         """
         absent = _with_parents([path]) - self._sent_folders
+        if not absent.isdisjoint(self._snapshot.links):
+            return False
         return bool(absent) and path not in self.sent and not any(map(is_private, absent))
 
     def outermost(self, path: str) -> str:
@@ -215,7 +221,8 @@ class Scan:
         folders = self._folders_of_job(root)
         folders_in_bases = dict.fromkeys(filter(self._is_in_base_folder, folders))
         for folder in folders_in_bases:
-            self._scan_present(folder, "")
+            if not self._is_behind_kept_link(folder):
+                self._scan_present(folder, "")
         while self._absent_folders:
             self._scan_absent(self._absent_folders.popleft())
         for folder in reversed(folders):
@@ -245,6 +252,9 @@ class Scan:
         return not ancestors.isdisjoint(self._bases) and not any(
             p in self.oversized for p in ancestors
         )
+
+    def _is_behind_kept_link(self, path: str) -> bool:
+        return self._links is not None and not _with_parents([path]).isdisjoint(self._links.targets)
 
     def _has_room(self) -> bool:
         return len(self._listed) < NAMES_MAX and self._entries_read < ENTRIES_MAX
@@ -309,7 +319,12 @@ class Scan:
         return sorted(entries, key=lambda entry: entry.name)
 
     def _is_unsent(self, entry: os.DirEntry[str]) -> bool:
-        if entry.path in self.sent or entry.path in self._job_folders:
+        if entry.path in self.sent or entry.path in self._sent_folders:
+            return False
+        if entry.is_symlink() and self._links and self._links.keep(entry.path):
+            self._entries_read += 1
+            return False
+        if entry.path in self._job_folders:
             return False
         if GRID_OUTPUT.fullmatch(entry.name) or self._logs.fullmatch(entry.path):
             return False

@@ -1,4 +1,4 @@
-"""Describes the settings that change without a restart: a machine's slots, memory, GPUs and tags.
+"""Describes the settings that change without a restart: slots, memory, GPUs, tags and new shares.
 
 `grid set` uses this module itself if no peer is running. `commands/settings.py` applies a change
 to a running peer.
@@ -28,6 +28,8 @@ class Change(msgspec.Struct, frozen=True):
     tags: tuple[str, ...] | None = None
     added_tags: tuple[str, ...] = ()
     dropped_tags: tuple[str, ...] = ()
+    shares: tuple[str, ...] | None = None
+    """All shares, which include the present ones. Only a restart takes a folder away from jobs."""
 
     def applied_to(self, options: JoinOptions) -> dict[str, Any]:
         """Return the fields of `options` that this change sets, with their new values.
@@ -35,6 +37,7 @@ class Change(msgspec.Struct, frozen=True):
         Raises ConfigError if a tag is dropped that the machine doesn't have.
         """
         fields: dict[str, Any] = {"memory_bytes": self.memory_bytes, "gpus": self.gpus}
+        fields["shares"] = self.shares
         if self.slots is not None:
             fields |= {"slots": self.slots or None, "no_work": self.slots == 0}
         if self.tags is not None or self.added_tags or self.dropped_tags:

@@ -11,6 +11,7 @@ without them. The callers are users' processes, the command line and the peer.
 - `capacity.py` finds the cores and memory that this process may use.
 - `descriptors.py` raises the limit on open files, and fits the number of workers to it.
 - `executables.py` tells which machines can execute a compiled program.
+- `disk_use.py` measures the room that a folder takes.
 - `files.py` has operations on files and descriptors.
 - `firewall.py` finds the command that would open a port in this machine's firewall.
 - `host.py` identifies the machine.

@@ -13,9 +13,10 @@ every other process, except these *helpers* of a saver, with their descendants:
   would make the reader take partial input for the whole.
 - A worker that the saver has forked, or has started through multiprocessing or loky. It gets the
   signal when the saver has ended, or after half of the grace period, because the saver may be
-  waiting for it. The workers of PyTorch's `DataLoader` are not signalled halfway, since their death
-  raises an error in the saver wherever it is. A shell's forks are no helpers, because a shell runs
-  its trap only when they have ended.
+  waiting for it. A shell's forks are no helpers, because a shell runs its trap only when they have
+  ended.
+- One of the `SERVICES`. It gets the signal only when the saver has ended, since its death raises an
+  error in the saver.
 
 A process with a saver among its descendants is no helper. Without /proc, there are no helpers.
 
@@ -41,8 +42,10 @@ from grid.platform import holding, processes, signals
 from grid.platform.features import read_kernel_file
 
 SHELLS: Final = "sh", "bash", "dash", "zsh", "ksh", "mksh", "csh", "tcsh", "fish", "busybox"
-DATA_LOADER: Final = b"Name:\tpt_data_worker\n"
-"""The status of a DataLoader's worker starts like this. Its handler of SIGTERM saves nothing."""
+SERVICES: Final = re.compile(rb"Name:\t(pt_data_worker|wandb-core|wandb-xpu|gpu_stats)\n")
+"""Matches the status of a DataLoader's worker, and of wandb's background processes. They handle
+SIGTERM only by exiting, and their parent fails without them.
+"""
 SPAWNED: Final = re.compile(rb"multiprocessing\.(spawn|forkserver)|\.popen_loky_")
 """Matches the command line of a pool's worker that is a new interpreter, and no fork."""
 
@@ -50,7 +53,7 @@ SPAWNED: Final = re.compile(rb"multiprocessing\.(spawn|forkserver)|\.popen_loky_
 class _Process(NamedTuple):
     children: list[int]
     is_saver: bool
-    is_data_loader: bool
+    is_service: bool
     is_shell: bool
     command_line: bytes
     input_pipe: str
@@ -124,7 +127,7 @@ class Termination:
                 tree = _tree(pid, found)
                 line = found[pid].command_line
                 is_worker = line == parent.command_line or SPAWNED.search(line)
-                if (is_worker and is_early) or any(found[each].is_data_loader for each in tree):
+                if (is_worker and is_early) or any(found[each].is_service for each in tree):
                     trees.append(tree)
         helper_trees = [tree for tree in trees if not any(found[pid].is_saver for pid in tree)]
         return {pid for tree in helper_trees for pid in tree}
@@ -167,12 +170,12 @@ def _read_trees(roots: Iterable[int]) -> dict[int, _Process]:
         if not masks or b"State:\tZ" in status:
             continue
         handles = any(int(mask, 16) & 1 << signal.SIGTERM - 1 for mask in masks)
-        is_data_loader = status.startswith(DATA_LOADER)
+        is_service = bool(SERVICES.match(status))
         pending += (children := holding.children(pid))
         found[pid] = _Process(
             children,
-            handles and not is_data_loader,
-            is_data_loader,
+            handles and not is_service,
+            is_service,
             os.path.basename(_target(pid, "exe")) in SHELLS,
             read_kernel_file(f"/proc/{pid}/cmdline"),
             "".join(_pipes(pid, [0])),

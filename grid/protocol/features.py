@@ -101,6 +101,14 @@ lists running commands in `Claims`, charges their lost runs to no retry, and ask
 INSIST: Final = "insist"
 """The peer understands the message `Insist`. No job needs this feature."""
 
+DISK: Final = "disk"
+"""The peer answers the message `DiskWanted`. See `grid.peer.commands.disk`."""
+
+LINKS: Final = "links"
+"""The peer creates the links in a job's tarball. No job needs this feature, but one with links
+prefers the machines that have it. See `grid.packing.shared_links`.
+"""
+
 PYTHON_315: Final = "python-3.15"
 """The peer can run scripts and tasks on Python 3.15."""
 
@@ -204,6 +212,8 @@ SUPPORTED: Final = (
     SHELLS,
     INSIST,
     CACHE,
+    LINKS,
+    DISK,
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),
     *("libraries", "reuse", "setup", "slurm-signal", "sql-guards", "warnings", "wheels"),

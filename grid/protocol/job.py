@@ -111,6 +111,10 @@ class Step(msgspec.Struct, array_like=True, frozen=True):
 Steps: TypeAlias = Annotated[tuple[Step, ...], msgspec.Meta(max_length=DEPENDENCIES_MAX)]
 
 
+LINKED_FOLDERS_MAX: Final = 64
+"""The number of shared folders into which a job's links may lead."""
+
+
 class Placement(msgspec.Struct, array_like=True, frozen=True):
     """The machines to which a detached job may move before it starts."""
 
@@ -264,6 +268,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """The value of `--grace`, or 0 for the usual time. Read it only through `grace_of`."""
     idle_s: Annotated[float, msgspec.Meta(ge=0, le=IDLE_S_MAX)] = 0.0
     """A shell job ends after it has been idle for this long, unless this is 0."""
+    linked: Annotated[tuple[str, ...], msgspec.Meta(max_length=LINKED_FOLDERS_MAX)] = ()
+    """The shared folders into which links in `code` lead. See `grid.packing.shared_links`."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

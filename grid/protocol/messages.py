@@ -182,6 +182,16 @@ class Reserve(Message, tag=169, frozen=True):
     """The specs of those jobs that the receiver may not know."""
 
 
+class DiskWanted(Message, tag=178, frozen=True):
+    """Asks a peer with the feature `DISK` what its folders hold. The reply is `DiskReport`."""
+
+
+class DiskReport(Message, tag=179, frozen=True):
+    """The reply to `DiskWanted`."""
+
+    bytes_by_kind: Annotated[dict[str, Amount], msgspec.Meta(max_length=64)]
+
+
 class Insist(Message, tag=177, frozen=True):
     """After `grid start`, lets the sender's reservation for a job take a nearly full GPU."""
 
@@ -1278,6 +1288,8 @@ AnyMessage: TypeAlias = (
     | Enter
     | Entered
     | Insist
+    | DiskWanted
+    | DiskReport
 )
 
 _decoder: msgpack.Decoder[AnyMessage] = msgpack.Decoder(AnyMessage)

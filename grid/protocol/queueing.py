@@ -95,7 +95,11 @@ def meets(peer: bytes, offer: Offer, placement: Placement) -> bool:
 
 def missing_shares(placement: Placement | None, shares: Collection[str]) -> list[str]:
     """Return the paths of the submitter's shared folders that a machine with `shares` lacks."""
-    wanted = placement.shares if placement else ()
+    return unshared(placement.shares if placement else (), shares)
+
+
+def unshared(wanted: Iterable[str], shares: Collection[str]) -> list[str]:
+    """Return the paths of those `wanted` folders that a machine with `shares` lacks."""
     return [each.removesuffix(":rw") for each in wanted if not _has_share(shares, each)]
 
 

@@ -11,7 +11,7 @@ import math
 import os
 import secrets
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -19,12 +19,12 @@ import trio
 
 from dht.supervision import Nursery
 from grid.ipc.units import CACHES_BYTES
+from grid.platform.disk_use import BLOCK_BYTES
 from grid.storage import trees
 from grid.worker.sandbox.sandbox import TMPDIR
 
 EVICTED: Final = ".evicted"
 """The suffix of a cache that is being deleted."""
-BLOCK_BYTES: Final = 512
 
 
 def variables(cache: Path) -> dict[str, str]:
@@ -72,10 +72,24 @@ class OwnerCaches:
             for cache in [*sizes]:
                 if sum(sizes.values()) > self._bytes_max and not self._users[cache]:
                     del sizes[cache]
-                    # A job that starts during the deletion gets a new folder.
-                    evicted = self._folder / f"{secrets.token_hex(8)}{EVICTED}"
-                    cache.rename(evicted)
-                    await trio.to_thread.run_sync(trees.remove, evicted)
+                    await self._remove(cache)
+
+    async def remove_unused(self, kept_owners: Iterable[bytes]) -> int:
+        """Remove and count the caches that no job uses, except those of some owners."""
+        kept = [*map(self.path_of, kept_owners)]
+        count = 0
+        async with self._evicting:
+            for cache in sorted(self._folder.glob("*")):
+                if cache not in kept and not self._users[cache]:
+                    await self._remove(cache)
+                    count += 1
+        return count
+
+    async def _remove(self, cache: Path) -> None:
+        # A job that starts during the deletion gets a new folder.
+        evicted = self._folder / f"{secrets.token_hex(8)}{EVICTED}"
+        os.rename(cache, evicted)
+        await trio.to_thread.run_sync(trees.remove, evicted)
 
     def _measure(self) -> dict[Path, float]:
         """Return the size of each cache, oldest first. One that can't be measured is infinite."""

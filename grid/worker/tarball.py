@@ -1,8 +1,11 @@
 """Safely unpacks the tarball that holds a job's code.
 
 The peer unpacks the tarball outside any sandbox, and the tarball may be malicious. This module
-therefore guarantees three things. Nothing is written outside the target folder. Only regular files
-and folders are created, never links or devices. The files together are no larger than the tarball.
+therefore guarantees three things. Nothing is written outside the target folder. `unpack` creates
+only regular files and folders. The files together are no larger than the tarball.
+
+Symbolic links are a separate step, `add_links`. It must be the peer's last write to the folder,
+because a later one could be led outside.
 """
 
 from __future__ import annotations
@@ -12,11 +15,12 @@ import os
 import shutil
 import tarfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 from grid.protocol.errors import RefusedError
+from grid.storage import trees
 
 READ_BYTES_MAX: Final = 16 << 10
 """The largest single read from the tarball, which is enough for the header of any path.
@@ -46,6 +50,20 @@ def unpack(tarball: Path, folder: Path) -> None:
     with _damage_refused():
         for source, member in members(tarball):
             _extract(source, member, below(folder, member.name))
+
+
+def add_links(tarball: Path, folder: Path) -> None:
+    """Create the tarball's symbolic links whose names are free. Raises as `unpack` does."""
+    for _, member in members(tarball):
+        if member.issym():
+            name = below(folder, member.name).relative_to(folder)
+            # A dependency's file may have taken the place of the link or of its folder.
+            with (
+                suppress(FileExistsError, FileNotFoundError, NotADirectoryError),
+                _damage_refused(),
+                trees.opened(folder, str(name.parent)) as parent,
+            ):
+                os.symlink(member.linkname, name.name, dir_fd=parent)
 
 
 @contextmanager
@@ -93,6 +111,8 @@ def below(folder: Path, name: str) -> Path:
 def _extract(source: _BoundedReader, member: tarfile.TarInfo, path: Path) -> None:
     if member.isdir():
         path.mkdir(parents=True, exist_ok=True)
+    elif member.issym():
+        path.parent.mkdir(parents=True, exist_ok=True)
     elif member.isreg():
         path.parent.mkdir(parents=True, exist_ok=True)
         source.seek(member.offset_data)

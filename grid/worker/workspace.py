@@ -73,7 +73,7 @@ have left this machine, so that their leaders can still collect it.
 class Services:
     """The resources and settings of this peer that all of its jobs use.
 
-    `grid set` replaces `worker_bytes_max` and `limits` while jobs run. All else stays the same.
+    `grid set` replaces `worker_bytes_max`, `limits`, `shares` and `sandbox` while jobs run.
     """
 
     me: PeerId

@@ -50,6 +50,7 @@ from grid.protocol.env_encryption import decrypt_env
 from grid.protocol.errors import PeerError, RefusedError, in_one_line
 from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, grace_of, kind_of
 from grid.protocol.limits import HEARTBEAT_S
+from grid.protocol.queueing import unshared
 from grid.protocol.reports import trace
 from grid.storage import payload as payloads
 from grid.storage import trees
@@ -67,7 +68,7 @@ from grid.worker.sandbox import visible
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import HeldSegment
 from grid.worker.sharing.turns import Party
-from grid.worker.tarball import below, unpack
+from grid.worker.tarball import add_links, below, unpack
 from grid.worker.workspace import Caller, Services, Workspace
 
 if TYPE_CHECKING:
@@ -140,6 +141,7 @@ async def open_workspace(
             if caller
             else await _prepare_environment(spec, services, data, builder.folder)
         )
+        builder.leases.callback(environment.release)
         # A process that has called `grid.connect` fetches sqlglot itself when it runs a query. Its
         # workers find that copy, unless they are in a sandbox.
         if sandbox_spec or not caller:
@@ -216,7 +218,8 @@ class _Builder:
         self._processes: JobProcesses | None = None
         self._runner: TaskRunner | None = None
         self._links: HardLinks | None = None
-        self._cache_use = ExitStack()
+        self.leases = ExitStack()
+        """What protects the job's cache and environment from eviction."""
         self.lease: FolderLease | None = None
         folder = self.folder = (
             services.new_folder() if sandbox_spec is None else sandbox_spec.folder
@@ -239,7 +242,7 @@ class _Builder:
         """Protect the owner's cache from eviction, if the job has it."""
         caches = self._services.caches
         if caches and self._sandbox_spec and (cache := self._sandbox_spec.cache):
-            self._cache_use.enter_context(caches.using(cache))
+            self.leases.enter_context(caches.using(cache))
 
     async def place_files(self, leads: bool, inherited: Inherited | None) -> None:
         """Unpack the job's code, and place its input files where the script expects them."""
@@ -258,6 +261,8 @@ class _Builder:
         if spec.inputs is not None:
             data.manifest = await data.path(spec.inputs.id, spec.inputs.size)
             await self._place_inputs(data.manifest, leads=leads, replaces=inherited is not None)
+        if spec.linked:
+            await trio.to_thread.run_sync(add_links, tarball, self._code)
 
     async def _place_inputs(self, manifest: Path, *, leads: bool, replaces: bool) -> None:
         """Put the input files among the code, as stubs if they are large and that is possible.
@@ -384,6 +389,7 @@ class _Builder:
             counts_work=has_plain_tasks(spec),
             grace_s=grace_of(spec),
             is_shell=features.SHELLS in spec.needs,
+            unshared=tuple(unshared(spec.linked, [share.text for share in services.shares])),
         )
 
     def _copy_bytes(self) -> int:
@@ -507,7 +513,7 @@ class _Builder:
             if self._data.owner not in self._services.pin_users:
                 self._data.close()
             self.spool.close()
-            self._cache_use.close()
+            self.leases.close()
             await trio.to_thread.run_sync(trees.remove, self.folder)
         slots.fill()
 
@@ -677,6 +683,7 @@ async def install_packages(spec: JobSpec, services: Services, data: JobData) -> 
         lock, spec.python, services.environments, services.nursery, installer, wheels, is_needed
     )
     services.slots.reservations.note_installed(spec.lock)
+    installed.label(spec.lock.id if spec.lock else b"")
     return installed
 
 

@@ -61,7 +61,7 @@ REPLIES = {
     "RosterPage",
 }
 REPLIES |= {"Prepared", "Described", "Usage", "Wheels", "TracePart", "MachineStacks"}
-REPLIES |= {"Parts", "Notices", "Inherited", "SilentShares", "Located"}
+REPLIES |= {"Parts", "Notices", "Inherited", "SilentShares", "Located", "DiskReport"}
 FOR_ALL = {
     "Bundle",
     "Numbered",
@@ -80,7 +80,7 @@ FOR_ALL = {
 }
 FOR_ALL |= {"Evidence", "Survey", "UsageWanted", "KeepUsage", "WheelsWanted", "TraceWanted"}
 FOR_ALL |= {"StacksWanted", "LoneFailure", "PartsWanted", "NoticesWanted", "SharesWanted"}
-FOR_ALL |= {"Reserve", "Offer", "Capacity", "Locate", "Enter", "Insist"}
+FOR_ALL |= {"Reserve", "Offer", "Capacity", "Locate", "Enter", "Insist", "DiskWanted"}
 
 
 def grant(giver: Identity, to: Identity, epoch: int = 1, job: bytes = JOB) -> signed.Signed:

@@ -148,6 +148,7 @@ def _members(tour: Tour, first: Machine, second: Machine) -> None:
     tour.step("pause", first, "pause", "1h")
     tour.step("resume", first, "resume")
     tour.step("usage", first, "usage")
+    tour.step("clean", first, "clean")
     tour.step("set", first, "set", "--memory", "8G", "--tag", "big")
     tour.step("trust", first, "trust", second.id)
     # The early 0.1.0 had neither.

@@ -3,8 +3,8 @@
 A command changes either all of its settings or none. `_apply` takes one of three routes:
 
     example                         what happens
-    grid set --slots 4              The running peer applies it. Slots, memory, GPUs and tags are
-                                    such *live* settings, and are sent to it as a `Change`.
+    grid set --slots 4              The running peer applies it. Slots, memory, GPUs, tags and added
+                                    shares are such *live* settings, and are sent as a `Change`.
     grid set --slots 4 --keep 7d    `keep` is one of `SETTINGS`, so the peer restarts with both.
     either, with no peer running    The values are only saved, for the next `grid join`.
 
@@ -125,7 +125,7 @@ class SetFlags(SettingFlags, frozen=True):
 def set_(flags: SetFlags) -> None:
     """Show or change this machine's settings, which are those of grid join.
 
-    Slots, memory, GPUs, tags and trust change at once, and --slots 0 means --no-work.
+    Slots, memory, GPUs, tags, trust and added shares apply at once. --slots 0 means --no-work.
 
     For other settings, and for --reset slots, the peer restarts. Its jobs continue, but its running
     tasks start again.
@@ -154,6 +154,7 @@ def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
     # Turning work back on (`no_work` is False, not None) without a number of slots restores the
     # saved number.
     slots = before.slots if given.no_work is False and not given.slots else given.slots
+    only_adds_shares = given.shares is not None and {*given.shares} >= {*(before.shares or ())}
     # The part that a running peer can apply without a restart.
     change = Change(
         0 if given.no_work else slots,
@@ -162,6 +163,7 @@ def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
         given.tags,
         tuple(flags.add_tag or ()),
         tuple(flags.drop_tag or ()),
+        given.shares if only_adds_shares else None,
     )
     # `given` must include that part too, in case the peer restarts or is not running. `applied_to`
     # turns `--add-tag` and `--drop-tag` into the complete list of tags.
@@ -177,9 +179,13 @@ def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
         if flags.restart or flags.until or flags.trust or flags.via:
             raise
         return _without_peer(home, given)
-    is_restarted = _restart_if_needed(home, flags, given, before)
+    live = replace(before, shares=change.shares or before.shares)
+    is_restarted = _restart_if_needed(home, flags, given, live)
     # A restarted peer has the change already, so an empty one only asks for its values.
     offer = typed(Offer, call_peer("set", change=plain(Change() if is_restarted else change)))
+    # A peer of an earlier release has ignored the new shares.
+    if change.shares and saved_options(home).shares != change.shares:
+        is_restarted = _restart_if_needed(home, flags, given, before)
     offer.restarted = is_restarted
     return offer
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -12,7 +13,7 @@ from cli.display.machine import machine_lines
 from cli.display.text import Lines, listed, short, wrap_line
 from cli.ui.readers import GridReader, GridView
 from grid.ipc.answers.machines import Machine
-from grid.ipc.control_client import Client
+from grid.ipc.control_client import Client, ControlError
 
 MEASURE_S, MEASURE_S_PER_MACHINE, MEASURE_S_MAX = 1.0, 0.2, 6.0
 """A load is the average between two requests, and the peer repeats them less often in a large grid.
@@ -34,7 +35,11 @@ def machine_view(client: Client, text: str) -> Callable[[int], tuple[list[Any], 
     if others := [*map(short, matching_ids[1:])]:
         console.warn(f"{text} is also the name of {listed(others)}. See: grid status {others[0]}")
     wait_for_loads(first_snapshot)
-    return partial(_describe, client, reader, matching_ids[0])
+    disk: dict[str, int] = {}
+    # A peer of an earlier release doesn't know this request.
+    with suppress(ControlError):
+        disk = client.call("disk", machine=matching_ids[0])
+    return partial(_describe, client, reader, matching_ids[0], disk)
 
 
 def wait_for_loads(first: GridView) -> None:
@@ -42,13 +47,15 @@ def wait_for_loads(first: GridView) -> None:
     time.sleep(min(MEASURE_S + MEASURE_S_PER_MACHINE * len(first.status.peers), MEASURE_S_MAX))
 
 
-def _describe(client: Client, reader: GridReader, id_: str, width: int) -> tuple[list[Any], Lines]:
+def _describe(
+    client: Client, reader: GridReader, id_: str, disk: dict[str, int], width: int
+) -> tuple[list[Any], Lines]:
     status, loads, _ = reader.snapshot(client)
     # A machine that is slow to answer may be missing from one list.
     absent = Machine(id=id_, name="the machine", state="silent")
     machine = next((each for each in status.peers if each.id == id_), absent)
     load = loads.get(id_)
-    lines = machine_lines(machine, status.jobs, load)
+    lines = machine_lines(machine, status.jobs, load, disk)
     if width:
         lines = [part for line in lines for part in wrap_line(line, width - 1)]
-    return [machine, {"load": load}], lines
+    return [machine, {"load": load, "disk": disk or None}], lines

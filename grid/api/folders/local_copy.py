@@ -150,7 +150,8 @@ class LocalCopy:
         sizes = {}
         for name, state in submitted.items():
             source = os.path.join(self.base_snapshot, name)
-            if state.is_link or large_files.is_unguarded_stub(source):
+            is_input_link = state.is_link and not self._is_users_link(source)
+            if is_input_link or large_files.is_unguarded_stub(source):
                 sizes[name] = os.stat(source).st_size
         # Remove those that fit from `sizes`. The inner sort breaks ties by name.
         for name in sorted(sorted(sizes), key=sizes.__getitem__):
@@ -159,10 +160,20 @@ class LocalCopy:
             room_bytes -= sizes.pop(name)
         return {*sizes}
 
+    def _is_users_link(self, source: str) -> bool:
+        """Return True for a link that was submitted. That of an input stays in the workspace."""
+        workspace = os.path.dirname(self.base_snapshot)
+        return os.path.islink(source) and not os.readlink(source).startswith(f"{workspace}/")
+
     def copy_submitted(self, name: str) -> None:
-        """Copy the file or create the folder `name` from the base snapshot. Raises OSError."""
+        """Copy the file, link or folder `name` from the base snapshot. Raises OSError."""
         source = os.path.join(self.base_snapshot, name)
         path = self.path(name)
+        if self._is_users_link(source):
+            changes.remove(path)
+            os.symlink(os.readlink(source), path)
+            os.utime(path, ns=(os.lstat(source).st_mtime_ns,) * 2, follow_symlinks=False)
+            return
         is_folder = os.path.isdir(source)
         if not is_folder or os.path.islink(path) or not os.path.isdir(path):
             changes.remove(path)

@@ -108,6 +108,8 @@ class Outside:
         self._setup = setup
         self._private = private
         self._journal = journal
+        if private is not None:
+            private.warn = self.warn
 
     @property
     def machine(self) -> bytes:
@@ -245,10 +247,12 @@ class Outside:
         The files are found through inotify events, which are read together with those of the job's
         folder. The caller must therefore have polled the job's folder first.
         """
+        leftovers = [] if self._journal is None else self._journal.take()
+        if self._private is not None:
+            self._private.check_cache()
         effects = self.new or TaskEffects()
         self.new = None
-        if self._journal is not None:
-            effects.leftovers += self._journal.take()
+        effects.leftovers += leftovers
         self.has_left_files |= bool(effects.leftovers)
         return effects
 
@@ -279,6 +283,8 @@ class Outside:
 
         Raises GridError if a file is lost or can't be written.
         """
+        if self._private is not None:
+            self._private.check_cache()
         local_files = self.own()
         if local_files or self._leftovers is not None:
             leftovers = self.leftovers()

@@ -48,6 +48,7 @@ import json
 import os
 import re
 import stat
+import time
 import zlib
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
@@ -56,6 +57,7 @@ from grid.api.folders import changes
 from grid.api.folders.watcher import Watch
 from grid.api.patches import exists
 from grid.ipc import patterns, wire
+from grid.platform import disk_use
 from grid.platform.files import SHARED_MEMORY
 
 SENT_BYTES_MAX: Final = 512 << 20
@@ -81,10 +83,16 @@ CACHES: Final = (
     r"|tensorflow_datasets|tfhub_modules"
 )
 """A pattern for the names of libraries' caches and environments, which are never returned."""
-HISTORIES: Final = r"\.(\w*hist(ory)?|viminf\w|lesshs\w)\b.*"
+HISTORIES: Final = (
+    r"\.((bash|z?sh|python|node_repl|psql|mysql|sqlite|gdb|pdb|duckdb)_hist|R?hist|viminf|lesshs).*"
+)
 """A pattern for the files in which programs record what a user of `grid shell` has typed, and for
 their temporary copies. They are never returned either.
 """
+CACHE_HINT_BYTES: Final = 200_000_000
+"""A job that leaves more than this in its private ~/.cache is told of `--cache`."""
+PAUSE_PER_MEASUREMENT: Final = 100
+"""The pause between two measurements of ~/.cache is this multiple of the time that one takes."""
 
 
 class Version(NamedTuple):
@@ -152,6 +160,8 @@ class Private:
         }
         self._claimed: set[str] = set()
         """The hidden names that this process has marked with `claim`. A claim is not a hold."""
+        self.warn: Callable[[str], None] = lambda text: None
+        self._cache_due_s = 0.0
 
     def name(self, path: str) -> str:
         """Return the portable name for an absolute path, or "" if it isn't in a private folder."""
@@ -193,6 +203,20 @@ class Private:
                 paths += [f"{folder}/{name}" for name in os.listdir(folder)]
         return any(any(self.files(path)) for path in paths)
 
+    def check_cache(self) -> None:
+        """Tell the user of `--cache` if the job has left much in a ~/.cache that ends with it."""
+        began_s = time.monotonic()
+        cache = os.path.expanduser("~/.cache")
+        # With `--cache`, the folder is a link.
+        if began_s < self._cache_due_s or self.setup.verify or os.path.islink(cache):
+            return
+        if self.name(cache) and disk_use.measure(cache).total > CACHE_HINT_BYTES:
+            self.warn(
+                "the job has left over 200 MB in ~/.cache, which ends with it. "
+                "To keep that for your next jobs on the same machine, add --cache"
+            )
+        self._cache_due_s = began_s + PAUSE_PER_MEASUREMENT * (time.monotonic() - began_s)
+
     def _is_returned(self, path: str) -> bool:
         """Return False for a mount, a known cache, a history, known credentials, or a hidden folder
         that the job's own code has never named (see `claim`).
@@ -202,9 +226,12 @@ class Private:
             return False
         # Programs keep histories and logins in hidden places of the home. Members can read output.
         portable = self.name(path)
-        is_hidden_at_home = portable.startswith(("home/.", "home/_"))
-        is_history = portable.startswith("home/") and re.fullmatch(HISTORIES, name)
-        if is_history or (is_hidden_at_home and patterns.SECRET_PATH.search(portable)):
+        if portable.startswith("home/") and re.fullmatch(HISTORIES, name):
+            return False
+        # Other files that are named like a history, such as .loss_history.csv, hold results.
+        is_secret = patterns.SECRET_PATH.search(portable.replace("history", ""))
+        if is_secret and portable.startswith(("home/.", "home/_")):
+            self.warn(f"~{portable[4:]} is not returned, because such a name holds credentials")
             return False
         return not name.startswith(".") or not os.path.isdir(path) or exists(self._marker(name))
 

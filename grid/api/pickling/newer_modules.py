@@ -50,6 +50,7 @@ NEWER_MODULES = frozenset(
         "grid.ipc.sweeps",
         "grid.ipc.terminal",
         "grid.ipc.thread_variables",
+        "grid.platform.disk_use",
         "grid.platform.gpu_trial",
         "grid.platform.holding",
         "grid.platform.shutdown",

@@ -198,6 +198,21 @@ class Members(Struct):
     """The answer to "capacities", whose rows have only the machines' resources."""
 
     machines: list[Machine]
+    shares: list[str] = []
+    """The paths of the folders that any of them shares with jobs."""
+
+
+class Cleaned(Struct):
+    """The answer to "clean"."""
+
+    environments: int
+    """The number of environments that were removed."""
+    caches: int
+    """The number of caches of `--cache` that were removed."""
+    freed_bytes: int
+    """The room that this has freed."""
+    shared_bytes: int
+    """The size of the removed files that still take room, because uv's cache has them too."""
 
 
 class Rest(Struct):

@@ -65,6 +65,7 @@ from grid.packing.pack import Prepared, add_inputs, add_libraries, add_project, 
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
+from grid.packing.shared_links import SharedLinks
 from grid.packing.staging import NOBODY, Recipient
 from grid.packing.submission import TARBALL, Submission, arguments_text, assemble, with_header
 from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes, Words
@@ -163,7 +164,8 @@ def pack_command(
     plan_files = write_plan(command, calls, submission, staging)
     submission.notes += _about_absolute(files.own.absolute, command.program.words[1:])
 
-    snapshot = _write_tarball(command, prepared, files, database_copies, plan_files, staging)
+    links = SharedLinks([prepared.collector.cwd], recipient.shares)
+    snapshot = _write_tarball(command, prepared, files, database_copies, plan_files, links, staging)
 
     input_paths = _pack_contents(files, plan_files, snapshot)
     submission.cwd = snapshot.name(prepared.collector.cwd)
@@ -209,9 +211,7 @@ def _divide_shared_files(command: Command, template: Template, prepared: Prepare
     linked += [path for path in in_tarball if path in bulky]
     in_tarball = [path for path in in_tarball if path not in bulky]
     # With `--as-is`, the rest of the user's project is sent too.
-    project_files = add_project(collector, in_tarball, [*too_large, *bulky], prepared.submission)
-    in_tarball += project_files
-    checks.check_outside(collector, sizes | project_files, prepared.submission.notes)
+    in_tarball += add_project(collector, in_tarball, [*too_large, *bulky], prepared.submission)
     return _SentFiles(
         in_tarball, linked, copied, labels, own=_OwnFiles({*in_tarball, *linked}, collector.hidden)
     )
@@ -256,6 +256,7 @@ def _write_tarball(
     files: _SentFiles,
     database_copies: databases.Copies,
     plan_files: InputPaths,
+    links: SharedLinks,
     staging: Path,
 ) -> tarball.FolderSnapshot:
     """Write the tarball and the list of the files that stay here, and tell the user what is sent.
@@ -279,7 +280,14 @@ def _write_tarball(
         folders=own_folders,
         dotfiles=collector.suggested,
         logs=command.logs,
+        links=links,
     )
+    # With a recipe (see `write_plan`), the plan is rebuilt when the job starts. That plan lists no
+    # folders, so the tarball must create them.
+    if plan.RECIPE in plan_files:
+        snapshot.folders.update(Path(os.path.abspath(path)) for path in files.own.folders)
+    links.add_to(snapshot, submission)
+    checks.check_outside(collector, {*scan.sent, *links.targets}, submission.notes)
     submission.unsent = scan.write(staging, collector.withheld)
     item_source_files = {os.path.abspath(source.file) for source, _ in command.sources}
     submission.notes += sent_line.describe(
@@ -287,10 +295,6 @@ def _write_tarball(
     )
 
     add_script(snapshot, staging)
-    # With a recipe (see `write_plan`), the plan is rebuilt when the job starts. That plan lists no
-    # folders, so the tarball must create them.
-    if plan.RECIPE in plan_files:
-        snapshot.folders.update(Path(os.path.abspath(path)) for path in files.own.folders)
     # A program that isn't executable, or has Windows line ends, is replaced by a corrected copy.
     if program.file in files.in_tarball and (
         runnable := runnable_copy(program, staging, submission.notes)

@@ -196,6 +196,27 @@ class Installed:
         values = {"extra": "", "python_version": self.environment.version}
         return {marker.evaluate(values | platform) for platform in PLATFORMS} == {True, False}
 
+    def _with_mac_markers(self, public: dict[str, Package]) -> Packages:
+        """Return the packages, and mark those that only a Mac requires and has wheels for.
+
+        Linux could not install such a package, as with pyobjc-core, and would refuse the job.
+        """
+        requirements = (each for name in public for each in self._all_requirements(name))
+        conditional = self._closure(
+            [
+                (each.name, "")
+                for each in requirements
+                if each.name in public and self._is_for_some_platforms(each)
+            ]
+        )
+        packages = []
+        for name, package in public.items():
+            wheels = package.entry.get("wheels")
+            is_for_mac = wheels and all("-macosx_" in str(wheel) for wheel in wheels)
+            marker = {"marker": "sys_platform == 'darwin'"} if is_for_mac else {}
+            packages.append(Package(package.entry | marker) if name in conditional else package)
+        return packages
+
     def _for_other_platforms(
         self, packages: Packages, public: Iterable[str], resolver: Resolver
     ) -> Packages:
@@ -204,11 +225,12 @@ class Installed:
         On a Mac, PyTorch is installed without NVIDIA's libraries, which it needs on Linux. Private
         packages are left out, because the index could have a stranger's package of such a name.
         """
+        present = names_in(packages)
         missing = {
             str(requirement)
             for name in public
             for requirement in self._all_requirements(name)
-            if requirement.name not in self.distributions
+            if requirement.name not in present
             if not requirement.url and self._is_for_some_platforms(requirement)
         }
         if not missing:
@@ -217,9 +239,7 @@ class Installed:
         request = Request(sorted(missing), preferred=self.versions(), installed=with_versions)
         # The grid may have no machine of the other platform, so a failure must not stop the job.
         with contextlib.suppress(PackError):
-            return [
-                each for each in resolver.resolve(request) if each.name not in names_in(packages)
-            ]
+            return [each for each in resolver.resolve(request) if each.name not in present]
         return []
 
     def files(self, name: str) -> Sizes:
@@ -251,7 +271,7 @@ class Installed:
                 f"{name} {self.distributions[name].version}" for name in unsendable_names
             )
         packages = [
-            *public.values(),
+            *self._with_mac_markers(public),
             *(self._own(name, resolver) for name in private_names if name not in unsendable_names),
         ]
         return [*packages, *self._for_other_platforms(packages, public, resolver)]

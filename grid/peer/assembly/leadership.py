@@ -208,6 +208,7 @@ class Leadership:
             self.reuse.prepare,
             self.retries.make,
             self.placer.place,
+            self.placer.has_better_host,
         )
 
     def _send(self, peer: PeerId, message: Reserve | Insist | Offer) -> None:

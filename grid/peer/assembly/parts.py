@@ -18,6 +18,7 @@ from grid.peer.assembly.leadership import Leadership
 from grid.peer.assembly.local import Local
 from grid.peer.assembly.work import Work
 from grid.peer.commands.detaching import Detaching
+from grid.peer.commands.disk import Disk
 from grid.peer.commands.file_commands import FileCommands
 from grid.peer.commands.grid_commands import GridCommands
 from grid.peer.commands.job_commands import Commands
@@ -106,7 +107,7 @@ class Parts:
                 local.network, mesh, node, net.links, net.disconnection, net.relays, profile
             ),
             net.inventory,
-            work.services.shares,
+            lambda: work.services.shares,
             self.monitor.checks,
         )
         self._job_commands = Commands(
@@ -131,7 +132,13 @@ class Parts:
             ),
         )
         self.settings = Settings(
-            local.home, profile, work.services, work.helper, self.monitor, self._offer_changed
+            local.home,
+            profile,
+            work.services,
+            work.helper,
+            self.monitor,
+            self._offer_changed,
+            local.machine.probe,
         )
         self.in_order = [router, *self._list()]
 
@@ -214,6 +221,7 @@ class Parts:
             lead.submissions,
             Notifications(home.path, lead.queries, net.supervisor, net.presence.tell),
             self.settings,
+            Disk(home, jobs, work.services, mesh),
             self.monitor,
             Polls(
                 jobs,

@@ -6,7 +6,7 @@
 - `detaching.py` prepares a job for the loss of the machine whose user detaches from it.
 - `notifications.py` runs the command of `grid submit --notify` when its job has ended.
 - `grid_commands.py` has `grid status`, `trust`, `leave` and `doctor`.
-- `settings.py` has `grid set`.
+- `settings.py` has `grid set`, and `disk.py` has `grid clean` and the disk in `grid status`.
 - `file_commands.py` starts the shared file system grid:// and passes requests to it.
 
 The commands that invite and revoke members are in `grid.peer.members.commands`.

@@ -83,7 +83,7 @@ class GridCommands:
     disconnection: Disconnection
     diagnostics: Diagnostics
     inventory: Inventory
-    shares: tuple[Share, ...]
+    shares: Callable[[], tuple[Share, ...]]
     device_checks: Callable[[], Awaitable[list[Check]]]
 
     def declare(self, wiring: Wiring) -> None:
@@ -280,8 +280,10 @@ class GridCommands:
         return Checks(
             [
                 *await self.diagnostics.run(incompatible),
-                *self.profile.trust.checks([share.text for share in self.shares]),
-                *await trio.to_thread.run_sync(shares.checks, self.shares, abandon_on_cancel=True),
+                *self.profile.trust.checks([share.text for share in self.shares()]),
+                *await trio.to_thread.run_sync(
+                    shares.checks, self.shares(), abandon_on_cancel=True
+                ),
                 *await self.device_checks(),
                 refusals.check(self.refused()),
                 *metrics_checks(self.profile.metrics),

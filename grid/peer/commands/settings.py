@@ -1,4 +1,4 @@
-"""The peer's side of `grid set`, which changes the slots, memory, GPUs and tags that it offers.
+"""The peer's side of `grid set`, which changes its slots, memory, GPUs and tags, or adds shares.
 
 A change never ends a running task. After a reduction, no task starts until enough others have
 ended, and waiting tasks that this machine can't run any more return to their leaders. The memory
@@ -19,14 +19,17 @@ from grid.ipc.answers.machines import Offer
 from grid.ipc.secrets import tags as own_tags
 from grid.peer.home import Home, JoinOptions
 from grid.peer.offered import Change, describe, slots_of, worker_bytes_of
+from grid.peer.policy.shares import sandbox_of
 from grid.platform import capacity, descriptors
 from grid.worker.gpu_devices import parse_gpus
+from grid.worker.sandbox.shares import Share, resolved
 
 if TYPE_CHECKING:
     from grid.peer.control import Call
     from grid.peer.gpus.monitor import GpuMonitor
     from grid.peer.members.profile import Profile
     from grid.peer.wiring import Wiring
+    from grid.worker.sandbox.probe import Probe
     from grid.worker.stealing.helper import Helper
     from grid.worker.workspace import Services
 
@@ -44,6 +47,7 @@ class Settings:
     monitor: GpuMonitor
     tell_others: Callable[[], None]
     """A function that tells the connected peers if this machine has stopped taking tasks."""
+    probe: Callable[[], Probe]
     _changing: trio.Lock = field(default_factory=trio.Lock)
 
     def declare(self, wiring: Wiring) -> None:
@@ -73,15 +77,28 @@ class Settings:
                 devices = await trio.to_thread.run_sync(parse_gpus, change.gpus)
                 await self.monitor.read(devices)
             if change != Change():
-                await self._apply(change, devices)
+                await self._apply(change, devices, await self._with_shares(change.shares or ()))
             offer = describe(self.profile.options, devices)
             return msgspec.structs.replace(offer, running=True, busy=slots.busy)
 
-    async def _apply(self, change: Change, devices: tuple[str, ...]) -> None:
+    async def _with_shares(self, texts: tuple[str, ...]) -> tuple[Share, ...]:
+        """Return the present shares, and those of `texts` that are new."""
+        shares = self.services.shares
+        new_texts = [text for text in texts if all(text != share.text for share in shares)]
+        return shares + await trio.to_thread.run_sync(resolved, new_texts)
+
+    async def _apply(
+        self, change: Change, devices: tuple[str, ...], shares: tuple[Share, ...]
+    ) -> None:
         services = self.services
         slots = self.services.slots
         new_values = change.applied_to(self.profile.options)
+        # Running jobs keep their sandboxes, and only later ones see a new share.
+        sandbox = services.sandbox
+        if shares != services.shares:
+            sandbox = await trio.to_thread.run_sync(sandbox_of, self.probe(), self.home, shares)
         self.home.settle(JoinOptions(**new_values))
+        services.shares, services.sandbox = shares, sandbox
         options = self.profile.options = msgspec.structs.replace(self.profile.options, **new_values)
         services.limits = replace(services.limits, memory_bytes=options.memory_bytes or None)
         services.worker_bytes_max = worker_bytes_of(options)

@@ -111,6 +111,8 @@ class Submissions:
     """A function that makes the spec of `grid retry` (see `grid.peer.reuse.retries`)."""
     place_detached: Callable[[JobSpec, str], Awaitable[JobSpec]] | None = None
     """A function that says where a detached job may start (see `grid.peer.queue.placement`)."""
+    has_better_host: Callable[[JobSpec], Awaitable[bool]] | None = None
+    """A function that says whether a watched job should move too, for the sake of its links."""
     _unflushed: dict[BlobId, None] = field(default_factory=dict)
     """The packs that may not be on the disk yet. The store's quota bounds their number."""
     _adopted: trio.Event = field(default_factory=trio.Event)
@@ -226,7 +228,10 @@ class Submissions:
             # machine stays tied to it.
             stays = spec.placement is not None and spec.placement.on == self.mesh.id
             spec = replace(spec, placement=None, is_unreserved=False)
-            if self.place_detached is not None and (is_detached or queues_if_watched(submission)):
+            queues = is_detached or queues_if_watched(submission)
+            if self.has_better_host and script_on(submission) != "here":
+                queues |= await self.has_better_host(spec)
+            if self.place_detached is not None and queues:
                 spec = await self.place_detached(spec, "here" if stays else script_on(submission))
                 # A watched script that may go nowhere else starts here, with this machine's GPUs if
                 # it has any. Otherwise it is like any other that is watched.
@@ -460,6 +465,7 @@ class Submissions:
             is_coreless=options.get("cpus") == 0,
             grace_s=grace_s if features.GRACE in needs else 0.0,
             idle_s=min(float(options.get("idle-timeout") or 0), IDLE_S_MAX),
+            linked=msgspec.convert(submission.get("linked") or (), tuple[str, ...]),
         )
         return spec, blobs
 

@@ -70,6 +70,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.PolicyChanged: Who.MEMBER,
     messages.Describe: Who.MEMBER,
     messages.SharesWanted: Who.MEMBER,
+    messages.DiskWanted: Who.MEMBER,
     messages.Resting: Who.MEMBER,
     # `Reserve` gets resources only for a job with a valid signed spec, within its owner's share.
     messages.Reserve: Who.MEMBER,

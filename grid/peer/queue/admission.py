@@ -46,7 +46,7 @@ class JobAdmission:
         if run.spec.placement is None or not self.queue.must_queue(run):
             await self.scripts.elected(run)
         await self.queue.admit(run)
-        await shared_folders.note_start(run, self.queue.starts.placer.services)
+        await shared_folders.note_start(run, self.queue.starts.placer)
 
     async def review(self, run: ReplicatedRun, outcome: Outcome) -> None:
         """Return unless the script has failed, and goes back to the queue for that."""

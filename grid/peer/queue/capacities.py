@@ -154,20 +154,38 @@ class Capacities:
         }
 
     def missing_shares(self, peer: PeerId, spec: JobSpec) -> list[str]:
-        """Return the submitter's shared folders that a machine is known to lack."""
-        if peer == self._mesh.id:
-            return queueing.missing_shares(spec.placement, self.own().shares)
+        """Return the submitter's and the linked shared folders that a machine is known to lack."""
         member = self._members.get(peer)
-        return (
-            queueing.missing_shares(spec.placement, member.capacity.offer.shares) if member else []
-        )
+        offer = self.own() if peer == self._mesh.id else member and member.capacity.offer
+        missing = queueing.missing_shares(spec.placement, offer.shares) if offer else []
+        return [*dict.fromkeys([*missing, *self.missing_targets(peer, spec)])]
+
+    def missing_targets(self, peer: PeerId, spec: JobSpec) -> list[str]:
+        """Return the folders that a job's links lead into, and that a machine lacks.
+
+        They count only while a connected machine fits the job and has them all, because a job never
+        waits for a link alone. A machine that doesn't fit the job lacks them all.
+        """
+        if not spec.linked:
+            return []
+        offers = {
+            other: member.capacity.offer
+            for other, member in self.fitting(spec).items()
+            if self._mesh.supports(other, features.LINKS)
+        }
+        if (own := self.own()).total.covers(queueing.needs_of(spec)):
+            offers[self._mesh.id] = own
+        missing = {
+            other: queueing.unshared(spec.linked, offer.shares) for other, offer in offers.items()
+        }
+        return [] if all(missing.values()) else missing.get(peer, [*spec.linked])
 
     async def capacities(self, call: Call) -> Members:
         """Return the resources of this machine and of all members that have slots."""
         offers = {peer: member.capacity.offer for peer, member in self._current()}
-        return Members(
-            [machine_row(*each) for each in (offers | {self._mesh.id: self.own()}).items()]
-        )
+        offers[self._mesh.id] = self.own()
+        shares = {share.removesuffix(":rw") for offer in offers.values() for share in offer.shares}
+        return Members([machine_row(*each) for each in offers.items()], sorted(shares))
 
 
 def _decode(data: bytes) -> list[tuple[PeerId, Member]]:

@@ -145,7 +145,7 @@ class JobQueue:
     def must_queue(self, run: ReplicatedRun) -> bool:
         """Return True if `admit` would wait for a reservation."""
         services, state = self._placer.services, run.replica.job_state
-        must_move = queueing.RETURNED_NOTE in state.notes and lacking_here(run.spec, services)
+        must_move = queueing.RETURNED_NOTE in state.notes and lacking_here(run.spec, self._placer)
         is_exempt = (state.has_calls and not must_move) or services.is_local_grid
         return run.spec.queues and not is_exempt
 

@@ -64,4 +64,5 @@ def machine_facts(
         name_of,
         job,
         idle,
+        lambda peer: bool(placer.capacities.missing_targets(peer, spec)),
     )

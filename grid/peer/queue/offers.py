@@ -75,7 +75,7 @@ class Offers:
     _asked: dict[PeerId, _Asked] = field(default_factory=dict, init=False)
     # The time of the last `refresh`.
     _refreshed_s: float = field(default=0.0, init=False)
-    # `survey` waits here for the next offer.
+    # `await_offers` waits here for the next offer.
     _heard: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot, init=False)
 
     def declare(self, wiring: Wiring) -> None:
@@ -113,10 +113,15 @@ class Offers:
 
     async def survey(self) -> None:
         """Return once the offers are up to date, or after `ANSWER_S`."""
+        await self.await_offers(lambda: self.are_complete, ANSWER_S)
+
+    async def await_offers(self, are_wanted: Callable[[], bool], timeout_s: float) -> bool:
+        """Ask for offers until they meet a condition. Return False if they don't in time."""
         self.refresh()
-        with trio.move_on_after(ANSWER_S):
-            while not self.are_complete:
+        with trio.move_on_after(timeout_s):
+            while not are_wanted():
                 await self._heard.park()
+        return are_wanted()
 
     def refresh(self) -> None:
         """Ask the machines that have not been asked lately, and keep asking all for a while."""

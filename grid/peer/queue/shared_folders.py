@@ -4,7 +4,8 @@ When the submitter is away, a script may start on a machine that lacks the submi
 folders. Most scripts don't use them, and must not wait for a closed laptop. Nobody knows beforehand
 which ones do, so we try. A script that succeeds is done. One that fails goes back to the queue
 once, and then waits for a member that has the folders. Commands get the same chance one by one,
-from the job's leader (see `grid.scheduler.helpers.retries`).
+from the job's leader (see `grid.scheduler.helpers.retries`). The folders into which a job's links
+lead count too, but only while a machine that has them is connected.
 """
 
 from __future__ import annotations
@@ -22,23 +23,22 @@ from grid.scheduler.resigning import carry_out
 if TYPE_CHECKING:
     from grid.peer.queue.placement import Placer
     from grid.peer.takeover.replicated_run import ReplicatedRun
-    from grid.worker.workspace import Services
 
 
-def lacking_here(spec: JobSpec, services: Services) -> str:
-    """Name the submitter's shared folders that this machine lacks for a script, or return ""."""
+def lacking_here(spec: JobSpec, placer: Placer) -> str:
+    """Name the shared folders that this machine lacks for a script, or return ""."""
     if not spec.is_placed_script:
         return ""
-    return series(queueing.missing_shares(spec.placement, [each.text for each in services.shares]))
+    return series(placer.capacities.missing_shares(placer.services.me, spec))
 
 
-async def note_start(run: ReplicatedRun, services: Services) -> None:
+async def note_start(run: ReplicatedRun, placer: Placer) -> None:
     """Bring the job's remarks up to date, because its script is about to start here."""
     if not run.spec.is_placed_script:
         return
     text = ""
-    if folders := lacking_here(run.spec, services):
-        text = f"the script was started on {services.name}, which doesn't share {folders}"
+    if folders := lacking_here(run.spec, placer):
+        text = f"the script was started on {placer.services.name}, which doesn't share {folders}"
     await _set_remarks(run, text)
 
 
@@ -70,7 +70,7 @@ async def requeue_if_lacking(run: ReplicatedRun, outcome: Outcome, placer: Place
     services = placer.services
     if outcome.state != FAILED or run.is_ending:
         return
-    folders = lacking_here(run.spec, services)
+    folders = lacking_here(run.spec, placer)
     decision = decide(
         SCRIPT,
         Cause.SHARES_MISSING if folders else Cause.ERROR,

@@ -159,9 +159,12 @@ class Starts:
         # A batch job's commands can run there without its leader, so the job moves only to a
         # machine that is likely to stay available. That excludes the submitter's machine, and any
         # with a `reluctance` above 0, such as another owner's machine or one that is leaving.
-        is_submitter = machine == first_leader(spec)
-        is_reluctant = placer.neighbours.reluctance(machine, spec)
-        return placer.may_lead(machine, spec) and not (is_submitter or is_reluctant)
+        is_steady = machine != first_leader(spec) and not placer.neighbours.reluctance(
+            machine, spec
+        )
+        # But a leader runs commands too, so it mustn't stay where the job's links lead nowhere.
+        must_leave = bool(placer.capacities.missing_targets(placer.services.me, spec))
+        return placer.may_lead(machine, spec) and (is_steady or must_leave)
 
     async def _start(self, start: Start) -> None:
         """Take the steps that this module's docstring lists. Returning frees the reservation."""

@@ -9,6 +9,7 @@ The functions block, so use a thread.
 
 from __future__ import annotations
 
+import os
 import posixpath
 import tarfile
 from pathlib import Path
@@ -75,7 +76,7 @@ def _files(tarball: Path, spec: JobSpec) -> dict[str, _Member]:
             entries[_name(member.name, spec)] = _Member(
                 is_executable=bool(member.mode & 0o100),
                 mtime=member.mtime if has_time else 0,
-                content=file.read() if file else None,
+                content=file.read() if file else os.fsencode(member.linkname) or None,
             )
     return entries
 

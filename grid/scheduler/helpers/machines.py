@@ -28,7 +28,7 @@ class MachineFacts:
     absent: Callable[[], Mapping[PeerId, Resources]] = dict
     """Returns the resources of the members that are off, but could run the job."""
     missing_shares: Callable[[PeerId], str] = lambda peer: ""
-    """Names the submitter's shared folders that a machine lacks, or returns ""."""
+    """Names the job's shared folders that a machine lacks, or returns ""."""
     state_of: Callable[[PeerId], Resting | None] = lambda peer: Resting(rests=False)
     """Returns None for a machine that is not connected."""
     is_steady: PeerPredicate = lambda peer: True
@@ -40,3 +40,5 @@ class MachineFacts:
     """The job's id, for messages."""
     idle: Callable[[], list[PeerId]] = list
     """Returns those machines in `offers` that work, but have all their slots free."""
+    lacks_targets: PeerPredicate = lambda peer: False
+    """Returns True if the job's links lead nowhere on a machine, but do on another one."""

@@ -189,7 +189,9 @@ def touched_in(top: int, before: Submitted, since_ns: int) -> list[str]:
         with suppress(OSError), trees.opened(top, os.path.dirname(name)) as folder:
             status = os.stat(os.path.basename(name), dir_fd=folder, follow_symlinks=False)
             is_alike = (status.st_size, status.st_mtime_ns) == (old.size, old.changed_ns)
-            if stat.S_ISREG(status.st_mode) and is_alike and status.st_ctime_ns >= since_ns:
+            # The original is opened for a comparison, and a submitted link may lead anywhere.
+            are_files = stat.S_ISREG(status.st_mode) and not old.is_link
+            if are_files and is_alike and status.st_ctime_ns >= since_ns:
                 names.append(name)
     return names
 

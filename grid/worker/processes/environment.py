@@ -23,7 +23,7 @@ In a cache folder, `<key>` is a hash of all that determines an environment:
 
     <key>/            the finished virtual environment
     <key>.conda/      its conda packages, if any
-    <key>.used        its marker, whose modification time is that of the last use
+    <key>.used        its marker, with the time of the last use and the blob id of the job's lock
     *.tmp/            an environment that is being built or deleted
     bytecode/         compiled files that have not been moved into their environment yet
     conda-downloads/  the conda packages' archives, which all environments share
@@ -44,7 +44,7 @@ import secrets
 import stat
 import sys
 import sysconfig
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -161,6 +161,17 @@ class Environment:
         """Protect the environment from eviction even after this process calls `os.exec*`."""
         if isinstance(self.lease, _Lease):
             os.set_inheritable(self.lease.fd, True)
+
+    def label(self, lock_id: bytes) -> None:
+        """Record the blob of the job's lock, by which `remove_unused` knows who needs this."""
+        if isinstance(self.lease, _Lease):
+            with contextlib.suppress(OSError):
+                os.pwrite(self.lease.fd, lock_id, 0)
+
+    def release(self) -> None:
+        """Allow the environment's eviction, without waiting for the garbage collector."""
+        if isinstance(self.lease, _Lease):
+            fcntl.flock(self.lease.fd, fcntl.LOCK_UN)
 
     @classmethod
     def bare(cls) -> Environment:
@@ -356,10 +367,12 @@ async def ensure(
     venv = Path(environment.prefix)
     if conda_lock:
         environment = _with_conda(environment, conda_lock.runs_job)
+    # The compilation may outlast the job, and so needs a lease of its own.
+    compiled = replace(environment, lease=_open(cache_dir, key, python_version))
     if nursery is None:
-        await _compile(environment, venv, job_installer)
+        await _compile(compiled, venv, job_installer)
     else:
-        nursery.start_soon(_compile, environment, venv, job_installer)
+        nursery.start_soon(_compile, compiled, venv, job_installer)
     return environment
 
 
@@ -664,6 +677,30 @@ def _evict(cache_dir: Path, kept_key: str) -> None:
     for _, marker in markers_by_age:
         if excess > 0 and marker.stem != kept_key and _evict_one(cache_dir, marker):
             excess -= 1
+    _remove_unlinked(cache_dir)
+
+
+async def remove_unused(cache_dir: Path, needed_locks: Collection[bytes]) -> int:
+    """Remove the environments that are neither in use nor for these locks, and count them.
+
+    An environment without a label may be for any lock.
+    """
+
+    def remove() -> int:
+        count = 0
+        for marker in cache_dir.glob("*.used"):
+            label = marker.read_bytes()
+            is_needed = label in needed_locks if label else bool(needed_locks)
+            if not is_needed and (cache_dir / marker.stem).is_dir():
+                count += _evict_one(cache_dir, marker)
+        _remove_unlinked(cache_dir)
+        return count
+
+    with await _locked(_folder(cache_dir) / "build.lock"):
+        return await trio.to_thread.run_sync(remove)
+
+
+def _remove_unlinked(cache_dir: Path) -> None:
     # Each environment has hard links to the downloads that it was built from, and to its own files.
     # A file with a single link is therefore used by no environment.
     for file in (*cache_dir.glob(f"{_DOWNLOADS}/*"), *cache_dir.glob(f"{shared_files.FOLDER}/*")):

@@ -98,8 +98,9 @@ def test_one_machine_is_described_with_one_request_for_the_status(monkeypatch):
     desk = Machine(id="ab" * 20, name="desk", state="alive")
     client = FakeClient()
     client.ask = MagicMock(side_effect=[readers.NO_PULSE, Status("", "", [desk]), readers.NO_PULSE])
+    client.call = MagicMock(return_value={})
     parts, _ = machine_status.machine_view(client, "desk")(80)
-    assert parts == [desk, {"load": None}]
+    assert parts == [desk, {"load": None, "disk": None}]
     assert [call.args[1] for call in client.ask.call_args_list] == ["pulse", "status", "pulse"]
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from grid.worker.sandbox.probe import probe
-from tests.e2e.grids import Grid, runs
+from tests.e2e.grids import Grid, runs, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(probe().why), reason="it needs a sandbox")]
 
@@ -51,3 +51,35 @@ def test_a_file_in_tmp_that_is_named_like_a_history_is_output(grid: Grid) -> Non
     station = grid.found()
     assert station.job("open('/tmp/.loss_history.csv', 'w').write('0.5')").status == 0
     assert (station.folder / "grid-outside/tmp/_.loss_history.csv").read_text() == "0.5"
+
+
+def test_a_history_of_results_is_output_and_a_withheld_login_is_named(grid: Grid) -> None:
+    station = grid.found()
+    done = station.job(LOGS_IN.replace('".mine"', '".loss_history.csv", ".bash_history"'))
+    assert "~/.netrc is not returned" in done.err
+    returned = [path.name for path in (station.folder / "grid-outside/home").iterdir()]
+    assert returned == ["_.loss_history.csv"]
+
+
+FILLS = """
+import os
+os.makedirs(cache := os.path.expanduser("~/.cache"), exist_ok=True)
+with open(f"{cache}/set", "wb") as file:
+    os.posix_fallocate(file.fileno(), 0, 201_000_000)
+"""
+
+
+def test_a_large_cache_is_told_of_the_option_and_shows_on_the_disk_until_cleaned(
+    grid: Grid,
+) -> None:
+    station = grid.found()
+    other = grid.join(station, "--no-work")
+    for options in [], ["--resumable"]:
+        assert station.job(FILLS, *options).err.count("add --cache") == 1
+    assert "add --cache" not in station.job(FILLS, "--cache").err
+    assert other("status", station.id, "--json").json["disk"]["job_caches"] >= 201_000_000
+    assert "of caches of --cache" in other("status", station.id).out
+
+    cleaned = until(lambda: (done := station("clean", "--json").json)["caches"] and done, "cleaned")
+    assert cleaned["freed_bytes"] >= 201_000_000
+    assert other("status", station.id, "--json").json["disk"]["job_caches"] == 0

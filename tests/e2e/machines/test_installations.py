@@ -149,3 +149,22 @@ def test_job_that_installs_lends_its_slot_to_those_that_need_not(lab):
     lab.released.set()
     for job in (first, second):
         runs(peer("result", job), "6\n")
+
+
+def test_clean_removes_only_the_environments_that_no_job_needs(lab):
+    peer = lab.start(slots=2)
+    runs(lab.submit(peer, MAP, "--with", "small"), "6\n")
+    ended = peer("jobs", "--json").json["jobs"][0]["id"]
+    runs(lab.submit(peer, MAP, "--with", "third"), "6\n")
+    assert peer("status", peer.id, "--json").json["disk"]["environments"] > 0
+    assert peer("pause").status == 0
+    queued = lab.submit(peer, "", "-d", "--with", "third", "--resumable").out.strip()
+    assert queued
+
+    # An environment is in use until its packages are compiled.
+    until(lambda: peer("clean").status == 0 and installed(peer) == ["third"], "one is removed")
+    assert peer("resume").status == 0
+    assert peer("wait", queued).status == 0
+    runs(peer("result", ended), "6\n")
+    until(lambda: peer("clean").status == 0 and not installed(peer), "the other is removed")
+    assert "No environment or cache is unused" in peer("clean").err

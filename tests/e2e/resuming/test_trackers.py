@@ -111,12 +111,7 @@ def tensorboard(python: Path, folder: Path) -> Iterator[Callable[[], list[int]]]
         process.wait(PATIENCE_S)
 
 
-LOSES_ITS_HELPER = pytest.mark.xfail(
-    reason="wandb-core gets SIGTERM together with the script, whose next `run.log` then fails"
-)
-
-
-@pytest.mark.parametrize("handles_sigterm", [False, pytest.param(True, marks=LOSES_ITS_HELPER)])
+@pytest.mark.parametrize("handles_sigterm", [False, True])
 def test_curves_move_through_a_pause_and_have_every_step(
     grid: Grid, python: Path, tmp_path: Path, handles_sigterm: bool
 ) -> None:

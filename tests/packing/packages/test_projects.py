@@ -9,6 +9,8 @@ import pytest
 from grid.ipc.script_header import Header
 from grid.packing import project as projects
 from grid.packing.packages import choose
+from grid.packing.packages.installed import Installed
+from grid.packing.packages.pinned import Package
 from tests.doubles.packages import project, serve, wheel
 from tests.packing.packages.test_indexes import ACME, index_table, pinned_to, write_project
 from tests.packing.test_pack import told
@@ -289,3 +291,19 @@ def test_environment_brings_what_its_packages_require_on_other_platforms(desk):
     conditions = {package.name: package.condition for package in found.packages}
     only_there = f" ; sys_platform == '{elsewhere}'"
     assert conditions == {"tensors": "", "kernels": only_there, "runtime": only_there}
+
+
+def test_package_that_only_a_mac_requires_and_can_install_goes_only_to_macs(desk):
+    wheel(desk.public.folder, "notifier", requires=("cocoa; sys_platform == 'darwin'",))
+    wheel(desk.public.folder, "cocoa", requires=("objc", "portable"))
+    for name in "objc", "portable":
+        wheel(desk.public.folder, name)
+    environment(desk, "notifier", "cocoa")
+    installed = Installed(projects.environments(projects.find(desk.write("job.py").parent))[0])
+    tags = dict.fromkeys(installed.distributions, "any") | {"objc": "macosx_11_0_arm64"}
+    public = {
+        name: Package({"name": name, "wheels": [{"url": f"{name}-1.0-py3-none-{tag}.whl"}]})
+        for name, tag in tags.items()
+    }
+    limited = {each.name: each.condition for each in installed._with_mac_markers(public)}
+    assert limited == dict.fromkeys(tags, "") | {"objc": " ; sys_platform == 'darwin'"}
