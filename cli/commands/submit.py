@@ -45,7 +45,7 @@ from cli.display.text import download_command, listed, short
 from cli.errors import DETACHED, GRID_FAILED, Exit, Failure, UsageError, status_of_outcome
 from cli.follow import Detached, OnAccepted, OutputStream
 from cli.interrupts import termination_raises
-from cli.options import resolve_job
+from cli.options import connect, resolve_job
 from cli.parameters import options_of
 from cli.records import Submitted
 from cli.selection import ENDED
@@ -272,8 +272,15 @@ def _dry_run(job: Job) -> int:
         )
     # `--as-is` sends the whole project. Packing it adds the list of those files to the notes.
     if "as-is" in job.options:
-        with staging_folder(Path(tempfile.gettempdir())) as staging:
-            pack_job(replace(job, stdin=None), staging)
+        with (
+            staging_folder(Path(tempfile.gettempdir())) as staging,
+            contextlib.ExitStack() as stack,
+        ):
+            # The peer, if one runs, knows which links would be kept.
+            client = None
+            with contextlib.suppress(ControlError):
+                client = stack.enter_context(connect())
+            pack_job(replace(job, stdin=None), staging, client)
     job.print_notes()
     return 0
 

@@ -18,10 +18,10 @@ DISK_KINDS = {
     "job_files": "results, inputs and checkpoints",
     "job_logs": "logs of jobs",
     "grid_files": "grid://",
-    "running_jobs": "folders of running jobs",
+    "running_jobs": "working folders",
     "environments": "environments (grid clean removes unused ones)",
-    "job_caches": "caches of --cache (grid clean removes unused ones)",
-    "command_caches": "caches of the command line",
+    "job_caches": "jobs' ~/.cache (grid clean removes unused ones)",
+    "command_caches": "peergrid's own caches",
 }
 
 
@@ -62,9 +62,9 @@ def machine_lines(
         )
     facts["memory"] = ", ".join(memory)
     rows = [*facts.items()]
-    for kind, size in (disk or {}).items():
-        if size:
-            rows.append(("holds", f"{format_size(size)} of {DISK_KINDS.get(kind, kind)}"))
+    for kind, name in DISK_KINDS.items():
+        if size := disk and disk.get(kind):
+            rows.append(("holds", f"{format_size(size)} of {name}"))
     runs = load.runs if load else {}
     for job, count in runs.items():
         rows.append(("runs", f"{names.get(job, short(job))} on {plural(count, 'slot')}"))

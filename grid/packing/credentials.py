@@ -10,23 +10,19 @@ from __future__ import annotations
 import glob
 import os
 import re
-import shlex
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from grid.ipc import advice
-from grid.ipc.errors import PackError
 from grid.ipc.patterns import RECOVERY_KEY, SECRET_PATH, is_hidden
-from grid.packing import inputs, tarball
+from grid.packing import tarball
 from grid.packing.repositories import Encryption
 
 if TYPE_CHECKING:
     from grid.packing.auto_files import FileCollector
-    from grid.packing.terms import FileSpec
 
 SECRET_TEXT: Final = re.compile(
     rb"-----BEGIN [A-Z0-9 ]*PRIVATE KEY|PuTTY-User-Key-File-|AGE-SECRET-KEY-1|client-key-data:"
@@ -67,22 +63,6 @@ def withhold(collector: FileCollector) -> None:
     """Keep secrets here even if a folder or a pattern that the job mentions includes them."""
     is_encrypted = collector.is_encrypted = Encryption().covers
     collector.is_withheld = lambda path: is_secret(path) or is_encrypted(path)
-
-
-def check_code(
-    collector: FileCollector, modules: Iterable[Path], specs: Iterable[FileSpec]
-) -> None:
-    """Raise PackError if Git encrypts one of the script's modules, and `--file` doesn't name it."""
-    if not (encrypted := [path for path in map(str, modules) if collector.is_encrypted(path)]):
-        return
-    named = {*map(os.path.realpath, inputs.find(specs, collector.cwd, []).values())}
-    if unnamed := [
-        os.path.relpath(each) for each in encrypted if os.path.realpath(each) not in named
-    ]:
-        raise PackError(
-            f"the script imports {unnamed[0]}, which Git encrypts, and all members could read it",
-            f"give its secrets with --env, or send it with --file {shlex.quote(unnamed[0])}",
-        )
 
 
 def objection(path: str) -> str:

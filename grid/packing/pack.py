@@ -233,7 +233,6 @@ def prepare(
     if "as-is" in options:
         credentials.withhold(collector)
     script_imports = imports.walk(tree, collector, declared_by(header, options), module)
-    credentials.check_code(collector, script_imports.files, specs)
     source_files = (
         list(script_imports.files) if is_installed else [script_path, *script_imports.files]
     )

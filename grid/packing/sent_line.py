@@ -112,7 +112,7 @@ def describe(
     for path, shown_path, rank in _ranked(scan, collector):
         if DOCUMENTATION.search(path) or path.endswith(ignored_suffixes) or path in item_lists:
             continue
-        if is_whole_project and (rank > _Rank.MENTIONED or credentials.is_secret(path)):
+        if is_whole_project and (rank > _Rank.MENTIONED or collector.is_withheld(path)):
             continue
         if _is_unlikely(path, rank, collector, results):
             continue

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from grid.ipc.errors import PackError
 from grid.ipc.patterns import RECOVERY_KEY
 from grid.packing import auto_files, tarball
 from grid.worker.child.import_path import AT_HOME
@@ -119,8 +118,9 @@ def test_files_that_git_encrypts_go_only_with_file(desk: Path, name: str) -> Non
     assert "conf/b.yml" in members(packed(desk, "", as_is=True, files=["conf/b.yml"]))
 
     write(desk, "keys.py", "KEY = 1")
-    with pytest.raises(PackError, match=r"imports keys\.py, which Git encrypts"):
-        sent(desk, "import keys")
+    assert "keys.py" not in sent(desk, "import keys")
+    assert "keys.py" in " ".join(packed(desk, "import keys", as_is=True).notes)
+    assert "add --file conf" not in " ".join(packed(desk, "open('conf/a.yml')", as_is=True).notes)
     assert "keys.py" in members(packed(desk, "import keys", as_is=True, files=["keys.py"]))
 
 

@@ -454,7 +454,6 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
                 "have the script call grid.map, and submit it by itself",
             )
     job_options, specs = with_header(header, options, script.parent)
-    credentials.check_code(collector, script_imports.files, specs)
     if "resumable" in options and job_options.get("verify", "none") != "none":
         raise PackError(
             "--verify can't check a program with --resumable, whose result depends on where it "

@@ -78,7 +78,7 @@ def test_a_large_cache_is_told_of_the_option_and_shows_on_the_disk_until_cleaned
         assert station.job(FILLS, *options).err.count("add --cache") == 1
     assert "add --cache" not in station.job(FILLS, "--cache").err
     assert other("status", station.id, "--json").json["disk"]["job_caches"] >= 201_000_000
-    assert "of caches of --cache" in other("status", station.id).out
+    assert "of jobs' ~/.cache" in other("status", station.id).out
 
     cleaned = until(lambda: (done := station("clean", "--json").json)["caches"] and done, "cleaned")
     assert cleaned["freed_bytes"] >= 201_000_000
