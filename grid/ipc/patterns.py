@@ -91,7 +91,10 @@ def manifest_name(name: str) -> str:
     """
     if name.startswith("/"):
         return "@" + name
-    parts = posixpath.normpath(name).split("/")
+    normal_name = posixpath.normpath(name)
+    if not normal_name.startswith(".."):
+        return normal_name
+    parts = normal_name.split("/")
     ups = sum(1 for part in parts if part == "..")
     if ups:
         return "/".join([f"@up{ups}", *parts[ups:]])

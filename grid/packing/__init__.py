@@ -10,6 +10,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `in_place/` packs a job that works in a folder which the machines share.
 - `submission.py` defines the result, and `checks.py` warns of what the job will not get.
 - `imports.py` finds the local modules that a script imports, and the foreign ones.
+- `source_file.py` analyses one Python file, and remembers the result.
 - `cells.py` reads the code of a notebook that is submitted like a script.
 - `own_code/` finds the user's modules that don't lie beside the script, and the module of `-m`.
 - `job_path.py` adds the files to the tarball by which a job's processes find those modules.

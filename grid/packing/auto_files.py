@@ -488,9 +488,8 @@ class FileCollector:
         is_folder_allowed = functools.cache(self._may_send)
         for examined_count, (path, size) in enumerate(candidates):
             is_readable_non_link = not os.path.islink(path) and os.access(path, os.R_OK)
-            if (
-                is_readable_non_link and is_folder_allowed(os.path.dirname(path))
-            ) or self._may_send(path):
+            folder_of_file = path.rpartition("/")[0]
+            if (is_readable_non_link and is_folder_allowed(folder_of_file)) or self._may_send(path):
                 sizes[path] = size
             else:
                 self._note_link(path)

@@ -7,6 +7,8 @@ File systems advance their clocks in ticks. If a file is changed, read, and chan
 tick, its times don't reveal the second change. Git calls such a file "racily clean". A hash is
 therefore recorded only if the reading began after the tick of the file's last change.
 
+`lookup` and `store` keep other results that are costly to compute, such as a module's analysis.
+
 The records are in an SQLite database in the user's cache folder, which any number of commands may
 use at once. A missing, damaged or unwritable database only costs time, and never raises an error.
 """
@@ -70,10 +72,12 @@ class HashCache:
 
     def get(self, states: Sequence[FileState]) -> bytes | None:
         """Return the recorded hash of the files with these states, or None if there is none."""
-        for blob, checksum in self._run(
-            "SELECT blob, seal FROM hashes WHERE files = ?", [_key(states)]
-        ):
-            if isinstance(blob, bytes) and checksum == _checksum(states, blob):
+        return self.lookup(_key(states), _version(states))
+
+    def lookup(self, key: bytes, version: bytes) -> bytes | None:
+        """Return the value that was stored under `key`, if it is intact and for this `version`."""
+        for blob, checksum in self._run("SELECT blob, seal FROM hashes WHERE files = ?", [key]):
+            if isinstance(blob, bytes) and checksum == _checksum(version, blob):
                 return blob
         return None
 
@@ -84,7 +88,11 @@ class HashCache:
         `time.time_ns()` that also precedes the reading.
         """
         if all(state.is_settled(began_ns) for state in states):
-            self._unsaved.append((_key(states), blob, _checksum(states, blob)))
+            self.store(_key(states), _version(states), blob)
+
+    def store(self, key: bytes, version: bytes, value: bytes) -> None:
+        """Record a `value` that was computed from all that `version` describes."""
+        self._unsaved.append((key, value, _checksum(version, value)))
         if len(self._unsaved) >= UNSAVED_MAX:
             self._save()
 
@@ -127,6 +135,10 @@ def _key(states: Sequence[FileState]) -> bytes:
     return struct.pack(">QQI", states[0].device, states[0].inode, len(states))
 
 
-def _checksum(states: Sequence[FileState], blob: bytes) -> bytes:
-    """Return a checksum that matches only if neither the files nor the record have changed."""
-    return blake3(repr([*map(tuple, states)]).encode() + blob).digest(16)
+def _version(states: Sequence[FileState]) -> bytes:
+    return repr([*map(tuple, states)]).encode()
+
+
+def _checksum(version: bytes, value: bytes) -> bytes:
+    """Return a checksum that matches only if neither the version nor the record have changed."""
+    return blake3(version + value).digest(16)

@@ -114,5 +114,5 @@ def _reader_packages(sources: dict[Path, str]) -> list[str]:
 
 def _strings(code: str) -> set[str]:
     with contextlib.suppress(SyntaxError, ValueError):
-        return set(strings_in(ast.parse(code)))
+        return set(strings_in(ast.walk(ast.parse(code))))
     return set()

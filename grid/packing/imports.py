@@ -38,8 +38,7 @@ import contextlib
 import os
 import re
 import sys
-import tokenize
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -47,6 +46,7 @@ from grid.ipc.errors import PackError
 from grid.ipc.patterns import is_hidden
 from grid.packing import path_literals
 from grid.packing.auto_files import FileCollector
+from grid.packing.hash_cache import HashCache
 from grid.packing.own_code import metadata
 from grid.packing.own_code.import_path import (
     ImportPath,
@@ -60,7 +60,8 @@ from grid.packing.own_code.metadata import Texts
 from grid.packing.own_code.runnable import Runnable
 from grid.packing.packages.provided import candidates
 from grid.packing.packages.resolver import name_of
-from grid.packing.path_literals import last_name
+from grid.packing.source_file import SourceFile
+from grid.packing.source_file import parse as parse
 from grid.packing.terms import ForeignImports, ImportSites, Notes, top_level
 
 FILES_MAX = 20_000
@@ -77,12 +78,6 @@ stands for an unknown part of the string (see `path_literals.UNKNOWN`).
 """
 READS_METADATA = ("importlib.metadata", "importlib_metadata", "pkg_resources")
 """The modules through which code can read the version and the entry points of its project."""
-CALLERS = frozenset({"grid", "joblib", "dask"})
-"""The modules through which a script can make calls."""
-NAMES_GRID = re.compile(r"(?i)(backend|scheduler|parallel_config|import_module|__import__).*'grid'")
-"""Matches a line of `ast.unparse` that chooses the backend "grid", or imports `grid` by its name.
-The word alone is no sign, since programs also use it for plots and for searches of parameters.
-"""
 
 
 @dataclass
@@ -107,7 +102,7 @@ class Imports(ForeignImports):
     uses_grid: bool = False
     """True if the script or one of the modules that it imports has an import of `grid`."""
     may_call: bool = False
-    """True if any code that the job may run has a way to make calls (see `_may_call`)."""
+    """True if any code that the job may run has a way to make calls."""
 
 
 def walk(
@@ -141,8 +136,9 @@ def walk(
     )
     import_path_places: set[Path] = set()
     while True:
-        traversal = _Walk(collector, search_folders, import_path, import_path_places)
-        imports = traversal.run(tree, module)
+        with contextlib.closing(HashCache()) as cache:
+            traversal = _Walk(collector, search_folders, import_path, import_path_places, cache)
+            imports = traversal.run(tree, module)
         if len(imports.search) == len(search_folders):
             return imports
         # The source adds folders to sys.path. Modules that seemed foreign may be in those folders,
@@ -186,7 +182,9 @@ class _Walk:
         search_folders: list[Path],
         import_path: ImportPath,
         import_path_places: Collection[Path],
+        cache: HashCache,
     ) -> None:
+        self._cache = cache
         self.added: set[Path] = set()
         """The additions to `sys.path` that the job can be trusted to make by itself: those in the
         script, and in the modules that it imports from the search folders.
@@ -207,8 +205,8 @@ class _Walk:
         self._taken: dict[Path, str] = {}
         # The files of the modules that were found through the import path.
         self._import_path_files: set[Path] = set()
-        # The modules to analyse, as (file, syntax tree, name of the containing package).
-        self._queue: list[tuple[Path, ast.Module, str]] = []
+        # The modules to analyse, as (file, name of the containing package, syntax tree or None).
+        self._queue: list[tuple[Path, str, ast.Module | None]] = []
         # These imports, with their "file:line", wait until the import path is searched for all of
         # them at once.
         self._to_locate: ImportSites = {}
@@ -236,7 +234,7 @@ class _Walk:
         script = self._collector.script
         package = module.package if module else None
         # 1. Follow the required imports.
-        self._queue = [(script, tree, package or "")]
+        self._queue = [(script, package or "", tree)]
         if module is not None:
             self._import(module.name, f"-m {module.name}")
         self._follow_required()
@@ -302,27 +300,28 @@ class _Walk:
     def _analyse_queued(self, strict: bool) -> None:
         """Analyse the queued modules. Unless `strict` is true, all their imports are optional."""
         while self._queue:
-            path, tree, package = self._queue.pop()
+            path, package, tree = self._queue.pop()
+            source = SourceFile(path, package, self._cache, tree)
+            facts = source.imports()
             relative_path = os.path.relpath(path, self._search_folders[0])
             is_script = path == self._collector.script
-            unconditional = {*tree.body}
-            for name, node, may_fail in _imports(tree, package):
+            for name, line, may_fail, is_unconditional in facts.statements:
                 self._reads_metadata |= name in READS_METADATA
-                site = f"{relative_path}:{node.lineno}"
+                site = f"{relative_path}:{line}"
                 # `eager` has the imports that surely run: the top-level statements of required
                 # modules. `_conditional` is None once `run` has moved on from those modules.
-                if strict and node in unconditional and self._conditional is not None:
+                if strict and is_unconditional and self._conditional is not None:
                     self._found.eager.add(name)
                 if may_fail or not strict:
                     self._may_import(name)
-                elif is_script or node in unconditional or self._conditional is None:
+                elif is_script or is_unconditional or self._conditional is None:
                     self._import(name, site)
                 else:
                     self._conditional.setdefault(name, site)
             # `mentioned` collects even optional imports. `run` removes the local ones at the end.
-            self._found.mentioned.update(_top_level_imports(tree) if strict else ())
-            self._found.may_call |= _may_call(tree)
-            self._follow_strings(path, tree, strict)
+            self._found.mentioned.update(facts.mentioned if strict else ())
+            self._found.may_call |= facts.may_call
+            self._follow_strings(path, source, strict)
 
     def _import(self, name: str, site: str, location: Location | None = None) -> None:
         """Follow an import that must succeed. `site` is its "file:line", for messages.
@@ -347,7 +346,7 @@ class _Walk:
             for file, package in _files_run_by_import(place, name):
                 if file not in self._seen:
                     self._seen.add(file)
-                    self._queue.append((file, parse(file)[1], package))
+                    self._queue.append((file, package, None))
 
     def _may_import(self, name: str, by_name: bool = False) -> None:
         """Take a module if it is local, without requiring it or anything that it imports.
@@ -377,7 +376,7 @@ class _Walk:
                     self._seen.add(path)
                     # A file that does not parse may be a template that is never imported.
                     with contextlib.suppress(PackError):
-                        self._queue = [(path, parse(path)[1], self._package(path))]
+                        self._queue = [(path, self._package(path), None)]
                         self._analyse_queued(strict=False)
             # Search the import path only if the job uses it anyway, or for a name that may be
             # imported dynamically. `_take` then refills `_optional_files`, hence the outer loop.
@@ -459,11 +458,12 @@ class _Walk:
             if any(os.path.isfile(project_root / mark) for mark in ("pyproject.toml", "setup.py")):
                 self._collector.code_folders[project_root] = None
 
-    def _follow_strings(self, path: Path, tree: ast.Module, strict: bool) -> None:
+    def _follow_strings(self, path: Path, source: SourceFile, strict: bool) -> None:
         """Follow the paths, additions to `sys.path` and module names in a module's strings."""
-        # `read` passes the file paths to the collector. It returns the additions to `sys.path`
+        # This passes the file paths to the collector. It returns the additions to `sys.path`
         # (`search`), and the strings that may name modules (`modules`).
-        literals = path_literals.read(tree, path, self._collector)
+        literals = source.references(self._collector)
+        self._collector.variables.update(literals.variables)
         for text in literals.search:
             # A leading `ROOTED` only marks a path built from `__file__` or the working folder.
             folder = Path(os.path.normpath(self._collector.cwd / text.lstrip(path_literals.ROOTED)))
@@ -500,34 +500,6 @@ class _Walk:
         return ""
 
 
-def parse(path: Path) -> tuple[str, ast.Module]:
-    """Return a Python file's text and syntax tree. Raises PackError."""
-    # A notebook's JSON is valid Python, which would do nothing.
-    if path.suffix == ".ipynb":
-        raise PackError(
-            f"{path.name} is a notebook, which can only run as a job of its own",
-            f"type: grid submit {os.path.relpath(path)}",
-        )
-    try:
-        with tokenize.open(path) as file:
-            text = file.read()
-        return text, ast.parse(text, str(path))
-    except SyntaxError as error:
-        hint = ""
-        if path.suffix != ".py":
-            hint = "if it isn't Python, name its interpreter: grid submit -- PROGRAM FILE"
-        raise PackError(f"{path}:{error.lineno or 1}: syntax error: {error.msg}", hint) from None
-    except (ValueError, RecursionError) as error:  # UnicodeDecodeError, null bytes
-        raise PackError(
-            f"{path} is not Python source: {error}",
-            "save it as UTF-8 text. If it is another kind of program, type: grid submit -- PROGRAM",
-        ) from None
-    except OSError as error:
-        raise PackError(
-            f"{path} can't be read: {error.strerror}", "check the file's path and permissions"
-        ) from None
-
-
 def _check_grid(folder: Path) -> None:
     """Raise PackError if a module in `folder` would hide peergrid's package `grid`."""
     for path in (folder / "grid.py", folder / "grid" / "__init__.py"):
@@ -536,93 +508,6 @@ def _check_grid(folder: Path) -> None:
             raise PackError(
                 f"{shown} shadows the grid package that the script imports", "rename it"
             )
-
-
-# ---- reading imports ----
-
-
-def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, ast.stmt, bool]]:
-    """Yield the module name and statement of each import, and whether it is allowed to fail.
-
-    Relative imports are resolved against `package`. They count as required even if the source
-    catches their ImportError. Imports under `if TYPE_CHECKING` are left out.
-    """
-    queue: list[tuple[ast.AST, bool]] = [(tree, False)]
-    while queue:
-        node, guarded = queue.pop()
-        if isinstance(node, ast.Import):
-            yield from ((alias.name, node, guarded) for alias in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            may_fail = guarded and not node.level
-            yield from ((name, node, may_fail) for name in _from_import_names(node, package))
-        elif isinstance(node, ast.Try | ast.TryStar):
-            catches = any(_catches_import_error(handler.type) for handler in node.handlers)
-            handling = [child for handler in node.handlers for child in handler.body]
-            queue += ((child, guarded or catches) for child in node.body + handling)
-            queue += ((child, guarded) for child in node.orelse + node.finalbody)
-        elif isinstance(node, ast.If) and last_name(node.test) == "TYPE_CHECKING":
-            queue += ((child, guarded) for child in node.orelse)
-        elif isinstance(node, ast.With) and any(
-            _suppresses(item.context_expr) for item in node.items
-        ):
-            queue += ((child, True) for child in node.body)
-        else:
-            queue += ((child, guarded) for child in ast.iter_child_nodes(node))
-
-
-def _top_level_imports(tree: ast.Module) -> Iterator[str]:
-    """Yield the first part of the name of each absolute import, wherever it stands."""
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            yield from (top_level(alias.name) for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            yield top_level(node.module)
-
-
-def _may_call(tree: ast.Module) -> bool:
-    """Return True if a module imports one of `CALLERS` anywhere, or names the backend "grid"."""
-    if not CALLERS.isdisjoint(_top_level_imports(tree)):
-        return True
-    # Few modules have the string, and only those are worth turning back into text.
-    has_name = any(getattr(node, "value", None) == "grid" for node in ast.walk(tree))
-    return has_name and bool(NAMES_GRID.search(ast.unparse(tree)))
-
-
-def _from_import_names(node: ast.ImportFrom, package: str) -> Iterator[str]:
-    """Yield "a" and "a.b" for `from a import b`, because `b` may be a submodule."""
-    if not node.level:
-        base = node.module or ""
-    else:
-        parts = package.split(".") if package else []
-        parts = parts[: len(parts) - (node.level - 1)]
-        if node.module:
-            parts.append(node.module)
-        base = ".".join(parts)
-        if not base:
-            return
-    yield base
-    yield from (f"{base}.{alias.name}" for alias in node.names if alias.name != "*")
-
-
-def _catches_import_error(handler: ast.expr | None) -> bool:
-    if handler is None:
-        return True
-    if isinstance(handler, ast.Tuple):
-        return any(map(_catches_import_error, handler.elts))
-    return last_name(handler) in (
-        "ImportError",
-        "ModuleNotFoundError",
-        "Exception",
-        "BaseException",
-    )
-
-
-def _suppresses(expression: ast.expr) -> bool:
-    return (
-        isinstance(expression, ast.Call)
-        and last_name(expression.func) == "suppress"
-        and any(map(_catches_import_error, expression.args))
-    )
 
 
 # ---- local modules ----

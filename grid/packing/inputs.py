@@ -92,10 +92,11 @@ def bulky(sizes: Sizes, folder: Path) -> set[str]:
     still reach every machine with the script.
     """
     paths_by_kind: dict[str, list[str]] = {}
+    prefix = f"{folder}/"
     for path in sizes:
         suffix = os.path.splitext(path)[1]
         if suffix not in CODE and not libraries.is_compiled(path):
-            subfolder = os.path.dirname(path.removeprefix(f"{folder}/")).partition("/")[0]
+            subfolder = path.removeprefix(prefix).rpartition("/")[0].partition("/")[0]
             paths_by_kind.setdefault(f"{subfolder}/{suffix}", []).append(path)
     weights = {
         kind: sum(sizes[path] + MEMBER_BYTES for path in paths)
@@ -129,10 +130,7 @@ def expand(spec: str, base: Path, notes: Notes) -> Iterator[str]:
     spec = os.path.expanduser(spec)
     target = os.path.normpath(os.path.join(base.absolute(), spec))
     if os.path.isdir(target):
-        yield from (
-            os.path.join(target, relative)
-            for relative, _ in patterns.walk(target, _skip_reporter(notes, target))
-        )
+        yield from (entry.path for _, entry in patterns.walk(target, _skip_reporter(notes, target)))
     elif os.path.isfile(target):
         if patterns.is_peer_home(os.path.dirname(os.path.realpath(target))):
             raise PackError(

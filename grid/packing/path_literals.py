@@ -28,8 +28,8 @@ import math
 import os
 import re
 from collections import defaultdict
-from collections.abc import Iterable
-from functools import reduce
+from collections.abc import Callable, Iterable
+from functools import partial, reduce
 from itertools import product
 from pathlib import Path
 from typing import Protocol, TypeAlias
@@ -122,8 +122,6 @@ class Finder(Protocol):
     script: Path
     module: str
     """The name that was given to `-m`, or "" if the job is run as a script."""
-    variables: OrderedSet
-    """The names, or prefixes such as "APP_", of environment variables that may be read."""
 
     def exists_near(self, text: str, near: Path) -> bool:
         """Return whether `text` refers to an existing file or folder that may be sent."""
@@ -142,7 +140,7 @@ class Finder(Protocol):
 
 
 class References:
-    """Clues to the dynamic imports that a module may make."""
+    """Clues to what a module may import or read. All attributes are plain data."""
 
     def __init__(self) -> None:
         self.modules: OrderedSet = {}
@@ -153,6 +151,23 @@ class References:
         """
         self.search: OrderedSet = {}
         """The folders that the module adds to `sys.path`."""
+        self.variables: OrderedSet = {}
+        """The names, or prefixes such as "APP_", of environment variables that may be read."""
+        self.answers: dict[tuple[str, str], bool] = {}
+        """The answer to each question about a path, by the question's kind and the path."""
+
+    def replay(self, finder: Finder, near: Path) -> bool:
+        """Ask `finder` the recorded questions, and return False at the first other answer."""
+        return all(_ask(finder, *key, near) == answer for key, answer in self.answers.items())
+
+
+def _ask(finder: Finder, question: str, text: str, near: Path) -> bool:
+    """Return the answer to a question. Nothing else in the analysis may depend on the disk."""
+    if question == "is_folder":
+        return os.path.isdir(text)
+    if question == "take_input":
+        return finder.take(text, near, is_input=True)
+    return bool(getattr(finder, question)(text, near))
 
 
 def read(tree: ast.Module, path: Path, finder: Finder) -> References:
@@ -171,7 +186,7 @@ def join(left: str, right: str) -> str:
     )
 
 
-def _paths_of_table(location: str) -> list[str]:
+def _paths_of_table(location: str, is_folder: Callable[[str], bool]) -> list[str]:
     """Return the paths that `grid.sql` reads for the table at `location`.
 
     For a table in a SQLite database, that is the database. If `location` names one version of a
@@ -182,7 +197,7 @@ def _paths_of_table(location: str) -> list[str]:
     ):
         file = sqlite_match[1] or sqlite_match[2]
         # Data warehouses have folders with names such as sales.db/, which are not SQLite files.
-        if not os.path.isdir(file):
+        if not is_folder(file):
             return [file]
     return [
         re.sub(r"(/metadata/[^/]*\.metadata\.json)?(\?(version|snapshot|as_of)=.*)?$", "", location)
@@ -211,25 +226,33 @@ class _Reader:
         self._loaded: OrderedSet = {}
         # The cached results of `_values`.
         self._known: dict[ast.expr, _Values] = {}
-        for node in ast.walk(tree):
+        nodes = [*ast.walk(tree)]
+        for node in nodes:
             self._bind(node)
-        self._report_env_variables(tree)
+        self._report_env_variables(nodes)
         stack: list[ast.AST] = [tree]
         while stack:
             stack.extend(reversed(self._visit(stack.pop())))
 
-    def _report_env_variables(self, tree: ast.Module) -> None:
+    def _ask(self, question: str, text: str) -> bool:
+        """Return the finder's answer, and record it. `question` is usually a method's name."""
+        answers = self.references.answers
+        if (question, text) not in answers:
+            answers[question, text] = _ask(self._finder, question, text, self._near)
+        return answers[question, text]
+
+    def _report_env_variables(self, nodes: list[ast.AST]) -> None:
         """Report the environment variables that the module may read.
 
         Every "$NAME" in a string literal is reported. If the module uses `os.environ` or `getenv`,
         any word in a string literal could be a variable's name, so all those words are reported.
         """
-        texts = strings_in(tree)
+        texts = strings_in(nodes)
         patterns = [SHELL_VARIABLE]
-        if not ENVIRONMENT.isdisjoint(map(last_name, ast.walk(tree))):
+        if not ENVIRONMENT.isdisjoint(map(last_name, nodes)):
             patterns.append(re.compile(r"\w+"))
         for pattern in patterns:
-            self._finder.variables.update(
+            self.references.variables.update(
                 dict.fromkeys(name for text in texts for name in pattern.findall(text))
             )
 
@@ -426,7 +449,7 @@ class _Reader:
                 self._path == self._script and name in self._loaded
             ):
                 if self._is_partly_known(value) and any(
-                    self._finder.exists_near(text, self._near) for text in self._values(value)
+                    self._ask("exists_near", text) for text in self._values(value)
                 ):
                     # After `DATA = "data"`, the script might read just one file, such as `DATA +
                     # "/a.csv"`. We report the uses of the variable instead of this assignment, so
@@ -457,7 +480,7 @@ class _Reader:
         texts = [text for text in texts if text.strip(UNKNOWN)]
         # Any string may also be a module's name, as in `import_module(name)`.
         self.references.modules.update(dict.fromkeys(texts))
-        are_files = [self._finder.take(text, self._near) for text in texts]
+        are_files = [self._ask("take", text) for text in texts]
         return any(are_files)
 
     def _visit_call(self, call: ast.Call) -> list[ast.AST] | None:
@@ -478,9 +501,7 @@ class _Reader:
         # The pattern of `grid.files` is relative to the script's folder.
         if name == "files" and (receiver is None or last_name(receiver) == "grid"):
             for text in self._values(call.args[0]) if call.args else ("**",):
-                self._finder.take(
-                    join(ROOTED + str(self._script.parent), text), self._near, is_input=True
-                )
+                self._ask("take_input", join(ROOTED + str(self._script.parent), text))
             return []
         # An argument is either a query with paths in single quotes, or a table's location.
         if name == "sql" and last_name(receiver) == "grid":
@@ -492,11 +513,11 @@ class _Reader:
                 if text.strip(UNKNOWN)
             ):
                 for location in re.findall("'([^']+)'", text) or [text]:
-                    for path in _paths_of_table(location):
-                        self._finder.take(path, self._near, is_input=True)
+                    for path in _paths_of_table(location, partial(self._ask, "is_folder")):
+                        self._ask("take_input", path)
             return [argument for argument in arguments if not isinstance(argument, ast.Constant)]
         if name in DOTENV and not call.args:
-            self._finder.take(".env", self._near)
+            self._ask("take", ".env")
         output_path = self._output_path(call, name, receiver)
         # A test for existence must give the same answer on other machines. A tested folder is
         # therefore created there, and a partly known path is reported as a pattern.
@@ -508,9 +529,7 @@ class _Reader:
             if not name.endswith("file"):
                 # Every folder must be taken, so the search doesn't stop at the first.
                 are_taken = [
-                    self._finder.take_folder(text, self._near)
-                    for text in tested_paths
-                    if UNKNOWN not in text
+                    self._ask("take_folder", text) for text in tested_paths if UNKNOWN not in text
                 ]
                 if any(are_taken):
                     return []
@@ -528,10 +547,8 @@ class _Reader:
         # An output needs only its folder to exist. Its expression is not visited, or the result of
         # an earlier run would be sent as an input.
         for text in self._values(output_path):
-            self._finder.take_folder(
-                text if name in ("makedirs", "mkdir", "rmtree") else _parent(text),
-                self._near,
-            )
+            is_folder = name in ("makedirs", "mkdir", "rmtree")
+            self._ask("take_folder", text if is_folder else _parent(text))
         parts: list[ast.AST | None] = [receiver, *call.args, *call.keywords]
         return [part for part in parts if part is not None and part is not output_path]
 
@@ -619,11 +636,11 @@ def last_name(node: ast.AST | None) -> str:
     return node.attr if isinstance(node, ast.Attribute) else ""
 
 
-def strings_in(tree: ast.AST) -> list[str]:
-    """Return all string literals in `tree`."""
+def strings_in(nodes: Iterable[ast.AST]) -> list[str]:
+    """Return the string literals among these nodes."""
     return [
         node.value
-        for node in ast.walk(tree)
+        for node in nodes
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     ]
 

@@ -27,6 +27,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import msgspec
 from blake3 import blake3
 
 from grid.ipc.errors import PackError
@@ -186,7 +187,6 @@ def _write_manifest(path: Path, packs: list[_Pack], staging_prefix: str) -> None
     """
     rows: dict[str, str] = {}
     has_digests = sum(len(pack.files) for pack in packs) <= DIGESTS_MAX
-    encode = json.JSONEncoder(separators=(",", ":")).encode
     for pack in packs:
         blob = pack.blob.hex()
         offset = 0
@@ -197,7 +197,7 @@ def _write_manifest(path: Path, packs: list[_Pack], staging_prefix: str) -> None
             if _is_user_file(pack.files[index], staging_prefix):
                 row.append((state.mode & 0o777, max(0, state.mtime_ns) / 10**9))
             # The slice is empty if the file has no digest.
-            rows[name] = encode(row + [digest.hex() for digest in digests[index : index + 1]])
+            rows[name] = _json(row + [digest.hex() for digest in digests[index : index + 1]])
             offset += state.size
     # Cut the JSON text into one piece for each name: "[row", ",row", ",row]". An empty manifest is
     # the single piece "[]".
@@ -207,6 +207,13 @@ def _write_manifest(path: Path, packs: list[_Pack], staging_prefix: str) -> None
     texts[-1] += "]"
     # Padding between the pieces lets a machine download only the chunks that have changed.
     borders.write_aligned(path, names or [""], texts)
+
+
+def _json(row: list[object]) -> str:
+    # msgspec is ten times as fast, but refuses a name that is not valid Unicode.
+    if str(row[0]).isascii():
+        return msgspec.json.encode(row).decode()
+    return json.dumps(row, separators=(",", ":"))
 
 
 class _Copier:

@@ -30,7 +30,7 @@ import json
 import logging
 import math
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Hashable
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import cached_property, partial
@@ -62,6 +62,7 @@ from grid.worker import gpu_devices, idle_shell, model_cache, owner_caches, thre
 from grid.worker.in_place.lease import FolderLease
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.processes.sandbox_spec import SandboxSpec
+from grid.worker.processes.spares import Kind
 from grid.worker.runner import TaskRunner
 from grid.worker.sandbox import network as network_settings
 from grid.worker.sandbox import visible
@@ -141,7 +142,7 @@ async def open_workspace(
             if caller
             else await _prepare_environment(spec, services, data, builder.folder)
         )
-        builder.leases.callback(environment.release)
+        builder.hold(environment)
         # A process that has called `grid.connect` fetches sqlglot itself when it runs a query. Its
         # workers find that copy, unless they are in a sandbox.
         if sandbox_spec or not caller:
@@ -218,7 +219,7 @@ class _Builder:
         self._processes: JobProcesses | None = None
         self._runner: TaskRunner | None = None
         self._links: HardLinks | None = None
-        self.leases = ExitStack()
+        self._leases = ExitStack()
         """What protects the job's cache and environment from eviction."""
         self.lease: FolderLease | None = None
         folder = self.folder = (
@@ -242,7 +243,15 @@ class _Builder:
         """Protect the owner's cache from eviction, if the job has it."""
         caches = self._services.caches
         if caches and self._sandbox_spec and (cache := self._sandbox_spec.cache):
-            self.leases.enter_context(caches.using(cache))
+            self._leases.enter_context(caches.using(cache))
+
+    def hold(self, environment: Environment) -> None:
+        """Protect the environment from eviction until the job ends, and while a spare has it."""
+        if environment.lease is not None and self._services.trusts(self._spec):
+            latest = {Kind(self._sandbox_spec, _software(self._spec)): environment}
+            self._leases.callback(self._services.slots.pool.spares.expect, latest)
+        else:
+            self._leases.callback(environment.release)
 
     async def place_files(self, leads: bool, inherited: Inherited | None) -> None:
         """Unpack the job's code, and place its input files where the script expects them."""
@@ -293,8 +302,8 @@ class _Builder:
             await inputs.defer(self.stubs)
         # The tasks of `grid sql` ask for each of their files, and never look into the folder.
         if leads or inputs.is_deferred or self._kind is not JobKind.QUERY:
-            place = partial(_input_path, self._code, os.path.dirname(spec.script).lstrip("/"))
-            await inputs.lay_out(place, replaces=replaces)
+            place = partial(_input_place, os.path.dirname(spec.script).lstrip("/"))
+            await inputs.lay_out(self._code, place, replaces=replaces)
 
     async def prepare_variables(
         self, environment: Environment, decrypted: _Variables
@@ -513,7 +522,7 @@ class _Builder:
             if self._data.owner not in self._services.pin_users:
                 self._data.close()
             self.spool.close()
-            self.leases.close()
+            self._leases.close()
             await trio.to_thread.run_sync(trees.remove, self.folder)
         slots.fill()
 
@@ -609,11 +618,8 @@ async def _choose_sandbox(
 ) -> tuple[SandboxSpec | None, ForkServer | None]:
     """Return the job's sandbox settings, and a prestarted fork server if a suitable one exists.
 
-    A fork server is the process from which a job's workers are forked. Prestarted servers use the
-    peer's own Python, so they suit only jobs without extra packages.
+    A fork server is the process from which a job's workers are forked.
     """
-    from grid.worker.processes.environment import python_minor
-
     sandbox_spec = await services.sandbox_spec(
         spec.options.network, services.trusts(spec), () if caller is None else (caller.workdir,)
     )
@@ -621,14 +627,17 @@ async def _choose_sandbox(
     has_cache = features.CACHE in spec.needs and not spec.options.verify
     if has_cache and sandbox_spec and services.caches:
         sandbox_spec = replace(sandbox_spec, cache=services.caches.path_of(spec.owner))
-    can_use_spare = (
-        sandbox_spec is not None
-        and caller is None
-        and spec.lock is None
-        and spec.python == python_minor()
-    )
-    spare = services.slots.pool.spares.take(sandbox_spec) if can_use_spare else None
+    spares = services.slots.pool.spares
+    spare = None if caller else spares.take(Kind(sandbox_spec, _software(spec)))
     return sandbox_spec if spare is None else spare.sandbox_spec, spare
+
+
+def _software(spec: JobSpec) -> Hashable:
+    """Return all that determines a job's environment, or None for the peer's own Python alone."""
+    from grid.worker.processes.environment import python_minor
+
+    is_bare = spec.lock is None and spec.python == python_minor()
+    return None if is_bare else (spec.python, spec.lock, spec.wheels)
 
 
 async def _prepare_environment(
@@ -638,7 +647,7 @@ async def _prepare_environment(
     from grid.worker.processes import environment
     from grid.worker.processes.members import OWN_PACKAGE
 
-    if spec.lock is None and spec.python == environment.python_minor():
+    if _software(spec) is None:
         return environment.Environment.bare()
     fallback_peers = services.members(data.job, spec)
     services.installing[data.job] = spec.name
@@ -687,12 +696,12 @@ async def install_packages(spec: JobSpec, services: Services, data: JobData) -> 
     return installed
 
 
-def _input_path(code: Path, script_folder: str, name: str) -> Path | None:
-    """Return the path of an input file below `code`, or None if it belongs outside that folder."""
+def _input_place(script_folder: str, name: str) -> str:
+    """Return an input file's name in the job's folder, or "" if it belongs outside."""
     plain = patterns.plain_name(name)
     place = os.path.normpath(os.path.join(script_folder, plain))
-    is_outside = plain.startswith(("/", patterns.STDLIB)) or place.startswith("../")
-    return None if is_outside else below(code, place)
+    is_outside = plain.startswith(("/", patterns.STDLIB)) or f"{place}/".startswith("../")
+    return "" if is_outside else place
 
 
 def _apply_layout(code: Path, layout: bytes) -> None:

@@ -175,7 +175,7 @@ def on_demand(monkeypatch):
     would hide which copies the job itself has made.
     """
 
-    async def lay_out(tree, place, replaces):
+    async def lay_out(tree, snapshot, place, replaces):
         pass
 
     monkeypatch.setattr("grid.storage.blobs.inputs.InputTree.lay_out", lay_out)

@@ -2,7 +2,7 @@
 
 Files that all commands share are part of that copy, which the worker resets after every task (see
 `grid.api.folders.folder`). A command's own input files are not, because every machine would then
-need all of them. The task fetches them and copies them into place. They are real files and not
+need all of them. The task puts them in place (`input_copies.py`). They are real files and not
 links, because programs such as gzip refuse links, and others change their input.
 
 Afterwards, the task removes each copy that the command has left unchanged. The worker then sees
@@ -21,39 +21,27 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import time
 from collections.abc import Callable
 from functools import partial
-from io import FileIO
-from os import unlink  # This skips the grid's hooks on `os.unlink`, which are slow.
 from shutil import which
 from typing import Final, NamedTuple
 
 from grid.api.commands import plan, process
+from grid.api.commands.input_copies import InputCopies
+from grid.api.commands.input_copies import fetch as fetch
 from grid.api.errors import GridError
 from grid.api.folders import (
     large_files,
     observer,
-    opens,
     outside_writes,
     sandbox_messages,
     unsent_messages,
 )
-from grid.api.patches import exists
 from grid.api.session.current import current
 from grid.ipc import wire
 from grid.ipc.phrases import last_line
-from grid.platform.files import copy_range
 from grid.platform.host import is_macos
 
-FETCH_PAUSES_S: Final = (2.0, 8.0, 30.0)
-"""The pauses between attempts to fetch an input. While a job moves to another machine, its inputs
-may be hard to find.
-"""
-FETCHES_MAX: Final = 100
-"""The most times that an input is fetched for one command. A machine that is short of room may
-delete the file again before the task has opened it.
-"""
 ERROR_BYTES_MAX: Final = 8 << 10
 """The cause of a failure is sought in this many bytes at the end of the command's stderr."""
 
@@ -77,17 +65,11 @@ def run(settings: plan.Settings, line: str) -> Result:
     makes the grid run it again. Raises GridError or OSError if an input can't be fetched or copied.
     """
     call = plan.read_call(line)
-    created_folders: list[str] = []
-    states_after_copy: dict[str, tuple[int, ...] | None] = {}
-    removed_inputs = 0
+    copies = InputCopies(call)
     is_shell = current().setup.is_shell
     try:
         # 1. Put the command's own files in place.
-        for folder in (*call.folders, *map(os.path.dirname, call.files)):
-            _create(folder, created_folders)
-        for path, mode in call.files.items():
-            _copy(path, mode)
-            states_after_copy[path] = _state(path)
+        copies.place(may_move=not settings.has_items)
         # 2. Choose the program and its stdin, and run it. A job's conda packages may include
         # another Python than the one that runs this process.
         python = os.environ.get("GRID_CONDA_PYTHON", sys.executable)
@@ -123,20 +105,7 @@ def run(settings: plan.Settings, line: str) -> Result:
             process.settle_stop()
     finally:
         # 3. Remove the inputs that the command has left unchanged, and the unused folders.
-        for path in call.files:
-            state = _state(path)
-            removed_inputs += state is None
-            # A file without an entry was copied only in part, and is removed too.
-            if state is not None and state == states_after_copy.get(path, state):
-                with contextlib.suppress(PermissionError):
-                    unlink(path)
-            elif state is not None:
-                # The command has changed its input. The result must replace the whole file, even
-                # if the command only appended to it.
-                opens.note_overwritten(os.path.abspath(path))
-        for folder in reversed(created_folders):
-            with contextlib.suppress(OSError):  # The folder holds output.
-                os.rmdir(folder)
+        removed_inputs = copies.remove()
     if ended.status and not (ended.is_unfinished or is_shell):
         why = ended.why or f"exit status {ended.status}"
         _explain(program, ended)
@@ -205,50 +174,3 @@ def report_system() -> None:
     """Mark the task's result if it comes from a Mac, whose programs may differ from Linux's."""
     if is_macos():
         outside_writes.current.unsent().notices.append(outside_writes.ON_MACOS)
-
-
-def fetch(name: str) -> str:
-    """Return the path of a read-only copy of the job's input file `name`. Raises GridError."""
-    session = current()
-    path = os.path.join(session.setup.inputs, name)
-    if exists(path):
-        return path
-    request = partial(wire.OpenInput, name=name)
-    for pause_s in FETCH_PAUSES_S:
-        with contextlib.suppress(GridError):
-            return session.requests.ask(request).path
-        time.sleep(pause_s)
-    return session.requests.ask(request).path
-
-
-def _copy(path: str, mode: int) -> None:
-    """Copy one of a command's own files to `path`, with its modification time."""
-    with _open_input(plan.input_name(path)) as source, FileIO(path, "w") as target:
-        status = os.fstat(source.fileno())
-        copy_range(source.fileno(), target.fileno(), 0, status.st_size)
-        os.fchmod(target.fileno(), mode)
-        os.utime(target.fileno(), ns=(status.st_mtime_ns,) * 2)
-
-
-def _open_input(name: str) -> FileIO:
-    for _ in range(FETCHES_MAX - 1):
-        with contextlib.suppress(FileNotFoundError):
-            return FileIO(fetch(name))
-    return FileIO(fetch(name))
-
-
-def _create(folder: str, created: list[str]) -> None:
-    """Create a folder and its parents, and add those that were missing to `created`."""
-    if folder and not exists(folder):
-        _create(os.path.dirname(folder), created)
-        os.mkdir(folder)
-        created.append(folder)
-
-
-def _state(path: str) -> tuple[int, ...] | None:
-    """Return numbers that change whenever the file does, or None if there is no such file."""
-    try:
-        status = os.lstat(path)
-    except OSError:
-        return None
-    return status.st_ino, status.st_mode, status.st_size, status.st_mtime_ns, status.st_ctime_ns

@@ -215,22 +215,17 @@ def copy_submitted(source: str, root: str, name: str, shares: bool) -> None:
 
 
 def _copy(source: str, path: str) -> None:
-    # Import shutil late, because it loads all compression modules, and a script that runs in the
-    # user's own folder never calls this function.
-    import shutil
-
-    if table is None or not is_unpaused:
-        shutil.copy2(source, path)
-        return
-    # This worker would read zeros from a stub, so it copies a stub's bytes from the blob. It tests
-    # the descriptor and not the path, because the peer may replace the file with a stub meanwhile.
+    """Copy a file with its mode and times."""
     with FileIO(source) as file, FileIO(path, "w") as target, contextlib.ExitStack() as stack:
-        offset, size, origin = 0, os.fstat(file.fileno()).st_size, file
-        if content := table.content_of(file.fileno()):
+        offset, status, origin = 0, os.fstat(file.fileno()), file
+        # An unpaused worker would read zeros from a stub, so it copies a stub's bytes from the
+        # blob. It tests the descriptor, since the peer may replace the file with a stub meanwhile.
+        if table is not None and is_unpaused and (content := table.content_of(file.fileno())):
             blob_path = requests.current().fetch(content.blob.hex(), content.blob_size)
             offset, origin = content.offset, stack.enter_context(FileIO(blob_path))
-        copy_range(origin.fileno(), target.fileno(), offset, size)
-    shutil.copystat(source, path)
+        copy_range(origin.fileno(), target.fileno(), offset, status.st_size)
+        os.fchmod(target.fileno(), stat.S_IMODE(status.st_mode))
+        os.utime(target.fileno(), ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
 # ---- shared files ----

@@ -109,8 +109,12 @@ class LocalCopy:
             room_bytes = min(room_bytes, large_files.SCRIPT_COPY_BYTES_MAX)
         self._shared = self._inputs_to_share(submitted, room_bytes)
         os.makedirs(self.root, exist_ok=True)
-        for name in submitted:
-            self.copy_submitted(name)
+        for name, state in submitted.items():
+            if stat.S_ISREG(state.mode):
+                source = f"{self.base_snapshot}/{name}"
+                large_files.copy_submitted(source, self.root, name, shares=name in self._shared)
+            else:
+                self.copy_submitted(name)
         return changes.scan(self.root)
 
     def _overlay_states(self) -> States:

@@ -16,6 +16,7 @@ NEWER_MODULES = frozenset(
         "grid.api.as_is.import_settings",
         "grid.api.as_is.leftovers",
         "grid.api.as_is.short_calls",
+        "grid.api.commands.input_copies",
         "grid.api.commands.resumable",
         "grid.api.folders.parent_search",
         "grid.api.folders.unsent_list",

@@ -68,7 +68,7 @@ from grid.packing.path_literals import UNKNOWN
 from grid.packing.shared_links import SharedLinks
 from grid.packing.staging import NOBODY, Recipient
 from grid.packing.submission import TARBALL, Submission, arguments_text, assemble, with_header
-from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes, Words
+from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Words
 from grid.protocol import features
 from grid.protocol.job import JobKind
 from grid.worker.processes.conda import home
@@ -103,7 +103,7 @@ class _SentFiles:
     folder.
     """
     copied: list[str]
-    """The paths, from the working folder, of the files that are too large for the tarball in a job
+    """The absolute paths of the files that go into packs in a job
     without items. They become own files of its single command.
     """
     labels: list[str]
@@ -113,7 +113,7 @@ class _SentFiles:
 
     def in_packs(self) -> list[str]:
         """Return the absolute paths of the files that go in packs."""
-        return [*self.linked, *map(os.path.abspath, self.own.files)]
+        return [*self.linked, *self.own.files.values()]
 
 
 def imports_grid(program: Program) -> bool:
@@ -199,19 +199,15 @@ def _divide_shared_files(command: Command, template: Template, prepared: Prepare
     collector = prepared.collector
     labels = [*command.sent]
     in_tarball, too_large = _split_by_size(prepared, labels, template.item_path_templates)
-    # Many commands share one stored copy of a file that is too large for the tarball. A job without
-    # items has a single command, which gets a real copy instead, as one of its own files.
-    has_items = command.items is not None
-    linked = too_large if has_items else []
-    copied = [] if has_items else [*map(os.path.relpath, too_large)]
-    sizes = tarball.sizes_of(in_tarball + too_large)
-    # The whole tarball is sent again after any change, so bulk data goes into packs even if it
-    # fits. Such files are linked with or without items: only those in `too_large` are ever copied.
-    bulky = inputs.bulky(sizes, collector.cwd) - {*map(str, prepared.code)}
-    linked += [path for path in in_tarball if path in bulky]
+    # The whole tarball is sent again after any change, so all bulk data goes into packs.
+    bulky = inputs.bulky(tarball.sizes_of(in_tarball), collector.cwd) - {*map(str, prepared.code)}
+    in_packs = too_large + [path for path in in_tarball if path in bulky]
+    # Many commands share one stored copy of such a file. A job without items has a single command,
+    # which gets it as one of its own files, so that the job's script needs no copy.
+    linked, copied = (in_packs, []) if command.items is not None else ([], in_packs)
     in_tarball = [path for path in in_tarball if path not in bulky]
     # With `--as-is`, the rest of the user's project is sent too.
-    in_tarball += add_project(collector, in_tarball, [*too_large, *bulky], prepared.submission)
+    in_tarball += add_project(collector, in_tarball, in_packs, prepared.submission)
     return _SentFiles(
         in_tarball, linked, copied, labels, own=_OwnFiles({*in_tarball, *linked}, collector.hidden)
     )
@@ -222,11 +218,11 @@ def _find_own_files(
 ) -> list[plan.Call]:
     """Return the plan's entries, and collect their files in `files.own`. Raises PackError."""
     own = files.own
-    calls = [*calls_of(command, lambda call, words: own.add_to(call, [*words, *files.copied]))]
+    calls = [*calls_of(command, lambda call, words: own.add_to(call, words, files.copied))]
     if "after" in submission.options:
         # With `--after`, the earlier jobs may replace or remove any file in the job's folder. All
         # own files therefore become shared, so that commands see those changes.
-        files.linked += map(os.path.abspath, own.files)
+        files.linked += own.files.values()
         own.files.clear()
         calls = [call._replace(files={}) for call in calls]
         # An earlier job may still have to write the list of items, so these calls may not name
@@ -318,7 +314,7 @@ def _pack_contents(
     the tarball's root. If the working folder is `proj` in that root, ref.fa is therefore named
     "../proj/ref.fa". `manifest_name` escapes the "..".
     """
-    own = {plan.input_name(path): os.path.abspath(path) for path in files.own.files}
+    own = {plan.input_name(name): path for name, path in files.own.files.items()}
     linked = {
         patterns.manifest_name(f"../{snapshot.name(Path(path))}"): path for path in files.linked
     }
@@ -693,8 +689,8 @@ class _OwnFiles:
 
     def __init__(self, shared: set[str], hidden: OrderedSet) -> None:
         """`hidden` gets the absolute paths of the dotfiles that the commands name."""
-        self.files: Sizes = {}
-        """Maps the own files of all commands to their sizes."""
+        self.files: dict[str, str] = {}
+        """Maps the own files of all commands to their absolute paths."""
         self.folders: set[str] = set()
         """The folders that are created for single commands, such as `out` for `out/{}.txt`."""
         self.shared = shared
@@ -706,15 +702,19 @@ class _OwnFiles:
         """The number of own files so far. A file counts each time that a command names it."""
         self._hidden = hidden
 
-    def add_to(self, call: plan.Call, words: Iterable[str]) -> plan.Call:
+    def add_to(self, call: plan.Call, words: Iterable[str], paths: Iterable[str] = ()) -> plan.Call:
         """Return `call` with the files and folders that `words` name, and add them to `self.files`
         and `self.folders`.
 
         A folder's content is sent too, unless its word ends with "/.". For a word that names no
-        file, only the folder above it is created, because the word may name an output.
+        file, only the folder above it is created, because the word may name an output. `paths` are
+        the absolute paths of further files.
         """
         files: dict[str, int] = {}
         folders: OrderedSet = {}
+        for path in paths:
+            name = path.removeprefix(f"{self._cwd}/")
+            self._add(os.path.relpath(path) if name == path else name, files)
         for word in filter(None, words):
             path = os.path.normpath(word)
             if os.path.isabs(path):
@@ -739,10 +739,9 @@ class _OwnFiles:
         return call._replace(files=files, folders=[*folders])
 
     def _add(self, path: str, files: dict[str, int]) -> None:
-        """Record an own file's mode in `files` and its size in `self.files`, unless it is
-        shared.
-        """
-        if os.path.normpath(os.path.join(self._cwd, path)) in self.shared:
+        """Record a file in `files` and in `self.files`, unless it is shared."""
+        absolute_path = os.path.normpath(f"{self._cwd.rstrip('/')}/{path}")
+        if absolute_path in self.shared:
             return
         self._count += 1
         if self._count > inputs.FILES_MAX:
@@ -750,5 +749,5 @@ class _OwnFiles:
                 f"the commands name more than {inputs.FILES_MAX:,} input files",
                 "send the files that they share with --file",
             )
-        status = os.stat(path)
-        files[path], self.files[path] = status.st_mode & 0o777 | stat.S_IRUSR, status.st_size
+        files[path] = os.stat(path).st_mode & 0o777 | stat.S_IRUSR
+        self.files[path] = absolute_path

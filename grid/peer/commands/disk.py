@@ -89,6 +89,7 @@ class Disk:
             uses = map(disk_use.measure, (*folders, self.home.caches))
             return disk_use.DiskUse(*map(sum, zip(*uses, strict=True)))
 
+        self.services.slots.pool.spares.expect({})
         before = await trio.to_thread.run_sync(measure)
         environments = sum([await environment.remove_unused(folder, locks) for folder in folders])
         assert self.services.caches is not None

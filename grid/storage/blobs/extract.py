@@ -6,7 +6,7 @@ opens it (see `grid.platform.stubs`). Every function here blocks.
 
 - The job may be able to write to the folder. No symbolic link is followed on the way to a file, so
   the job cannot redirect a write to another place.
-- A file gets its final name only once it is complete.
+- While a process may look for a file, it gets its final name only once it is complete.
 - On file systems that support it, a copy shares disk blocks with the pack until it is changed.
 """
 
@@ -15,8 +15,9 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -47,23 +48,34 @@ class Extractor:
         os.close(self._parent)
         os.close(self._root)
 
-    def extract(self, source: Path, file: InputFile) -> None:
-        """Copy one input file out of the pack at `source`. Raises OSError."""
-        with self._creating(file) as target, source.open("rb", buffering=0) as pack:
-            _copy(pack.fileno(), target, file.offset, file.size)
+    def extract(self, source: Path, *files: InputFile, is_watched: bool = True) -> None:
+        """Copy input files out of the pack at `source`. Raises OSError.
+
+        `is_watched` is false if no process looks for them yet. They then need no temporary names,
+        which halves the time.
+        """
+        with source.open("rb", buffering=0) as pack:
+            for file in files:
+                write = partial(_copy, pack.fileno(), offset=file.offset, size=file.size)
+                if is_watched:
+                    with self._replacing(file) as temp:
+                        _create(self._root, temp, file, write)
+                else:
+                    name = self.remove(file)
+                    _create(self._parent, name, file, write)
 
     def defer(self, file: InputFile, pack_size: int, table: stubs.Table) -> None:
         """Make an input file a stub. Raises OSError."""
-        with self._creating(file) as target:
-            origin = stubs.origin_of(file.name)
-            content = stubs.Content(file.pack, pack_size, file.offset, origin)
-            table.mark(target, content, file.size)
+        content = stubs.Content(file.pack, pack_size, file.offset, stubs.origin_of(file.name))
+        with self._replacing(file) as temp:
+            _create(self._root, temp, file, lambda target: table.mark(target, content, file.size))
 
-    def remove(self, file: InputFile) -> None:
-        """Delete an input file, if it exists. Raises OSError."""
+    def remove(self, file: InputFile) -> str:
+        """Delete an input file if it exists, and return its base name. Raises OSError."""
         name = self._open_parent(file.name)
         with suppress(FileNotFoundError):
             os.unlink(name, dir_fd=self._parent)
+        return name
 
     def link(self, source: Path, file: InputFile) -> None:
         """Make an input file a hard link to the pack at `source`. Raises OSError."""
@@ -83,19 +95,6 @@ class Extractor:
                 os.unlink(temp, dir_fd=self._root)
             raise
 
-    @contextmanager
-    def _creating(self, file: InputFile) -> Iterator[int]:
-        """Yield the descriptor of a new file, which then gets the file's mode, time and name."""
-        flags = CREATE_FLAGS | os.O_CLOEXEC | os.O_NOFOLLOW
-        with self._replacing(file) as temp:
-            target = os.open(temp, flags, 0o600, dir_fd=self._root)
-            try:
-                yield target
-                os.fchmod(target, mode_of(file))
-                os.utime(target, ns=(time_of(file),) * 2)
-            finally:
-                os.close(target)
-
     def _open_parent(self, name: str) -> str:
         """Create and open the parent folder of the file `name`, and return the file's base name."""
         folder, _, base_name = name.rpartition("/")
@@ -111,6 +110,20 @@ class Extractor:
             self._parent = folder_fd
             self._parent_name = folder
         return base_name
+
+
+def _create(folder: int, name: str, file: InputFile, write: Callable[[int], None]) -> None:
+    """Create a file in an open folder, `write` to it, and give it the mode and time of `file`."""
+    target = os.open(name, CREATE_FLAGS | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600, dir_fd=folder)
+    try:
+        write(target)
+        os.fchmod(target, mode_of(file))
+        os.utime(target, ns=(time_of(file),) * 2)
+    except OSError:
+        os.unlink(name, dir_fd=folder)
+        raise
+    finally:
+        os.close(target)
 
 
 def mode_of(file: InputFile) -> int:

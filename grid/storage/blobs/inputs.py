@@ -26,11 +26,13 @@ The job's *room* is the disk space that its extracted files may take (`room_byte
 
 from __future__ import annotations
 
+import functools
 import math
 import os
 import stat
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -39,7 +41,7 @@ import trio
 from grid.ipc import patterns
 from grid.platform import stubs
 from grid.protocol import limits
-from grid.storage.blobs.blob import BlobId, StoreFull
+from grid.storage.blobs.blob import BlobId, StoreFull, blob_id
 from grid.storage.blobs.disk import is_full
 from grid.storage.blobs.extract import Extractor, fill, mode_of, time_of
 from grid.storage.blobs.manifest import InputFile, Manifest, Pack
@@ -49,6 +51,8 @@ RESIDENT_SHARE: Final = 0.25
 """The share of a job's room that extracted files may take if they can be fetched again. The rest is
 for the copies that this machine keeps for others, and for the job's output.
 """
+REMEMBERED_BYTES_MAX: Final = 32 << 20
+"""The latest manifest up to this size stays in memory, since the next job often has the same."""
 
 
 class BlobPaths(Protocol):
@@ -61,6 +65,17 @@ class BlobPaths(Protocol):
         """Return the path of a verified file with the blob, and fetch the blob if necessary. The
         file must remain for as long as the job is on this peer.
         """
+
+
+def _read(manifest: Path) -> Manifest:
+    if manifest.stat().st_size > REMEMBERED_BYTES_MAX:
+        return Manifest.read(manifest)
+    return _read_version(manifest, blob_id(manifest.read_bytes()))
+
+
+@functools.lru_cache(1)
+def _read_version(manifest: Path, content_id: bytes) -> Manifest:
+    return Manifest.read(manifest)
 
 
 class InputTree:
@@ -104,7 +119,7 @@ class InputTree:
         Raises ValueError if the manifest is invalid, and OSError if the disk can't be read or
         written.
         """
-        parsed_manifest = await store.disk.run(Manifest.read, manifest)
+        parsed_manifest = await store.disk.run(_read, manifest)
         await store.disk.run(lambda: folder.mkdir(parents=True, exist_ok=True))
         return cls(store, blobs, parsed_manifest, folder)
 
@@ -114,9 +129,14 @@ class InputTree:
         With `keeps_inode`, a stub is filled in place and not replaced by a hard link. Programs such
         as `cp` refuse a file whose inode has changed between their `stat` and their `open`.
 
+        The name `COMMAND_FILES` stands for all files of a job's only command.
+
         Raises FileNotFoundError if the manifest does not list the name. Also raises StoreFull,
         OSError, and any error from fetching the pack.
         """
+        if name == patterns.COMMAND_FILES:
+            await self._extract_command_files()
+            return self.folder
         file = self.manifest.files.get(name)
         if file is None:
             raise FileNotFoundError(
@@ -125,60 +145,71 @@ class InputTree:
         await self._ensure_extracted(self.manifest.packs[file.pack], file, not keeps_inode)
         return self.folder / name
 
-    async def lay_out(self, place: Callable[[str], Path | None], replaces: bool = False) -> None:
+    async def _extract_command_files(self) -> None:
+        """Extract the files of a job's only command, which waits for all of them, if they fit."""
+        packs = [pack for blob, pack in self.manifest.packs.items() if self._is_evictable(blob)]
+        if not self.is_deferred and not self._needs_eviction(sum(pack.size for pack in packs)):
+            for pack in packs:
+                files = pack.files
+                await self._ensure_extracted(pack, files[0], target=(self.folder, files))
+
+    async def lay_out(
+        self, snapshot: Path, place: Callable[[str], str], replaces: bool = False
+    ) -> None:
         """Put the input files into the base snapshot, from which the job's processes copy them.
 
-        The base snapshot is the folder that holds the initial state of the job's files.
-        `place` maps the name of an input file to its path there, or to None if it has none. A file
-        that is there already stays, unless `replaces` is True. Each file takes one of three forms:
+        The base snapshot is the folder that holds the initial state of the job's files. `place`
+        maps the name of an input file to its name there, or to "" if it has none. A file that is
+        there already stays, unless `replaces` is True. Each file takes one of three forms:
 
         - After `defer`, it is a stub, and nothing is fetched yet.
-        - Otherwise it is extracted before this method returns, and the snapshot gets a symbolic
-          link to it. The job itself never sees these links.
-        - If `links` is True, the extracted file then replaces its symbolic link. In a sandbox, the
-          snapshot may be the lower layer of an overlay mount, which would show links to the job.
+        - If the inputs are small, it is an ordinary file. So it is if `links` is True, because the
+          snapshot may then be the lower layer of an overlay, which would show links to the job.
+        - Otherwise it is extracted into `folder`, and the snapshot gets a symbolic link to it. The
+          job itself never sees these links.
 
         Raises StoreFull, OSError, and any error from fetching a pack.
         """
+        # These are the ordinary files, with their names in the snapshot, by their packs.
+        ordinary: dict[BlobId, list[InputFile]] = {}
 
         def put() -> None:
-            for name in self.manifest.files:
-                path = place(name)
-                if path is not None and replaces:
-                    path.unlink(missing_ok=True)
-                if path is None or os.path.lexists(path):
+            are_ordinary = not self.is_deferred and (self.links or not self.is_large)
+            for file in self._directly_opened_files():
+                path = f"{snapshot}/{(new_name := place(file.name))}"
+                if not new_name or (os.path.lexists(path) and not replaces):
                     continue
-                path.parent.mkdir(parents=True, exist_ok=True)
-                self.placed[str(path)] = file = self.manifest.files[name]
+                self.placed[path] = file
+                if are_ordinary:
+                    ordinary.setdefault(file.pack, []).append(replace(file, name=new_name))
+                    continue
+                Path(path).unlink(missing_ok=True)
+                os.makedirs(os.path.dirname(path), exist_ok=True)
                 if self._stubs is not None:
-                    self._stubs.copy(str(self.folder / file.name), str(path))
+                    self._stubs.copy(str(self.folder / file.name), path)
                 else:
-                    path.symlink_to(self.folder / file.name)
+                    os.symlink(self.folder / file.name, path)
                     # Processes may get hard links to the extracted file, so an edit by one would
                     # reach all. The symbolic link records the file's original mtime, and a process
                     # detects such an edit by comparing the two times.
                     os.utime(path, ns=(time_of(file),) * 2, follow_symlinks=False)
 
-        def move() -> None:
-            for path, file in self.placed.items():
-                os.replace(self.folder / file.name, path)
-
         await self._store.disk.run(put)
-        if not self.is_deferred:
-            for pack in dict.fromkeys(file.pack for file in self.placed.values()):
+        for blob in dict.fromkeys(file.pack for file in self.placed.values()):
+            pack = self.manifest.packs[blob]
+            if not self.is_deferred:
                 # Copy the files. A hard link to the blob would show programs a link count above 1.
-                await self.prefetch(pack, may_link=False)
-            if self.links:
-                await self._store.disk.run(move)
+                target = (snapshot, ordinary[blob]) if ordinary else None
+                await self._ensure_extracted(pack, pack.files[0], may_link=False, target=target)
 
-    async def prefetch(self, blob: bytes, may_link: bool = True) -> None:
+    async def prefetch(self, blob: bytes) -> None:
         """Fetch and extract the pack `blob`. Do nothing if the blob is not one of the job's packs.
 
         Raises StoreFull, OSError, and any error from fetching the pack.
         """
         pack = self.manifest.packs.get(BlobId(blob))
         if pack is not None and pack.blob not in self._extracted:
-            await self._ensure_extracted(pack, pack.files[0], may_link)
+            await self._ensure_extracted(pack, pack.files[0])
 
     async def defer(self, table: stubs.Table) -> None:
         """Put off the downloads: create a stub for each file that needs one. Raises OSError."""
@@ -211,7 +242,7 @@ class InputTree:
         """
         return self.is_deferred or all(map(self._is_command_file, self.manifest.packs[blob].names))
 
-    @property
+    @functools.cached_property
     def is_large(self) -> bool:
         """True if the files are worth fetching on demand, although that slows down every `open`."""
         return (
@@ -219,17 +250,25 @@ class InputTree:
             > patterns.SMALL_INPUTS_BYTES_MAX
         )
 
-    async def _ensure_extracted(self, pack: Pack, file: InputFile, may_link: bool = True) -> None:
+    async def _ensure_extracted(
+        self,
+        pack: Pack,
+        file: InputFile,
+        may_link: bool = True,
+        target: tuple[Path, list[InputFile]] | None = None,
+    ) -> None:
         """Extract a pack, unless it was already extracted and its file `file` is still in place.
 
         If `may_link` is false, the files are copied even where `links` would allow a hard link.
+        `target` has another folder and the files to put there, in place of the usual ones.
+        No process may look for those before this method has returned.
         """
         async with self._locks.setdefault(pack.blob, trio.Lock()):
             if pack.blob in self._extracted and self._is_in_place(file):
                 return
             # If the file was removed or changed, the pack is extracted and counted anew.
             self._used_bytes -= self._extracted.pop(pack.blob, 0)
-            files = pack.files
+            folder, files = target or (self.folder, pack.files)
             files_bytes = sum(each.size for each in files)
             is_evictable = self._is_evictable(pack.blob)
             # Make room by evicting the oldest packs, unless this one could never fit anyway.
@@ -258,7 +297,7 @@ class InputTree:
                 if self.links and may_link and self._link(pack_path, pack, files[0]):
                     del files[0]
                 if files:
-                    await self._store.disk.run(self._extract, pack_path, files)
+                    await self._store.disk.run(self._extract, pack_path, folder, files, not target)
             except BaseException as error:
                 self._used_bytes -= files_bytes
                 if isinstance(error, OSError) and is_full(error):
@@ -316,14 +355,18 @@ class InputTree:
                 return True
         return False
 
-    def _extract(self, pack_path: Path, files: Sequence[InputFile]) -> None:
-        with closing(Extractor(self.folder)) as extractor:
-            for file in files:
-                if self._stubs is not None and not self._is_command_file(file.name):
-                    # The file exists as a stub, and gets its content in place.
-                    fill(self.folder / file.name, pack_path, self._stubs)
-                else:
-                    extractor.extract(pack_path, file)
+    def _extract(
+        self, pack_path: Path, folder: Path, files: Sequence[InputFile], is_watched: bool
+    ) -> None:
+        missing = []
+        for file in files:
+            if self._stubs is not None and not self._is_command_file(file.name):
+                # The file exists as a stub, and gets its content in place.
+                fill(folder / file.name, pack_path, self._stubs)
+            else:
+                missing.append(file)
+        with closing(Extractor(folder)) as extractor:
+            extractor.extract(pack_path, *missing, is_watched=is_watched)
 
     def _is_in_place(self, file: InputFile) -> bool:
         """Return whether an extracted file is still in place, with its size and mode.

@@ -91,14 +91,14 @@ class ForkServer:
         stderr: int,
         sandbox_spec: SandboxSpec | None,
         sandbox_info: wire.SandboxInfo | None,
-        open_files_max: int = 0,
+        environment: Environment,
     ) -> None:
         connection.setblocking(False)  # noqa: FBT003
         self._process = process
         self._socket = connection
         self._stderr = stderr
         self._stderr_output = b""
-        self._open_files_max = open_files_max
+        self.environment = environment
         """The children's limit on open files, or 0 if they inherit the peer's."""
         self._last_child_number = 0
         """The number of the latest child."""
@@ -174,7 +174,7 @@ class ForkServer:
         finally:
             starting.close()
             theirs.close()
-        return cls(process, ours, stderr, sandbox_spec, sandbox_info, environment.open_files_max)
+        return cls(process, ours, stderr, sandbox_spec, sandbox_info, environment)
 
     async def run(self) -> None:
         """Handle the server's reports until it exits. On cancellation, kill it and wait for it."""
@@ -237,7 +237,9 @@ class ForkServer:
         try:
             orders.send_order(
                 self._socket,
-                orders.Fork(number, role, tuple(fds), memory_bytes_max, self._open_files_max),
+                orders.Fork(
+                    number, role, tuple(fds), memory_bytes_max, self.environment.open_files_max
+                ),
                 list(fds.values()),
             )
         except OSError as error:

@@ -56,7 +56,7 @@ from grid.worker.processes.low_priority import keep_low
 from grid.worker.processes.process import Child
 from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.shell_server import ShellServer
-from grid.worker.processes.spares import SpareKinds, Spares, without_sandbox
+from grid.worker.processes.spares import Kind, SpareKinds, Spares, without_sandbox
 from grid.worker.processes.stacks import StackFile
 from grid.worker.processes.watch import POLL_S, LimitError, Watch, next_poll, shrink
 from grid.worker.sandbox import overlay
@@ -155,15 +155,12 @@ class WorkerPool:
         if self._nursery is None:
             raise WorkerStartError("the worker pool is not running")
         environment = environment or Environment.bare()
-        # Without a sandbox, the pool's own spare will do, but only for a job without packages.
-        if sandbox_spec is None:
-            spare = self.spares.take(None) if environment == Environment.bare() else None
-        elif (
-            spare is not None
-            and spare.sandbox_spec is not None
-            and spare.sandbox_spec.gpu != sandbox_spec.gpu
-        ):
-            # A running sandbox can't gain or lose access to GPUs, so this spare is of no use.
+        # Without a sandbox, the pool's own spare will do for a job without packages.
+        if sandbox_spec is None and spare is None and environment == Environment.bare():
+            spare = self.spares.take(Kind(None))
+        # A running sandbox can't gain or lose access to GPUs.
+        has_gpu = bool(sandbox_spec and sandbox_spec.gpu)
+        if spare is not None and (has_gpu or spare.environment != environment):
             spare.close()
             await spare.gone.wait()
             spare = None

@@ -1,8 +1,12 @@
-"""Starts fork servers in advance, so that a job without extra packages can begin at once.
+"""Starts fork servers in advance, so that a job can begin at once.
 
 A fork server is the process from which a job's workers are forked. Starting one means creating a
 sandbox and importing modules, so the peer keeps one spare server for each kind of sandbox. A
 spare starts before its job is known, so it has none of the packages that a job may declare.
+
+People submit one project again and again, so one more spare has the packages of the latest job.
+Packages can run code in a fork server, and no limit applies to a spare. Only a job that this
+machine trusts therefore leaves one.
 
 A sandbox's mounts can't change after it starts. Each spare therefore comes with the folder that its
 future job will use. A job gets a spare only if the spare's sandbox has exactly the settings that
@@ -13,8 +17,8 @@ from __future__ import annotations
 
 import contextlib
 import random
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Awaitable, Callable, Hashable
+from typing import Final, NamedTuple
 
 import trio
 
@@ -39,6 +43,14 @@ async def without_sandbox() -> list[SandboxSpec | None]:
     return [None]
 
 
+class Kind(NamedTuple):
+    """All that a job needs of a spare."""
+
+    sandbox_spec: SandboxSpec | None
+    software: Hashable = None
+    """A value that identifies the job's Python and packages, or None if it has no packages."""
+
+
 class Spares:
     """The spare fork servers of this peer. There are none until `run` is started."""
 
@@ -49,11 +61,23 @@ class Spares:
         """Setting this event cuts short the delay before the next spare (see `PAUSE_S`)."""
         self._start = start
         self._is_wanted = is_wanted
-        self._servers: dict[SandboxSpec | None, ForkServer] = {}
+        self._servers: dict[Kind, ForkServer] = {}
         """The spare for each kind of sandbox. Setting `_asked` makes `run` update them."""
         self._asked = trio.Event()
+        self._latest: dict[Kind, Environment] = {}
+        """The kind and the environment of the latest job with packages, if there is one."""
 
-    def take(self, sandbox_spec: SandboxSpec | None) -> ForkServer | None:
+    def expect(self, latest: dict[Kind, Environment]) -> None:
+        """Keep a spare like the job that has just ended, and take over its environment's lease."""
+        for kind, environment in self._latest.items():
+            environment.release()
+            # Without the lease, the spare's packages may be removed.
+            if kind not in latest and kind in self._servers:
+                self._servers[kind].close()
+        self._latest = latest
+        self.renew(self._is_wanted)
+
+    def take(self, kind: Kind) -> ForkServer | None:
         """Remove and return the spare for this kind of sandbox, or None if there is none.
 
         The server may still be starting, or may have died.
@@ -62,7 +86,7 @@ class Spares:
         self._is_wanted = True
         self.job_ended = trio.Event()
         self._asked.set()
-        return self._servers.pop(sandbox_spec, None)
+        return self._servers.pop(kind, None)
 
     def renew(self, is_wanted: bool) -> None:
         """Replace the spares whose settings are out of date, or keep none from now on."""
@@ -74,14 +98,19 @@ class Spares:
         """Start spares, and replace those that are taken or out of date, until cancelled."""
         while True:
             self._asked = trio.Event()
-            wanted = await kinds() if self._is_wanted else []
+            wanted: dict[Kind, Environment] = {}
+            for latest, environment in [(None, Environment.bare()), *self._latest.items()]:
+                # Each call of `kinds` gives the sandboxes new folders.
+                for sandbox_spec in await kinds() if self._is_wanted else []:
+                    if latest is None or latest.sandbox_spec == sandbox_spec:
+                        wanted[Kind(sandbox_spec, latest and latest.software)] = environment
             while outdated := [kind for kind in self._servers if kind not in wanted]:
                 await _discard(self._servers.pop(outdated[0]))
-            for kind in wanted:
+            for kind, environment in wanted.items():
                 if kind not in self._servers and not self._asked.is_set():
                     # If this fails, the next job starts its own server and reports the error.
                     with contextlib.suppress(WorkerStartError):
-                        self._servers[kind] = self._start(Environment.bare(), kind)
+                        self._servers[kind] = self._start(environment, kind.sandbox_spec)
                         await self._servers[kind].wait_ready()
             await self._asked.wait()
             with trio.move_on_after(random.uniform(*PAUSE_S)):

@@ -143,7 +143,7 @@ async def test_inputs_are_laid_out_at_their_places(job: Job, tmp_path: Path) -> 
     desk = tmp_path / "desk"
     (desk / "data").mkdir(parents=True)
     (desk / "data/b").write_bytes(b"was here")
-    await tree.lay_out(lambda name: desk / name if name != "elsewhere" else None)
+    await tree.lay_out(desk, lambda name: name if name != "elsewhere" else "")
     for path, data in ((desk / "data/a", b"a"), (desk / "data/b", b"was here")):
         assert path.read_bytes() == data
     assert len([*desk.rglob("*")]) == 3
