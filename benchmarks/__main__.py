@@ -28,6 +28,7 @@ PROGRAMS = {
     "new-values": "benchmarks.new_values",
     "pool": "benchmarks.pool",
     "resuming": "benchmarks.resuming",
+    "resubmitting": "benchmarks.resubmitting",
     "shell": "benchmarks.shell",
     "tracing": "benchmarks.tracing",
     "page": "benchmarks.page",

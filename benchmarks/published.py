@@ -44,6 +44,7 @@ COMMANDS = {
     "long-queue": "benchmarks.long_queue",
     "long-tasks": "benchmarks.long_tasks --kills 4",
     "resuming": "benchmarks resuming --saves 2",
+    "resubmitting": "benchmarks resubmitting",
     "shell": "benchmarks shell",
     "instructions": "benchmarks counts --only round_trip small_maps eff_1ms --counts instructions",
     "scale": "simulations run scale --tasks-each 30 --seed 1",

@@ -658,11 +658,6 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
 
         submission.env.update(urls.for_submission())
     if "cache" in options:
-        if submission.options.get("verify", "none") != "none":
-            raise UsageError(
-                "--verify can't check a job with --cache, whose machines have different files",
-                "leave out one of the two",
-            )
         submission.needs.append(features.CACHE)
     if "stdin-path" in options:
         submission.needs.append(features.LATE_INPUTS)

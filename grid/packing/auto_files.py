@@ -30,7 +30,6 @@ A string passes through three steps, each of which has a section in `FileCollect
 
 from __future__ import annotations
 
-import functools
 import glob
 import itertools
 import os
@@ -44,7 +43,7 @@ from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size, plural
 from grid.packing import inputs
 from grid.packing.path_literals import ANYWHERE, ROOTED, SHELL_VARIABLE, UNKNOWN, WORDS
-from grid.packing.terms import OrderedSet, Sizes
+from grid.packing.terms import OrderedSet, Show, Sizes
 from grid.platform.loader import LIBRARY_SUFFIX
 
 FILES_MAX = 20_000
@@ -152,10 +151,14 @@ class FileCollector:
     """
     is_encrypted: Callable[[str], bool] = lambda path: False
     """Says whether Git encrypts a file, which then stays here even if its own path is mentioned."""
+    show: Show = lambda text: None
+    """Tells the user which step is under way."""
     _match_cache: dict[tuple[str, str], Sizes | None] = field(default_factory=dict)
     """The cached results of `_matching`, by (folder, pattern)."""
     _listings: dict[str, list[tuple[str, str, int]] | None] = field(default_factory=dict)
     """The cached results of `_files_below`, by folder."""
+    _verdicts: dict[tuple[str, int], bool] = field(default_factory=dict)
+    """The cached results of `_may_send`, by the path and the number of permitted folders."""
 
     @property
     def bases(self) -> tuple[Path, ...]:
@@ -375,9 +378,7 @@ class FileCollector:
 
         An ancestor of a base folder does not count.
         """
-        within = any(
-            Path(path).is_relative_to(folder) for folder in (*self.bases, *self.argument_paths)
-        )
+        within = any(_is_within(path, folder) for folder in (*self.bases, *self.argument_paths))
         return not within and not self._contains_base(path) and os.path.exists(path)
 
     def _note_link(self, path: str) -> None:
@@ -411,7 +412,7 @@ class FileCollector:
 
     def _contains_base(self, path: str) -> bool:
         """Return whether `path` is a base folder or an ancestor of one."""
-        return any(folder.is_relative_to(path) for folder in self.bases)
+        return any(_is_within(folder, path) for folder in self.bases)
 
     def _may_send(self, path: str) -> bool:
         """Return whether `path` is readable and may be sent.
@@ -419,7 +420,14 @@ class FileCollector:
         It must lie below a base folder or a path in the script's arguments, and must be neither
         hidden nor in a peer's home.
         """
-        for folder in (*self.bases, *self.argument_paths):
+        folders = (*self.bases, *self.argument_paths)
+        if (key := (path, len(folders))) not in self._verdicts:
+            self._verdicts[key] = self._is_allowed_below(folders, path)
+        return self._verdicts[key]
+
+    @staticmethod
+    def _is_allowed_below(folders: Iterable[Path], path: str) -> bool:
+        for folder in folders:
             if Path(path).is_relative_to(folder):
                 target = os.path.realpath(path)
                 base = os.path.realpath(folder)
@@ -485,11 +493,10 @@ class FileCollector:
         else:
             candidates = _glob_files(folder, pattern)
         # `_may_send` is slow, so a readable file that is no link takes the verdict on its folder.
-        is_folder_allowed = functools.cache(self._may_send)
         for examined_count, (path, size) in enumerate(candidates):
             is_readable_non_link = not os.path.islink(path) and os.access(path, os.R_OK)
             folder_of_file = path.rpartition("/")[0]
-            if (is_readable_non_link and is_folder_allowed(folder_of_file)) or self._may_send(path):
+            if (is_readable_non_link and self._may_send(folder_of_file)) or self._may_send(path):
                 sizes[path] = size
             else:
                 self._note_link(path)
@@ -622,6 +629,11 @@ def fixed_prefix(path: str) -> str:
             break
         parts.append(part)
     return "/".join(parts) or ("/" if path.startswith("/") else ".")
+
+
+def _is_within(path: str | Path, folder: str | Path) -> bool:
+    """Do what `Path.is_relative_to` does for normalized paths, in a twentieth of the time."""
+    return f"{path}/".startswith(f"{folder}".rstrip("/") + "/")
 
 
 def _is_hidden_below(folder: str | Path, path: str) -> bool:

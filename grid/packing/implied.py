@@ -47,6 +47,8 @@ def requirements(modules: Collection[Path]) -> list[str]:
     }
     sources |= {path: ast.unparse(cells.parse(path)) for path in modules if path.suffix == ".ipynb"}
     code = "\n".join(sources.values())
+    if "sql" not in code:
+        return []
     grid_aliases = "|".join(["grid", *_ALIAS.findall(code)])
     if not (re.search(rf"\b({grid_aliases})\.sql\b", code) or _IMPORTS_SQL.search(code)):
         return []

@@ -301,6 +301,9 @@ class _Walk:
         """Analyse the queued modules. Unless `strict` is true, all their imports are optional."""
         while self._queue:
             path, package, tree = self._queue.pop()
+            self._collector.show(
+                f"Reading {path.name}, module {len(self._seen) - len(self._queue)}"
+            )
             source = SourceFile(path, package, self._cache, tree)
             facts = source.imports()
             relative_path = os.path.relpath(path, self._search_folders[0])
@@ -485,9 +488,8 @@ class _Walk:
         # Python files that the source names by their paths may be run, so analyse them as well.
         for group in [*self._collector.groups.values()][self._searched_group_count :]:
             self._searched_group_count += 1
-            self._optional_files += [
-                Path(file) for file in group.files or () if file.endswith(".py")
-            ][:FOLLOWED_MAX]
+            modules = [file for file in group.files or () if file.endswith(".py")]
+            self._optional_files += map(Path, modules[:FOLLOWED_MAX])
 
     def _package(self, path: Path) -> str:
         """Return the dotted name of the package that contains a file, or "" if there is none."""

@@ -10,7 +10,7 @@ metadata. Anything that is not a regular file is skipped with a note for the use
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
 from grid.ipc import patterns
@@ -29,32 +29,36 @@ MODEL_SCHEME = "hf://"
 """The beginning of a model's URL. The package `models` handles such inputs."""
 
 
-def find(specs: Iterable[FileSpec], script_folder: Path, notes: Notes) -> InputPaths:
+def find(specs: Collection[FileSpec], script_folder: Path, notes: Notes) -> InputPaths:
     """Return a map from manifest name to absolute path for all files that `specs` match.
 
     Each spec pairs a path, folder or pattern with the folder that it is relative to. The names are
     relative to `script_folder`. Models' URLs are skipped. Raises PackError if a spec matches no
     file, or if there are too many files.
     """
+    check(specs)
     path_by_name: InputPaths = {}
     for spec, base in specs:
         if spec.startswith(MODEL_SCHEME):
             continue
-        matched = False
         for path in expand(spec, base, notes):
-            matched = True
             path_by_name[patterns.manifest_name(_plain_name(path, spec, script_folder))] = path
             if len(path_by_name) > FILES_MAX:
                 raise PackError(
                     f"more than {FILES_MAX} input files", "put them into fewer, larger files"
                 )
-        if not matched:
+    return path_by_name
+
+
+def check(specs: Iterable[FileSpec]) -> None:
+    """Raise PackError if a spec matches no file. This reads no further than the first match."""
+    for spec, base in specs:
+        if not spec.startswith(MODEL_SCHEME) and not any(expand(spec, base, [])):
             raise PackError(
                 f"no file matches --file {spec}",
                 "check the pattern or path: it is relative to the folder you are in, "
                 "and a dotfile needs its exact name",
             )
-    return path_by_name
 
 
 def models(specs: Iterable[FileSpec]) -> list[str]:

@@ -94,7 +94,8 @@ def pack(
     Raises PackError if the script can't be submitted as it is.
     """
     # 1. Find the imports, the packages, and the paths that the code and its arguments mention.
-    prepared = prepare(Path(script), args, options, staging, recipient, module)
+    prepared = prepare(Path(script), args, options, staging, recipient, module, sends_files=True)
+    recipient.show("Finding the job's files")
     collector, source_files, specs = prepared.collector, prepared.code, prepared.specs
     submission, launcher = prepared.submission, prepared.launcher
     script_path = collector.script
@@ -204,6 +205,8 @@ def prepare(
     staging: Path,
     recipient: Recipient,
     module: Runnable | None,
+    *,
+    sends_files: bool = False,
 ) -> Prepared:
     """Find a job's imports and packages. Raises PackError.
 
@@ -215,6 +218,9 @@ def prepare(
         -m mine.fit          set        False            mine/fit.py
         -m pytest            set        True             none
         --as-is -- pylint    set        True             its `launcher`, .venv/bin/pylint
+
+    What can be refused quickly is refused before the packages are chosen. With `sends_files`, that
+    includes a script whose `.env` would stay behind.
 
     Installed code reaches other machines as a package. Its `script_path` is only a label, such as
     "-m pytest" in the working folder, so it is left out of `source_files`.
@@ -230,9 +236,16 @@ def prepare(
     collector = FileCollector(
         Path.cwd(), script_path, module.name if module and not launcher else ""
     )
+    collector.show = recipient.show
     if "as-is" in options:
         credentials.withhold(collector)
     script_imports = imports.walk(tree, collector, declared_by(header, options), module)
+    recipient.show("Choosing the job's packages")
+    inputs.check(specs)
+    # A file of requirements may be conda's, which can give variables too.
+    if sends_files and not (options.get("requirements") or header.options.get("requirements")):
+        named = inputs.find(specs, script_path.parent, []).values() if collector.hidden else ()
+        checks.check_dotenv(collector, merged_options["env"], {*named})
     source_files = (
         list(script_imports.files) if is_installed else [script_path, *script_imports.files]
     )

@@ -226,6 +226,8 @@ class _Reader:
         self._loaded: OrderedSet = {}
         # The cached results of `_values`.
         self._known: dict[ast.expr, _Values] = {}
+        # The cached results of `_elements`, by the variable's name.
+        self._known_elements: dict[str, Iterable[str]] = {}
         nodes = [*ast.walk(tree)]
         for node in nodes:
             self._bind(node)
@@ -371,11 +373,15 @@ class _Reader:
             ):
                 return [text for part in parts for text in self._values(part, depth)]
             case ast.Name(id=name) if depth < DEPTH_MAX:
-                return [
-                    text
-                    for assigned_value in self._bound.get(name, [None])
-                    for text in self._elements(assigned_value, depth + 1)
-                ]
+                if name not in self._known_elements:
+                    # This dummy entry ends the recursion in `names = sorted(names)`.
+                    self._known_elements[name] = (UNKNOWN,)
+                    self._known_elements[name] = {
+                        text: None
+                        for assigned_value in self._bound.get(name, [None])
+                        for text in self._elements(assigned_value, depth + 1)
+                    }
+                return self._known_elements[name]
             case ast.Call(func=function, args=[inner, *_]) if last_name(function) in (
                 "sorted",
                 "list",

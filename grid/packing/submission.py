@@ -6,6 +6,7 @@ import shlex
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from grid.ipc.errors import PackError
 from grid.ipc.script_header import Header
 from grid.ipc.units import STOP_S
 from grid.packing.packages.shipment import Shipment
@@ -96,9 +97,15 @@ def with_header(
     The header is the script's `# /// script` comment. The command line (`line`) overrides it,
     except that the variables of "env" are merged. The second result has the input files of both, as
     `inputs.find` takes them. The header's paths are relative to the script's `folder`.
+    Raises PackError if options conflict.
     """
     merged = header.options | {key: value for key, value in line.items() if value is not None}
     merged["env"] = {**header.options.get("env", {}), **(line.get("env") or {})}
+    if merged.get("cache") and merged.get("verify", "none") != "none":
+        raise PackError(
+            "--verify can't check a job with --cache, whose machines have different files",
+            "leave out one of the two",
+        )
     if "cpus" in header.options:
         merged["limit-threads"] = True
     if merged.get("stdin") and "stdin" not in line:

@@ -38,7 +38,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from grid.api.folders.changes import APPENDED, DEFERRED, EDIT, WHOLE, Basis, Change, FileChange
-from grid.api.pickling import serialize
 from grid.ipc.wire import Buffer
 
 if TYPE_CHECKING:
@@ -231,4 +230,7 @@ def _file_from_wire(change: Change) -> FileChange:
 
 def in_segment(data: Buffer) -> dict[int, TaskEffects]:
     """Return the effects in a segment of results, by the position of their result."""
+    # A guarded program loads this module too, and would start a fifth later with this import.
+    from grid.api.pickling import serialize
+
     return {position: from_wire(found) for position, found in serialize.files_in(data).items()}

@@ -145,6 +145,7 @@ def pack_command(
     5. Copy all other inputs into packs.
     """
     prepared = prepare(command, options, staging, recipient)
+    recipient.show("Finding the job's files")
     submission = prepared.submission
     template = Template(command.program.words, command.headings, command.named)
     _find_shared_files(command, template, prepared, option_names)
@@ -429,7 +430,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     # The collector needs a script, and may send files from its folder. An installed program such as
     # `gzip` has no file to send, so a made-up name in the working folder stands in.
     script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
-    collector = FileCollector(cwd, script)
+    collector = FileCollector(cwd, script, show=recipient.show)
     script_imports = imports.Imports()
     if "as-is" in options:
         credentials.withhold(collector)
@@ -456,6 +457,8 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
             "was interrupted",
             "leave out one of the two",
         )
+    inputs.check(specs)
+    recipient.show("Choosing the job's packages")
     package_request = Wanted(Path(os.path.relpath(script)), header, options, script_imports)
     if program.is_python:
         package_request.code = [script, *script_imports.files]

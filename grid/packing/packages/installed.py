@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import csv
+import email
 import filecmp
 import json
 import os
@@ -78,7 +79,10 @@ class _Cached(Distribution):
 
     @cached_property
     def metadata(self) -> Any:
-        return self._standard.metadata
+        # The headers are followed by the package's description, which is slow to parse.
+        text = self.read_text("METADATA") or ""
+        headers = text.partition("\n\n")[0]
+        return email.message_from_string(headers) if text else self._standard.metadata
 
 
 class Installed:

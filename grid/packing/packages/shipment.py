@@ -37,7 +37,7 @@ from grid.packing.own_code import misplaced
 from grid.packing.packages import pinned, provided, wheels
 from grid.packing.packages.choose import Choice, Wanted, choose
 from grid.packing.packages.pinned import Package
-from grid.packing.packages.resolver import Resolver
+from grid.packing.packages.resolver import Resolver, cache_key
 from grid.packing.terms import Notes, PeersIndex, Show, Variables
 from grid.worker.processes.indexes import PYPI
 
@@ -209,11 +209,25 @@ def _built_from_source(resolver: Resolver, packages: Sequence[Package]) -> _Whee
 def _fetch_wheels(
     resolver: Resolver, packages: Sequence[Package], *options: str
 ) -> dict[str, Path]:
-    """Download or build a wheel of each package, and return the wheels by name."""
-    return {
-        name: wheels.zipped(wheels.files_in(folder), resolver)
-        for name, folder in wheels.unpacked(resolver, packages, *options).items()
+    """Download or build a wheel of each package, and return the wheels by name.
+
+    A package whose files are pinned by their hashes can't change, so its wheel is remembered.
+    """
+    keys = {
+        each.name: cache_key((each.entry, resolver.python, sysconfig.get_platform(), options))
+        for each in packages
+        if each.hashes or each.entry.get("archive", {}).get("hashes")
     }
+    # A package may be listed with one version for each platform.
+    if len(keys) < len([each for each in packages if each.name in keys]):
+        keys = {}
+    found = {name: wheel for name, key in keys.items() if (wheel := wheels.recall(key))}
+    missing = [each for each in packages if each.name not in found]
+    for name, folder in wheels.unpacked(resolver, missing, *options).items():
+        found[name] = wheels.zipped(wheels.files_in(folder), resolver)
+        if name in keys:
+            wheels.remember(keys[name], found[name])
+    return found
 
 
 def _stage(wheel: Path, folder: Path) -> Path:

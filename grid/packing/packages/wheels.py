@@ -23,12 +23,14 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from blake3 import blake3
 from packaging.utils import canonicalize_name
 
 from dht.atomic import replacing
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import bar, format_size, series
 from grid.packing import tarball
+from grid.packing.hash_cache import HashCache
 from grid.packing.packages import pinned
 from grid.packing.packages.pinned import Package
 from grid.packing.packages.resolver import Resolver, cache_key, without_build_artifacts
@@ -130,6 +132,28 @@ def zipped(files: NamedFiles, resolver: Resolver) -> Path:
             if time.time() - other.stat().st_mtime > KEPT_S:
                 shutil.rmtree(other)
     return wheel
+
+
+def remember(key: str, wheel: Path) -> None:
+    """Record a result of `zipped` for `recall`."""
+    with contextlib.closing(HashCache()) as cache:
+        cache.store(key.encode(), b"", _digest(wheel) + bytes(wheel))
+
+
+def recall(key: str) -> Path | None:
+    """Return the wheel that was remembered under a key, unless it is gone or damaged."""
+    with contextlib.closing(HashCache()) as cache, contextlib.suppress(OSError):
+        if record := cache.lookup(key.encode(), b""):
+            wheel = Path(os.fsdecode(record[blake3.digest_size :]))
+            if record.startswith(_digest(wheel)):
+                os.utime(wheel.parent)
+                return wheel
+            wheel.unlink()
+    return None
+
+
+def _digest(file: Path) -> bytes:
+    return blake3(max_threads=blake3.AUTO).update_mmap(file).digest()
 
 
 def tags_in(text: str) -> list[str]:
