@@ -394,10 +394,9 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
                 remaining = transfer.text(typed(Copying, data).missing)
                 console.busy(f"Copying {job.called} to other machines: {remaining}")
             elif name == "preparing":
-                console.busy(
-                    "Waiting until another machine has prepared the Python and packages of "
-                    f"{job.called}"
-                )
+                # A peer of an earlier release names no machines.
+                machines = typed(Note, data).text if data else "another machine"
+                console.busy(f"Preparing the Python and packages of {job.called} on {machines}")
             elif name == "note":
                 warning = typed(Note, data).text
             elif name == "accepted":

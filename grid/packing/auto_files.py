@@ -488,7 +488,7 @@ class FileCollector:
                 return None
             matches = patterns.matcher(pattern)
             candidates: Iterable[tuple[str, int]] = (
-                (path, size) for relative, path, size in listing if matches(relative)
+                (path, size) for name, path, size in listing if pattern == "**" or matches(name)
             )
         else:
             candidates = _glob_files(folder, pattern)

@@ -7,6 +7,7 @@ can miss a secret, and other rules must not rely on them alone.
 
 from __future__ import annotations
 
+import functools
 import glob
 import os
 import re
@@ -62,7 +63,7 @@ NAMES_SEARCHED_MAX: Final = 2_000
 def withhold(collector: FileCollector) -> None:
     """Keep secrets here even if a folder or a pattern that the job mentions includes them."""
     is_encrypted = collector.is_encrypted = Encryption().covers
-    collector.is_withheld = lambda path: is_secret(path) or is_encrypted(path)
+    collector.is_withheld = functools.cache(lambda path: is_secret(path) or is_encrypted(path))
 
 
 def objection(path: str) -> str:

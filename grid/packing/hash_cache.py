@@ -120,7 +120,8 @@ class HashCache:
         try:
             with database:
                 return [row for each in parameters for row in database.execute(statement, each)]
-        except sqlite3.Error as error:
+        # A damaged file can also give a message that is no text, or a value of any size.
+        except (sqlite3.Error, UnicodeError, MemoryError) as error:
             database.close()
             self._database = None
             # An OperationalError, such as a lock or a full disk, doesn't mean that it is damaged.

@@ -127,8 +127,6 @@ def pack(
     tarball_contents, pack_files, oversized = _divide_files(
         collector, source_files, input_sizes, sent_descriptions, submission
     )
-    checks.check_absolute(collector, notes)
-    checks.check_variables(collector, submission.options | {"env": submission.env}, notes)
     # 3. A SQLite file may be incomplete without its WAL, so send a consistent copy in place of
     # both. A copy that turns out too large moves from the tarball to the packs.
     database_copies = databases.Copies(
@@ -149,6 +147,8 @@ def pack(
     )
     links.add_to(tarball_contents, submission)
     checks.check_outside(collector, {*scan.sent, *input_sizes, *links.targets}, notes)
+    checks.check_absolute(collector, notes)
+    checks.check_variables(collector, submission.options | {"env": submission.env}, notes)
     # An unedited program may search all folders above its own for its settings.
     sought = collector.words if "as-is" in submission.options else ()
     submission.unsent = scan.write(staging, collector.withheld, sought)

@@ -13,6 +13,7 @@ import msgspec
 import trio
 
 from grid.worker.processes.environment import python_minor
+from grid.worker.processes.spares import Spares
 from grid.worker.slots import Slots
 from grid.worker.workspace import Services
 from grid.worker.workspace_builder import open_workspace
@@ -24,6 +25,8 @@ SPEC = msgspec.structs.replace(spec(), python=python_minor())
 
 class Pool:
     """A worker pool that gives each job fake processes, which take a while to end."""
+
+    spares = Spares(cast(Any, None), is_wanted=False)
 
     async def open_job(self, **_: Any) -> Any:
         await trio.lowlevel.checkpoint()

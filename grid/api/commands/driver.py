@@ -38,6 +38,7 @@ from grid.ipc.reuse.book import EVERY_PROGRAM, Book
 
 FAILED: Final = 1
 """The exit status of a job in which some items have failed."""
+SAMPLE_PATHS: Final = 1_000
 GRID_FAILED: Final = 125
 """The status of a command that the grid could not run to its end, as for lack of memory."""
 
@@ -152,7 +153,9 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
 
 def _input_paths(line: str) -> list[str]:
     """Return the paths under which the manifest lists the files that only this command gets."""
-    return [plain_name(plan.input_name(path)) for path in plan.read_call(line).files]
+    paths = [*plan.read_call(line).files]
+    # A sample says well enough which machines have a large data set.
+    return [plain_name(plan.input_name(path)) for path in paths[:: 1 + len(paths) // SAMPLE_PATHS]]
 
 
 def _reusable_item(known: Book, line: str) -> str | None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 import time
 from functools import partial
 from io import FileIO
@@ -61,11 +62,13 @@ class InputCopies:
             elif not exists(folder):
                 os.mkdir(folder)
         for path, mode in files.items():
-            if may_move and (exists(path) or _move(fetch(plan.input_name(path)), path)):
+            state = may_move and _state(path)
+            if not (state or (may_move and _move(fetch(plan.input_name(path)), path))):
+                _copy(path)
+            if not state or state[0] != stat.S_IFREG | mode:
                 chmod(path, mode)
-            else:
-                _copy(path, mode)
-            self._states[path] = _state(path)
+                state = _state(path)
+            self._states[path] = state
         self._states |= {folder: _listing(folder) for folder in self._new_folders}
 
     def _add_if_missing(self, folder: str) -> None:
@@ -124,12 +127,11 @@ def _move(source: str, target: str) -> bool:
     return False
 
 
-def _copy(path: str, mode: int) -> None:
+def _copy(path: str) -> None:
     """Copy one of a command's own files to `path`, with its modification time."""
     with _open_input(plan.input_name(path)) as source, FileIO(path, "w") as target:
         status = os.fstat(source.fileno())
         copy_range(source.fileno(), target.fileno(), 0, status.st_size)
-        os.fchmod(target.fileno(), mode)
         os.utime(target.fileno(), ns=(status.st_mtime_ns,) * 2)
 
 
@@ -152,4 +154,4 @@ def _state(path: str) -> tuple[int, ...] | None:
         status = os.lstat(path)
     except OSError:
         return None
-    return status.st_ino, status.st_mode, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+    return status.st_mode, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns

@@ -68,7 +68,7 @@ from grid.packing.path_literals import UNKNOWN
 from grid.packing.shared_links import SharedLinks
 from grid.packing.staging import NOBODY, Recipient
 from grid.packing.submission import TARBALL, Submission, arguments_text, assemble, with_header
-from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Words
+from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes, Words
 from grid.protocol import features
 from grid.protocol.job import JobKind
 from grid.worker.processes.conda import home
@@ -199,14 +199,14 @@ def _divide_shared_files(command: Command, template: Template, prepared: Prepare
     """Divide the shared files between the tarball and the packs. Raises PackError."""
     collector = prepared.collector
     labels = [*command.sent]
-    in_tarball, too_large = _split_by_size(prepared, labels, template.item_path_templates)
+    sizes, too_large = _split_by_size(prepared, labels, template.item_path_templates)
     # The whole tarball is sent again after any change, so all bulk data goes into packs.
-    bulky = inputs.bulky(tarball.sizes_of(in_tarball), collector.cwd) - {*map(str, prepared.code)}
-    in_packs = too_large + [path for path in in_tarball if path in bulky]
+    bulky = inputs.bulky(sizes, collector.cwd) - {*map(str, prepared.code)}
+    in_packs = too_large + [path for path in sizes if path in bulky]
     # Many commands share one stored copy of such a file. A job without items has a single command,
     # which gets it as one of its own files, so that the job's script needs no copy.
     linked, copied = (in_packs, []) if command.items is not None else ([], in_packs)
-    in_tarball = [path for path in in_tarball if path not in bulky]
+    in_tarball = [path for path in sizes if path not in bulky]
     # With `--as-is`, the rest of the user's project is sent too.
     in_tarball += add_project(collector, in_tarball, in_packs, prepared.submission)
     return _SentFiles(
@@ -581,7 +581,7 @@ def _about_absolute(paths: list[str], arguments: Words) -> Notes:
 
 def _split_by_size(
     prepared: Prepared, sent_labels: list[str], item_path_templates: list[str]
-) -> tuple[list[str], list[str]]:
+) -> tuple[Sizes, list[str]]:
     """Return the shared files that go into the tarball, and those that are too large for it.
 
     The files of `--file`, the program's code, and files that are arguments are sent at any size.
@@ -637,8 +637,8 @@ def _split_by_size(
             )
     if sent_groups:
         sent_labels.append(auto_files.listed(sent_groups))
-    tarball_files = dict.fromkeys([*in_tarball, *mentioned_files])
-    return [*tarball_files], [path for path in too_large if path not in tarball_files]
+    tarball_files = {path: sizes[path] for path in in_tarball} | tarball.sizes_of(mentioned_files)
+    return tarball_files, [path for path in too_large if path not in tarball_files]
 
 
 def _shared_folders(collector: FileCollector) -> set[Path]:

@@ -29,6 +29,7 @@ from grid.ipc.answers.following import (
     Ending,
     File,
     Logs,
+    Note,
     PackageIndex,
     Piece,
     Result,
@@ -178,7 +179,8 @@ class Commands:
 
         async def progress(missing: int | None) -> None:
             if missing is None:
-                await call.event("preparing")
+                others = [PeerId(peer) for peer in spec.replicas if peer != self.services.me]
+                await call.event("preparing", Note(", ".join(map(self.services.name_of, others))))
             else:
                 await call.event("copying", Copying(missing))
 

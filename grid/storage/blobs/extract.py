@@ -130,10 +130,12 @@ def mode_of(file: InputFile) -> int:
     """Return the permissions of an extracted file.
 
     A file in the job's folder shows the user's permissions, because the job's processes may share
-    it. Names that begin with "@/" or `STDLIB` have no place in that folder, as with an input that
-    was given by an absolute path. Such a file is read-only, since a change to it would be lost.
+    it, or move it there. Other names that begin with "@/" or `STDLIB` have no place in that folder,
+    as with an input that was given by an absolute path. Such a file is read-only, since a change to
+    it would be lost.
     """
-    if file.name.startswith(("@/", patterns.STDLIB)):
+    has_place = file.name.startswith(patterns.COMMAND_FILES)
+    if file.name.startswith(("@/", patterns.STDLIB)) and not has_place:
         return FILE_MODE | file.mode & 0o111
     return file.mode | stat.S_IRUSR | stat.S_IWUSR
 

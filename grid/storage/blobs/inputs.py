@@ -163,8 +163,8 @@ class InputTree:
         there already stays, unless `replaces` is True. Each file takes one of three forms:
 
         - After `defer`, it is a stub, and nothing is fetched yet.
-        - If the inputs are small, it is an ordinary file. So it is if `links` is True, because the
-          snapshot may then be the lower layer of an overlay, which would show links to the job.
+        - A small file among small inputs is an ordinary file. So is any if `links` is True, because
+          the snapshot may then be the lower layer of an overlay, which would show links to the job.
         - Otherwise it is extracted into `folder`, and the snapshot gets a symbolic link to it. The
           job itself never sees these links.
 
@@ -174,13 +174,13 @@ class InputTree:
         ordinary: dict[BlobId, list[InputFile]] = {}
 
         def put() -> None:
-            are_ordinary = not self.is_deferred and (self.links or not self.is_large)
             for file in self._directly_opened_files():
                 path = f"{snapshot}/{(new_name := place(file.name))}"
                 if not new_name or (os.path.lexists(path) and not replaces):
                     continue
                 self.placed[path] = file
-                if are_ordinary:
+                is_small = file.size < patterns.PACK_BYTES and not self.is_large
+                if not self.is_deferred and (self.links or is_small):
                     ordinary.setdefault(file.pack, []).append(replace(file, name=new_name))
                     continue
                 Path(path).unlink(missing_ok=True)
@@ -199,7 +199,7 @@ class InputTree:
             pack = self.manifest.packs[blob]
             if not self.is_deferred:
                 # Copy the files. A hard link to the blob would show programs a link count above 1.
-                target = (snapshot, ordinary[blob]) if ordinary else None
+                target = (snapshot, ordinary[blob]) if blob in ordinary else None
                 await self._ensure_extracted(pack, pack.files[0], may_link=False, target=target)
 
     async def prefetch(self, blob: bytes) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -264,9 +265,12 @@ def test_folder_whose_name_is_that_of_a_module_stops_no_worker(one: Peer) -> Non
     assert (done.status, done.out) == (0, "noted\n"), done.err
 
 
-def test_folder_behind_a_link_never_passes_for_an_empty_one(one: Peer, tmp_path: Path) -> None:
-    (tmp_path / "a.csv").touch()
-    (one.folder / "linked").symlink_to(tmp_path)
+def test_folder_behind_a_link_never_passes_for_an_empty_one(one: Peer, request) -> None:
+    # The peers share the tests' own temporary folders, and a link into those would be kept.
+    unshared = tempfile.TemporaryDirectory()
+    request.addfinalizer(unshared.cleanup)
+    Path(unshared.name, "a.csv").touch()
+    (one.folder / "linked").symlink_to(unshared.name)
     script = "import glob; print(glob.glob('linked/*.csv'), glob.glob('linked/*.none'))"
     done = one.job(script)
     assert (done.status, done.out) == (1, "")

@@ -3,8 +3,10 @@
 import subprocess
 from pathlib import Path
 
+import platformdirs
 import pytest
 
+from grid.packing.packages import wheels
 from grid.packing.packages.resolver import Resolver
 from tests.doubles.packages import USER, pin, project, sdist, serve, wheel
 
@@ -264,3 +266,22 @@ def test_machine_without_caches(desk, company, monkeypatch):
 def test_requirement_of_another_platform_that_cannot_be_met(desk):
     found = desk.packages("import acme", with_=["acme", "gone; sys_platform == 'win32'"])
     assert found == {"acme": "public 2.0"}
+
+
+def test_a_private_wheel_is_unpacked_once_unless_its_copy_is_damaged(desk, company, monkeypatch):
+    fetched = []
+    unpacked = wheels.unpacked
+
+    def counted(resolver, packages, *options):
+        fetched.extend(package.name for package in packages)
+        return unpacked(resolver, packages, *options)
+
+    monkeypatch.setattr(wheels, "unpacked", counted)
+    header = 'dependencies = ["acme"]\n' + pinned_to(company.url)
+    for _ in range(2):
+        assert desk.packages("import acme", header) == {"acme": "company"}
+    assert fetched == ["acme"]
+    (kept,) = platformdirs.user_cache_path("peergrid").glob("wheels/*/acme-*.whl")
+    kept.write_bytes(b"damaged")
+    assert desk.packages("import acme", header) == {"acme": "company"}
+    assert fetched == ["acme", "acme"]

@@ -24,6 +24,9 @@ class Worker(FakeChild):
         self.job, self.devices = job, devices
         self.task_s = job.task_s + job.load_s
 
+    def limit_guest(self):
+        pass
+
     def post(self, message, body=b""):
         super().post(message, body)
         if isinstance(message, wire.Run):

@@ -13,16 +13,27 @@ from __future__ import annotations
 
 import contextlib
 import os
-import stat
 from collections.abc import Iterator
-from os import rename, symlink, unlink  # These names bypass the grid's hooks.
+from os import rename, scandir, symlink, unlink  # These names bypass the grid's hooks.
 
-from grid.api.commands.resumable.folder import scan
 from grid.api.folders import changes
 from grid.api.folders.folder import Folder
 from grid.ipc import patterns, wire
 from grid.platform import overlays
 from grid.platform.notifications import READ
+
+
+def _links_below(root: str) -> list[str]:
+    """Return the paths of the symbolic links. Unlike a scan, this examines no other file."""
+    links, folders = [], [root]
+    for folder in folders:
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError), scandir(folder) as entries:
+            for entry in entries:
+                if entry.is_symlink():
+                    links.append(entry.path)
+                elif entry.is_dir():
+                    folders.append(entry.path)
+    return links
 
 
 @contextlib.contextmanager
@@ -42,11 +53,10 @@ def lasting_path(folder: Folder, setup: wire.Setup, position: int) -> Iterator[s
         os.environ["TMPDIR"] = f"{parent}/{patterns.TEMPORARY_FOLDER}"
     try:
         yield path
-        for name, state in scan(path).items():
+        for link in _links_below(path):
             # A link to an absolute path in the folder would lead nowhere on the user's machine.
-            link = f"{path}/{name}"
-            if stat.S_ISLNK(state.mode) and os.readlink(link).startswith(f"{path}/"):
-                target = changes.target_of(link, path)
+            if os.readlink(link).startswith(f"{path}/"):
+                name, target = link.removeprefix(f"{path}/"), changes.target_of(link, path)
                 changes.make(path, changes.Change(name, changes.LINK, data=target))
     finally:
         unlink(old_path)
