@@ -193,6 +193,10 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         fs.remove(self._strip_protocol(path))
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
+        if "dask.dataframe" in sys.modules and isinstance(path, str):
+            from grid.data.dask import overwrites
+
+            overwrites.refuse_if_read(self, self._strip_protocol(path))
         self._made.clear()
         if maxdepth is not None:
             fs.remove(*filter(self.isfile, self.expand_path(path, recursive, maxdepth)))

@@ -6,6 +6,7 @@
 - `settings.py` finds the values in `dask.config` that tasks need.
 - `stores.py` finds the nodes that write into an object of the script.
 - `shuffle.py` replaces Dask's disk shuffle, which only works on one machine.
+- `overwrites.py` keeps `to_parquet` from removing the files that its own graph reads.
 """
 
 from __future__ import annotations
