@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import operator
 import os
+import pickle
 import shutil
 import socket
 from collections import Counter
@@ -15,7 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from grid.data.streams import files, kafka, tcp, windows
+from grid.data.streams import files, kafka, stream, tcp, windows
 from grid.data.streams.windowing import OpenWindows, Rules, aggregate
 
 
@@ -66,6 +67,45 @@ def test_windows_wait_for_a_partition_that_is_behind() -> None:
     assert opened.close(how, ["b"], ended=False) == []
     opened.add(how, "b", aggregate(how, [b"4"]))
     assert [(each.start, each.count) for each in opened.close(how, [], ended=False)] == [(0, 2)]
+
+
+def report_of(opened: OpenWindows, capsys: pytest.CaptureFixture[str]) -> str:
+    stream._report_late(stream._Progress(open=opened), rules(60, 60, 5), ended=True)
+    return capsys.readouterr().err
+
+
+@pytest.mark.parametrize("cut", ["nowhere", "chunk", "batch"])
+@pytest.mark.parametrize(
+    ("ahead", "named", "is_plausible"),
+    [
+        (1_700_000_400, "1700000400 (2023-11-14 22:20:00 UTC)", True),
+        (1_800_000_000, "1800000000 (2027-01-15 08:00:00 UTC)", False),
+        (1_700_000_100_000, "1700000100000 (not a date", False),
+    ],
+)
+def test_event_that_moved_the_clock_ahead_is_named(
+    cut: str, ahead: int, named: str, is_plausible: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    how, opened = rules(60, 60, 5), OpenWindows()
+    records = [b"1700000000", b"%d" % ahead, b"1700000001"]
+    for chunk in [records] if cut == "nowhere" else [records[:2], records[2:]]:
+        opened.add(how, "only", aggregate(how, chunk))
+        if cut == "batch":
+            opened.close(how, [], ended=False)
+    report = report_of(opened, capsys)
+    assert f"an event at {named}" in report
+    assert "the window that ends at 1700000040 " in report
+    assert ("lateness" in report) == is_plausible
+
+
+def test_state_and_results_without_a_lag_still_work(capsys: pytest.CaptureFixture[str]) -> None:
+    how = rules(60, 60, 5)
+    saved = OpenWindows(), aggregate(how, [b"100", b"1"])
+    for each in saved:
+        del vars(each)["worst_lag"]
+    opened, partial = pickle.loads(pickle.dumps(saved))
+    opened.add(how, "only", partial)
+    assert report_of(opened, capsys) == "grid: 1 event came too late for a window\n"
 
 
 def test_record_that_cannot_be_parsed_is_named() -> None:

@@ -22,7 +22,7 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final
 
@@ -40,13 +40,17 @@ from grid.api.extension import (
 )
 from grid.data.streams import files, kafka, tcp
 from grid.data.streams.batch import Batch
-from grid.data.streams.windowing import OpenWindows, Rules, Window, aggregate, seconds
+from grid.data.streams.windowing import NO_LAG, Lag, OpenWindows, Rules, Window, aggregate, seconds
 
 CHUNK_RECORDS: Final = 4_000
 """The number of records that one task aggregates, which takes some tens of milliseconds."""
 UNSAVED_BATCHES_WARN: Final = 200
 """The number of batches after which a stream without checkpoints prints a warning. Without
 checkpoints, the job's log (its record of all calls and results) grows without limit.
+"""
+PLAUSIBLE_LAG_S: Final = 86_400
+"""If events are out of order by more than this, beyond a window's size and lateness, one of their
+times is probably wrong. A lateness that covered them would hold back every window for as long.
 """
 
 
@@ -203,7 +207,7 @@ def _run(
             # The watermark is the event time up to which all windows are complete. It becomes
             # infinite when the source ends.
             ended = progress.open.watermark_s >= until_s
-            _report_late(progress, ended)
+            _report_late(progress, rules, ended)
             if ended:
                 return
             _advance(progress, rules, read(progress.position), follow)
@@ -264,7 +268,7 @@ def _advance(progress: _Progress, rules: Rules, batch: Batch, follow: bool) -> N
     )
 
 
-def _report_late(progress: _Progress, ended: bool) -> None:
+def _report_late(progress: _Progress, rules: Rules, ended: bool) -> None:
     """Print the number of late events when a report is due. A report is due after the first late
     event, whenever the number has doubled, and when the stream ends.
     """
@@ -273,7 +277,30 @@ def _report_late(progress: _Progress, ended: bool) -> None:
         progress.late_told = late
         so_far = "" if ended else " so far"
         events = plural(late, "event")
-        tell(f"{events} came too late for a window{so_far}: increase the lateness argument")
+        tell(f"{events} came too late for a window{so_far}{_cause(progress.open.worst_lag, rules)}")
+
+
+def _cause(lag: Lag, rules: Rules) -> str:
+    """Return the end of the report of late events: the event that was ahead, and what to do."""
+    if lag == NO_LAG:
+        return ""
+    lag_s, clock_s = lag
+    advice = "If both times are right, increase the lateness argument"
+    if lag_s > PLAUSIBLE_LAG_S + rules.size_s + rules.lateness_s:
+        advice = "If either time is wrong, let your parse function correct it or return None"
+    return (
+        f": an event at {_moment(clock_s)} had moved the stream's clock {lag_s:,.10g} s ahead of "
+        f"the window that ends at {_moment(clock_s - lag_s)}. {advice}"
+    )
+
+
+def _moment(time_s: float) -> str:
+    """Return an event time as a number and as a date, because a record may have either."""
+    try:
+        date = f"{datetime.fromtimestamp(time_s, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    except (ValueError, OverflowError, OSError):
+        date = "not a date, if it counts seconds"
+    return f"{time_s:.15g} ({date})"
 
 
 def _duration(length: float | timedelta) -> float:

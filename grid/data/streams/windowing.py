@@ -25,7 +25,7 @@ import math
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 
 @dataclass(frozen=True)
@@ -73,6 +73,14 @@ class Cell:
     value: Any
 
 
+Lag: TypeAlias = tuple[float, float]
+"""The time by which the stream's clock had passed the end of a dropped event's window, and the time
+of the event that had set the clock.
+"""
+NO_LAG: Lag = (-math.inf, -math.inf)
+"""The lag if no event was dropped. It also applies to what releases without lags have saved."""
+
+
 @dataclass
 class Partial:
     """The result of aggregating one chunk of records.
@@ -84,6 +92,7 @@ class Partial:
     cells: dict[tuple[int, Any], Cell] = field(default_factory=dict)
     latest_s: float = -math.inf
     late: int = 0
+    worst_lag: Lag = NO_LAG
 
 
 def aggregate(rules: Rules, records: list[bytes]) -> Partial:
@@ -125,6 +134,8 @@ def aggregate(rules: Rules, records: list[bytes]) -> Partial:
             if rules.end_s(number) <= result.latest_s - rules.lateness_s:
                 if number == first_window:
                     result.late += 1
+                    lag = result.latest_s - rules.end_s(number), result.latest_s
+                    result.worst_lag = max(result.worst_lag, lag)
             elif (cell := cells.get((number, key))) is None:
                 cells[number, key] = Cell(1, int(number == first_window), value)
             else:
@@ -155,6 +166,7 @@ class OpenWindows:
     _latest_s: float = -math.inf
     _partitions_s: dict[Hashable, float] = field(default_factory=dict)
     """The latest event time of each partition that is being read."""
+    worst_lag: Lag = NO_LAG
 
     def add(self, rules: Rules, partition: Hashable, partial: Partial) -> None:
         """Merge the aggregate of the next chunk of `partition` into the windows."""
@@ -162,10 +174,13 @@ class OpenWindows:
         # this chunk's events in that window are late.
         previous_latest_s = self._partitions_s.get(partition, -math.inf)
         closed_until_s = max(self.watermark_s, previous_latest_s - rules.lateness_s)
+        clock_s = closed_until_s + rules.lateness_s
         self.late += partial.late
+        self.worst_lag = max(self.worst_lag, partial.worst_lag)
         for (number, key), new_cell in partial.cells.items():
             if rules.end_s(number) <= closed_until_s:
                 self.late += new_cell.firsts
+                self.worst_lag = max(self.worst_lag, (clock_s - rules.end_s(number), clock_s))
             elif (
                 cell := self._cells.setdefault(number, {}).setdefault(key, new_cell)
             ) is not new_cell:
