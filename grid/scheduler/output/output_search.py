@@ -28,7 +28,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterator
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
-from itertools import accumulate
+from itertools import accumulate, groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -185,15 +185,21 @@ def touched_in(top: int, before: Submitted, since_ns: int) -> list[str]:
     Their inodes have changed since `since_ns`, at which the script's copy was complete.
     """
     names = []
-    for name, old in before.items():
-        with suppress(OSError), trees.opened(top, os.path.dirname(name)) as folder:
-            status = os.stat(os.path.basename(name), dir_fd=folder, follow_symlinks=False)
-            is_alike = (status.st_size, status.st_mtime_ns) == (old.size, old.changed_ns)
-            # The original is opened for a comparison, and a submitted link may lead anywhere.
-            are_files = stat.S_ISREG(status.st_mode) and not old.is_link
-            if are_files and is_alike and status.st_ctime_ns >= since_ns:
-                names.append(name)
+    for parent, group in groupby(before, os.path.dirname):
+        with suppress(OSError), trees.opened(top, parent) as folder:
+            for name in group:
+                with suppress(OSError):
+                    status = os.lstat(os.path.basename(name), dir_fd=folder)
+                    if _is_touched(status, before[name], since_ns):
+                        names.append(name)
     return names
+
+
+def _is_touched(status: os.stat_result, old: changes.State, since_ns: int) -> bool:
+    # The original is opened for a comparison, and a submitted link may lead anywhere.
+    are_files = stat.S_ISREG(status.st_mode) and not old.is_link
+    is_alike = (status.st_size, status.st_mtime_ns) == (old.size, old.changed_ns)
+    return are_files and is_alike and status.st_ctime_ns >= since_ns
 
 
 def removed_from(top: int, before: Submitted) -> list[str]:
