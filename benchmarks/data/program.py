@@ -9,7 +9,7 @@ import subprocess
 import sys
 from importlib import import_module
 
-PARTS = ("tpch", "memory", "terasort", "dask")
+PARTS = ("tpch", "memory", "terasort", "dask", "writing")
 
 
 def main(arguments: list[str]) -> None:

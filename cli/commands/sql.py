@@ -17,8 +17,10 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
+from typing import TypeAlias
 
 from cli.commands.sql_tables import Tables
 from cli.destination import written_whole
@@ -29,6 +31,7 @@ from cli.parameters import Repeated, argument, option
 from grid.api.remote_files import fs
 from grid.data.sql import PARTITIONS_VARIABLE, formats, text
 from grid.data.sql.errors import SqlError
+from grid.data.sql.writing import targets
 from grid.ipc.answers.following import Result
 from grid.ipc.control_client import Client, NoPeer
 from grid.ipc.errors import PackError
@@ -60,6 +63,13 @@ FORMAT = (
 )
 
 
+Layout: TypeAlias = tuple[list[str], str]
+"""A table's partition columns, and the value of `if_exists`."""
+Files: TypeAlias = Mapping[str, Iterable[bytes]]
+"""The chunks of each file that the query's script has left, by the file's name."""
+Deliver: TypeAlias = Callable[[Files], None]
+
+
 class Format(enum.StrEnum):
     """The output formats that `--format` accepts."""
 
@@ -75,7 +85,10 @@ def sql(
     table: Repeated = NAMED_TABLES,
     form: Format | None = option("--format", metavar="FORMAT", help=FORMAT),
     output: str | None = option(
-        "--output", "-o", metavar="FILE", help="Write the result to this file."
+        "--output",
+        "-o",
+        metavar="FILE",
+        help="Write the result to this file. FOLDER/ writes a table.",
     ),
     explain: bool = option(help="Show the query's plan instead of running it."),
     memory: str | None = option(metavar="SIZE", help="Memory per task, e.g. 1G."),
@@ -85,6 +98,11 @@ def sql(
         max=512,
         help="Number of tasks for each stage of the query (default: based on the data's size).",
     ),
+    partition_by: Repeated = option(
+        metavar="COLUMN", help="Give the table a folder for each value of a column. Repeatable."
+    ),
+    replace: bool = option(help="Replace the table if it exists."),
+    append: bool = option(help="Add the rows to the table if it exists."),
 ) -> None:
     """Run a SQL query over files.
 
@@ -93,11 +111,43 @@ def sql(
     has_stdin = query != "-"
     query = query_text(query)
     output = None if output == "-" else output
-    result_format = "explain" if explain else _format(form, output)
+    layout = None
+    if not explain and ((output or "").endswith("/") or partition_by or replace or append):
+        layout = _layout(output, form, partition_by or [], replace=replace, append=append)
+        result_format = "parquet"
+    else:
+        result_format = "explain" if explain else _format(form, output)
     with termination_raises(), contextlib.ExitStack() as stack:
         tables = Tables(query, table or [], stack, has_stdin=has_stdin)
-        status = run(query, tables, result_format, output, memory, partitions)
+        status = run(query, tables, result_format, output, memory, partitions, layout)
     raise Exit(status)
+
+
+def _layout(
+    output: str | None, form: Format | None, columns: list[str], *, replace: bool, append: bool
+) -> Layout:
+    """Check the options of a table, before its query runs. Raises UsageError or Failure."""
+    is_possible = output and ("://" not in output or fs.is_url(output))
+    if not (output and is_possible) or form not in (None, Format.parquet) or (replace and append):
+        raise UsageError(
+            "a table is a folder of Parquet files, on this machine or in grid://",
+            "give -o FOLDER/, no other --format, and at most one of --replace and --append",
+        )
+    keys = [key.strip() for each in columns for key in each.split(",")]
+    if_exists = "replace" if replace else "append"
+    layout = keys, if_exists if replace or append else "fail"
+    with _failing():
+        targets.check(output, *layout)
+    return layout
+
+
+@contextlib.contextmanager
+def _failing() -> Iterator[None]:
+    try:
+        yield
+    except SqlError as error:
+        console.say(f"error: {error}")
+        raise Exit(FAILED) from None
 
 
 def run(
@@ -107,11 +157,12 @@ def run(
     output: str | None,
     memory: str | None = None,
     partitions: int | None = None,
+    layout: Layout | None = None,
 ) -> int:
     """Run a query, write its result to `output` or stdout, and return the exit status.
 
     `result_format` is a value of `Format`, "preview" for a shortened table, or "explain" for the
-    query plan.
+    query plan. With a `layout`, `output` is a table.
     """
     # The script chooses compression and warnings by the name of its result file, so that name gets
     # the suffixes of `output`. For `-o sales.csv.gz`, it is `result.csv.gz`.
@@ -123,7 +174,13 @@ def run(
         script = Path(folder, "query.py").resolve()
         memory_line = f"memory = {parse_size(memory)}" if memory else ""
         # `tables.texts` has each table's locations, by its name.
-        arguments = query, tables.texts, result_format, result_name
+        arguments: tuple[object, ...] = query, tables.texts, result_format, result_name
+        deliver: Deliver = partial(_deliver_file, result_name, output)
+        if layout and output and fs.is_url(output):
+            arguments, deliver = (*arguments[:3], output, layout), lambda files: None
+        elif layout and output:
+            arguments += ((layout[0], "fail"),)
+            deliver = partial(_deliver_table, f"{result_name}/", output, layout)
         script.write_text(
             SCRIPT.format(
                 requirements=json.dumps(tables.requirements),
@@ -137,7 +194,7 @@ def run(
         except NoPeer:
             if home.joined:
                 raise
-            status = _run_here(script, env, result_name, output)
+            status = _run_here(script, env, deliver)
         else:
             with client:
                 options = {
@@ -145,9 +202,7 @@ def run(
                     "env": env,
                     "name": " ".join(query.split())[:NAME_CHARS],
                 }
-                status = _run_on_grid(
-                    home, client, script, options | tables.options, result_name, output
-                )
+                status = _run_on_grid(home, client, script, options | tables.options, deliver)
     return status if status in (0, DETACHED) else FAILED
 
 
@@ -161,11 +216,8 @@ def query_text(query: str) -> str:
         query = sys.stdin.read()
     elif query.endswith(".sql") and (os.path.exists(query) or " " not in query):
         query = Path(query).read_text("utf-8-sig")
-    try:
+    with _failing():
         text.sources(query)
-    except SqlError as error:
-        console.say(f"error: {error}")
-        raise Exit(FAILED) from None
     if not text.tokens(query):
         raise UsageError("the query is empty", "grid sql \"SELECT count(*) FROM 'sales.csv'\"")
     return query
@@ -179,10 +231,9 @@ def _format(form: Format | None, output: str | None) -> str:
         if form:
             return form.value
         return "preview" if is_terminal(sys.stdout) else "csv"
-    if os.path.isdir(output) or output.endswith("/"):
-        raise UsageError(
-            f"{output} is a folder", f"name a file: -o {os.path.join(output, 'result.parquet')}"
-        )
+    if os.path.isdir(output):
+        hint = f"name a file, as in -o {output}/result.parquet, or write a table with -o {output}/"
+        raise UsageError(f"{output} is a folder", hint)
     if "://" in output and not fs.is_url(output):
         raise UsageError(f"can't write to {output}", "name a file on this machine or in grid://")
     try:
@@ -194,7 +245,7 @@ def _format(form: Format | None, output: str | None) -> str:
     return result_format
 
 
-def _run_here(script: Path, env: dict[str, str], result_name: str, output: str | None) -> int:
+def _run_here(script: Path, env: dict[str, str], deliver: Deliver) -> int:
     """Run the script on this machine. It reads the tables' files in place, without copying them."""
     from cli.commands.run import python_for
 
@@ -213,9 +264,14 @@ def _run_here(script: Path, env: dict[str, str], result_name: str, output: str |
             status=FAILED,
         )
     if status == 0:
-        with (script.parent / result_name).open("rb") as file:
-            _deliver(iter(lambda: file.read(COPY_BYTES), b""), output)
+        paths = filter(Path.is_file, script.parent.rglob("*"))
+        deliver({str(path.relative_to(script.parent)): _chunks(path) for path in paths})
     return status
+
+
+def _chunks(path: Path) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        yield from iter(lambda: file.read(COPY_BYTES), b"")
 
 
 def _run_on_grid(
@@ -223,8 +279,7 @@ def _run_on_grid(
     client: Client,
     script: Path,
     options: OptionValues,
-    result_name: str,
-    output: str | None,
+    deliver: Deliver,
 ) -> int:
     """Run the script as a job, deliver its result file, and return the exit status."""
     from cli.commands.results import report_end
@@ -252,9 +307,9 @@ def _run_on_grid(
             output_files = output_stream.client.ask(
                 Result, "result", job=output_stream.job, stdout=False
             ).files
-            result_file = next(file for file in output_files if file.name == result_name)
             # `bodies` fetches the file's content from the peer, chunk by chunk.
-            _deliver(Packs(output_stream.client, output_stream.job).bodies(result_file), output)
+            packs = Packs(output_stream.client, output_stream.job)
+            deliver({file.name: packs.bodies(file) for file in output_files})
         # If the status is `FAILED`, the script has already printed its own error, so only other
         # kinds of failure need a report.
         elif status != FAILED:
@@ -266,8 +321,21 @@ def _run_on_grid(
     return status
 
 
-def _deliver(bodies: Iterable[bytes], output: str | None) -> None:
-    """Write the chunks `bodies` to stdout or to `output`. A regular file is replaced atomically."""
+def _deliver_table(prefix: str, output: str, layout: Layout, files: Files) -> None:
+    """Make the Parquet files whose names begin with `prefix` the local table `output`."""
+    with _failing(), targets.local_table(output, *layout) as folder:
+        for name, bodies in files.items():
+            # The names come from another machine.
+            if name.startswith(prefix) and name.endswith(".parquet") and "/." not in name:
+                path = folder / name.removeprefix(prefix).lstrip("/")
+                path.parent.mkdir(parents=True, exist_ok=True)
+                with path.open("wb") as file:
+                    file.writelines(bodies)
+
+
+def _deliver_file(name: str, output: str | None, files: Files) -> None:
+    """Write one of the files to stdout or to `output`. A regular file is replaced atomically."""
+    bodies = files[name]
     if output is None:
         for body in bodies:
             console.raw(body, plain=True)

@@ -44,6 +44,7 @@ NEWER_MODULES = frozenset(
         "grid.api.settings.update_format",
         "grid.api.settings.updates",
         "grid.api.settings.watched_values",
+        "grid.data.sql.writing",
         "grid.ipc.advice",
         "grid.ipc.gpu_memory",
         "grid.ipc.ports",

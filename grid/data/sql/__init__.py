@@ -13,7 +13,7 @@ read it first:
    reduce this traffic (`runtime_filters.py`).
 3. Tasks run the stages (`tasks.py`) and pass rows on as Arrow files (`shuffle.py`).
 4. The user gets a `Result` (`result.py`), which can be written in several formats (`formats.py`,
-   `workbook.py`).
+   `workbook.py`), or as a table (`writing/`).
 
 `engine/` sets DataFusion up inside a task, `language/` translates the query into its dialect,
 `text.py` finds the query's tables, `errors.py` points at its mistakes, `progress.py` shows a

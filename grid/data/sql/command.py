@@ -17,11 +17,18 @@ view. `--format table` shows all rows.
 """
 
 
-def main(text: str, tables: dict[str, list[str]], form: str, path: str) -> int:
+def main(
+    text: str,
+    tables: dict[str, list[str]],
+    form: str,
+    path: str,
+    layout: tuple[list[str], str] | None = None,
+) -> int:
     """Run the query `text`, write its result to `path`, and return the exit status.
 
     `tables` maps table names to their paths or URLs. `form` is the name of an output format, or
-    "preview" for the first rows, or "explain" for the query's plan.
+    "preview" for the first rows, or "explain" for the query's plan. With a `layout`, which has the
+    partition columns and the value of `if_exists`, the result is written as a table.
     """
     sources = {name: places[0] if len(places) == 1 else places for name, places in tables.items()}
     try:
@@ -32,6 +39,8 @@ def main(text: str, tables: dict[str, list[str]], form: str, path: str) -> int:
             is_cut = len(result) > TERMINAL_ROWS
             more = " To see all rows, use --format table or -o FILE" if is_cut else ""
             Path(path).write_text(f"{result.preview(TERMINAL_ROWS)}{more}\n", "utf-8")
+        elif layout:
+            query.sql(text, **sources)._write_table(path, *layout)
         else:
             query.sql(text, **sources).write(path, form)
     # pyarrow raises NotImplementedError for a column type that the output format can't hold.

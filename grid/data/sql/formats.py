@@ -108,10 +108,13 @@ def created(path: StrPath) -> Iterator[Any]:
         os.unlink(local_path)
 
 
-def write_parquet(reader: Any, out: Any, **options: Any) -> None:
+def write_parquet(
+    reader: Any, out: Any, metadata: dict[bytes, bytes] | None = None, **options: Any
+) -> None:
     """Write a `RecordBatchReader`'s rows as Parquet. Intervals become text (`types.storable`)."""
     schema = types.storable(reader.schema)
     with pq.ParquetWriter(out, schema, **options) as writer:
+        writer.add_key_value_metadata(metadata or {})
         row_group = []
         size = 0
         for batch in reader:

@@ -9,14 +9,19 @@ from __future__ import annotations
 import importlib
 import io
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import grid
+from grid.api.extension import job_copy_root
+from grid.api.remote_files import fs
 from grid.data.sql import formats, shuffle, workbook
 from grid.data.sql.arrow import pa
 from grid.data.sql.engine import local
+from grid.data.sql.errors import SqlError, without_traceback
 from grid.data.sql.shuffle import Piece
+from grid.data.sql.writing import tables
+from grid.data.sql.writing.targets import MODES
 
 ROWS_SHOWN = 20
 
@@ -74,8 +79,15 @@ class Result:
             )
         )
 
-    def write(self, path: str | os.PathLike[str], format: str | None = None) -> None:
-        """Write all rows to one file, without holding them all in memory.
+    def write(
+        self,
+        path: str | os.PathLike[str],
+        format: str | None = None,
+        *,
+        partition_by: str | Sequence[str] = (),
+        if_exists: str | None = None,
+    ) -> None:
+        """Write all rows to one file or as a table, without holding them all in memory.
 
         `path` is a local path, or a `grid://` URL in the grid's shared file system. If `path` ends
         in `.gz`, `.bz2`, `.xz`, `.zst` or `.lz4`, the file is compressed.
@@ -84,7 +96,20 @@ class Result:
         "table" (aligned text). By default the file's suffix selects the format, and an unknown
         suffix means CSV. Raises ValueError for any other `format`, and for the suffix of a format
         that can't be written, such as `.xls`. Raises SqlError if the rows don't fit a workbook.
+
+        If `path` ends with a slash, or with one of the last two arguments, tasks write a table: a
+        folder of Parquet files, with a level of subfolders such as `day=2024-01-05` for each column
+        in `partition_by`. The table appears whole or not at all. If it exists, SqlError is raised,
+        unless `if_exists` is "replace" or "append". A submitted script can write tables only to
+        `grid://`.
         """
+        if os.fspath(path).endswith("/") or partition_by or if_exists:
+            if format not in (None, "parquet") or if_exists not in (None, *MODES):
+                raise ValueError(f"a table is Parquet, and if_exists is one of {', '.join(MODES)}")
+            if not fs.is_url(path) and (job_copy_root() or "://" in os.fspath(path)):
+                raise SqlError(f"the job can't write a table to {path}: name a folder in grid://")
+            self._write_table(os.fspath(path), partition_by, if_exists or "fail")
+            return
         chosen = format or formats.of_output(path)
         if chosen not in (known := [*formats.WRITERS, "xlsx"]):
             raise ValueError(f"{chosen!r} is not a known format: choose one of {', '.join(known)}")
@@ -96,6 +121,11 @@ class Result:
             rows = formats.watched_for_formulas(rows)
         with formats.created(path) as out:
             formats.WRITERS[chosen](rows, out)
+
+    def _write_table(self, path: str, partition_by: str | Sequence[str], if_exists: str) -> None:
+        names = [partition_by] if isinstance(partition_by, str) else partition_by or ()
+        with without_traceback():
+            tables.write(self.schema, self._pieces, path, names, if_exists)
 
     def preview(self, rows: int = ROWS_SHOWN) -> str:
         """Return the first `rows` rows as aligned text, followed by the number of rows."""

@@ -154,15 +154,17 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
 def _without_declared_partitions(
     remarks: tuple[Remark, ...], file: grid.File
 ) -> tuple[Remark, ...]:
-    """Drop the remarks on partition columns that the metadata of `file` declares as floats or
-    times. The declared type replaces the guess that the remark warns of.
+    """Drop the remarks on partition columns that the metadata of `file` declares exactly, or as
+    floats or times. The declared type replaces the guess that the remark warns of.
     """
     with contextlib.suppress(OSError, pa.ArrowException), file.open("rb") as data:
         declared_types = partitions.declared_types(pq.read_metadata(data))
         typed = {
             name
             for name, kind in declared_types.items()
-            if pa.types.is_floating(kind) or pa.types.is_temporal(kind)
+            if isinstance(kind, pa.Field)
+            or pa.types.is_floating(kind)
+            or pa.types.is_temporal(kind)
         }
         return tuple(each for each in remarks if each.column.lower() not in typed)
     return remarks

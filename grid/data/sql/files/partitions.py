@@ -21,6 +21,9 @@ from grid.data.sql.files.listing import Found
 from grid.data.sql.parquet import types
 from grid.data.sql.table import NULL_PARTITION, Partitions
 
+DECLARED = b"peergrid.partitions"
+"""The key under which our own files' metadata has the schema of the partition columns, in hex."""
+
 
 def spelled(files: Sequence[Found], everywhere: bool = False) -> dict[str, list[str]]:
     """Return the columns that the folders of `files` define, with one text for each file.
@@ -50,7 +53,8 @@ def columns(texts: dict[str, list[str]]) -> Partitions:
 def declared_types(footer: Any) -> dict[str, Any]:
     """Return the Arrow types that a Parquet file's `footer` declares, by their lower-case names.
 
-    pandas leaves the partition columns out of a file, but its metadata still describes them.
+    pandas leaves the partition columns out of a file, but its metadata still describes them. So
+    does that of our own files, whose columns are returned as fields, which `as_declared` obeys.
     """
     kinds = {each.name.lower(): types.queried(each.type) for each in types.stored_schema(footer)}
     with contextlib.suppress(KeyError, TypeError, ValueError):
@@ -64,7 +68,15 @@ def declared_types(footer: Any) -> dict[str, Any]:
                 kinds.setdefault(name, pa.float64())
             elif pandas_type == "datetimetz":
                 kinds.setdefault(name, pa.timestamp("us", column["metadata"]["timezone"]))
-    return kinds
+    return kinds | {field.name.lower(): field for field in own_fields(footer)}
+
+
+def own_fields(footer: Any) -> list[Any]:
+    """Return the partition columns of a file that peergrid has written, as Arrow fields."""
+    with contextlib.suppress(KeyError, TypeError, ValueError, OSError):
+        data = bytes.fromhex(footer.metadata[DECLARED].decode())
+        return [*pa.ipc.read_schema(pa.py_buffer(data))]
+    return []
 
 
 def as_declared(values: list[Any], texts: list[str], kind: Any) -> list[Any]:
@@ -75,6 +87,15 @@ def as_declared(values: list[Any], texts: list[str], kind: Any) -> list[Any]:
     integers stay integers even if they were written from text, as they do in DuckDB. Raises
     SqlError for a zone that this machine doesn't know.
     """
+    if isinstance(kind, pa.Field):
+        plain = [None if text == NULL_PARTITION else urllib.parse.unquote(text) for text in texts]
+        # Another program may have added a folder that doesn't fit.
+        with contextlib.suppress(ValueError):
+            return [
+                each if each.is_valid else None
+                for each in pa.array(plain, pa.string()).cast(kind.type)
+            ]
+        return values
     pairs = [(value, urllib.parse.unquote(text)) for value, text in zip(values, texts, strict=True)]
     lost_zero = any(type(value) is int and str(value) != text for value, text in pairs)
     if lost_zero and kind in (pa.string(), pa.large_string()):

@@ -1,0 +1,83 @@
+"""Divides rows among Parquet files in Hive's layout, as in `day=2024-01-05/part-0.parquet`.
+
+The files leave the partition columns out, as those of Spark and DuckDB do. A folder's name doesn't
+show its value's type, so each file's metadata declares those (see `files/partitions.py`).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final
+from urllib.parse import quote
+
+from grid.data.sql.arrow import pa
+from grid.data.sql.errors import SqlError
+from grid.data.sql.table import NULL_PARTITION
+
+CHUNK_BYTES: Final = 64 << 20
+"""This much of a task's rows is divided at once, and gives one file for each partition."""
+KEY_TYPES: Final = re.compile(r"(large_)?string|u?int\d|bool|date32|timestamp|decimal|double|float")
+"""Matches the names of the types that survive as a folder's name."""
+
+
+def keys_among(schema: Any, names: Sequence[str]) -> list[str]:
+    """Return the partition columns as `schema` spells them. Raises SqlError if one won't do."""
+    keys = []
+    for name in names:
+        fields = [field for field in schema if field.name.lower() == name.lower()]
+        if len(fields) != 1:
+            raise SqlError(
+                f"can't partition by {name}: name exactly one of the result's columns, "
+                f"which are {', '.join(schema.names)}"
+            )
+        if not KEY_TYPES.match(str(fields[0].type)):
+            raise SqlError(f"can't partition by {name}, a {fields[0].type}: cast it to VARCHAR")
+        # Readers skip the folders whose names begin with an underscore or a dot.
+        if not re.fullmatch(r"[^\W_][\w -]*", name):
+            raise SqlError(f"{name} can't be part of a folder's name: rename the column with AS")
+        keys.append(fields[0].name)
+    if len({*keys}) < len(keys) or len(keys) == len(schema):
+        raise SqlError("name each partition column once, and leave at least one column out")
+    return keys
+
+
+def divided(batches: Iterable[Any], schema: Any, keys: list[str]) -> Iterator[tuple[str, Any]]:
+    """Yield the folder and the rows of each file. A folder is "" or ends with a slash."""
+    chunk = []
+    size = 0
+    for batch in batches:
+        chunk.append(batch)
+        size += batch.nbytes
+        if size >= CHUNK_BYTES:
+            yield from _partitions(pa.Table.from_batches(chunk, schema), keys)
+            chunk, size = [], 0
+    if chunk:
+        yield from _partitions(pa.Table.from_batches(chunk, schema), keys)
+
+
+def _partitions(rows: Any, keys: list[str]) -> Iterator[tuple[str, Any]]:
+    if not keys:
+        yield "", rows
+        return
+    texts = {key: rows[key].cast(pa.string()) for key in keys}
+    numbered = pa.table({**texts, "=": pa.arange(0, len(rows))})
+    groups = numbered.group_by(keys, use_threads=False).aggregate([("=", "list")])
+    # Otherwise Arrow would join the chunks anew for each partition.
+    rest = rows.drop_columns(keys).combine_chunks()
+    for values, numbers in zip(groups.select(keys).to_pylist(), groups["=_list"], strict=True):
+        yield folder_of(values), rest.take(numbers.values)
+
+
+def folder_of(texts: dict[str, str | None]) -> str:
+    """Return the folder for these values of the partition columns. Raises SqlError."""
+    names = []
+    for key, text in texts.items():
+        if text == NULL_PARTITION:
+            raise SqlError(f"{key} has the value {text}, which would be read as NULL: replace it")
+        name = NULL_PARTITION if text is None else quote(text, safe="")
+        # Readers take the bare word for a null too.
+        if name.upper() == "NULL":
+            name = f"%{ord(name[0]):X}{name[1:]}"
+        names.append(f"{key}={name}/")
+    return "".join(names)

@@ -1,0 +1,157 @@
+"""Makes a folder of finished files a table, so that readers see all of them or none.
+
+The files wait in a *staging* folder beside the table, which one rename then puts in its place. For
+an append, the staging folder first gets the table's present files too, without their contents
+being copied. Writers of one table take turns for that, or one would drop the other's files.
+
+The command line uses this module too, so it doesn't need pyarrow.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import posixpath
+import re
+import shutil
+import time
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import Final
+
+from grid.api.remote_files import fs
+from grid.data.sql.errors import SqlError
+from grid.data.sql.files.listing import UNFINISHED
+
+MODES: Final = "fail", "replace", "append"
+BYPRODUCT: Final = re.compile(r"_SUCCESS|_(common_)?metadata|\..*\.crc|\.DS_Store")
+LOCK_S: Final = 120.0
+"""A lock in `grid://` that is older than this belongs to a writer that has died."""
+LOCK_POLL_S: Final = 0.2
+
+
+def check(table: str, keys: Collection[str], if_exists: str) -> None:
+    """Raise SqlError unless a table with these partition columns may be written to this place."""
+    if fs.is_url(table):
+        names = [*_files_in(table)]
+        is_possible = bool(fs.normal(table))
+    else:
+        path = Path(table).resolve()
+        names = [str(each.relative_to(path)) for each in path.rglob("*") if not each.is_dir()]
+        is_file = path.exists() and not path.is_dir()
+        is_possible = not (is_file or Path.cwd().is_relative_to(path))
+    if not is_possible:
+        raise SqlError(f"{table} can't become a table: name a folder of its own, such as out/")
+    if names and if_exists == "fail":
+        raise SqlError(
+            f"{table} exists already. To change it, add --replace or --append "
+            '(in a script: if_exists="replace" or "append")'
+        )
+    for name in names:
+        *folders, file = name.split("/")
+        if BYPRODUCT.fullmatch(file):
+            continue
+        # A replacement must not remove a user's other files, nor a folder of several tables.
+        if not file.endswith(".parquet") or not all("=" in folder for folder in folders):
+            raise SqlError(f"{table} is no table of Parquet files, since it has {name or 'data'}")
+        present_keys = [folder.partition("=")[0] for folder in folders]
+        is_alike = [*map(str.lower, present_keys)] == [*map(str.lower, keys)]
+        if if_exists == "append" and not is_alike:
+            raise SqlError(
+                f"{table} is partitioned by {', '.join(present_keys) or 'no column'}: "
+                "append with the same partition columns"
+            )
+
+
+def _files_in(folder: str) -> dict[str, fs.Info]:
+    """Return the files below a folder of `grid://` by their relative paths."""
+    with contextlib.suppress(FileNotFoundError):
+        start = len(fs.normal(folder)) + 1
+        return {info.path[start:]: info for info in fs.ls(folder, recursive=True)}
+    return {}
+
+
+def staging_of(table: str, write_id: str) -> str:
+    """Return the path in `grid://` of a write's staging folder, which readers of tables skip."""
+    parent, name = posixpath.split(fs.normal(table))
+    return posixpath.join(parent, UNFINISHED, f"{name}.{write_id}")
+
+
+def publish_in_grid(
+    table: str, keys: list[str], if_exists: str, write_id: str, file_count: int
+) -> None:
+    """Make the staging folder the table. Raises SqlError or OSError.
+
+    This task may run twice if a machine fails. The names of the new files contain `write_id`, by
+    which a second run sees that the first has succeeded.
+    """
+    staging = staging_of(table, write_id)
+    with _locked(staging_of(table, "lock"), write_id):
+        present = _files_in(table)
+        if any(write_id in name for name in present):
+            return
+        check(table, keys, if_exists)
+        staged = _files_in(staging)
+        if sum(write_id in name for name in staged) != file_count:
+            raise SqlError(f"files were removed from grid://{staging}: write {table} again")
+        if if_exists == "append":
+            # The folder began as a copy of the table, which may have changed since.
+            gone = [name for name in staged.keys() - present.keys() if name.endswith(".parquet")]
+            fs.remove(*(staged[name].path for name in gone if write_id not in name))
+            for name, info in present.items():
+                if name not in staged or staged[name][1:4] != info[1:4]:
+                    fs.rename(info.path, f"{staging}/{name}", copy=True)
+        fs.rename(staging, table, replace=if_exists != "fail")
+
+
+@contextlib.contextmanager
+def _locked(path: str, write_id: str) -> Iterator[None]:
+    while True:
+        try:
+            fs.write_bytes(path, write_id.encode(), overwrite=False)
+        except FileExistsError:
+            with contextlib.suppress(FileNotFoundError):
+                is_stale = time.time() > fs.stat(path).modified_s + LOCK_S
+                if is_stale or fs.read_bytes(path) == write_id.encode():
+                    fs.remove(path)
+            time.sleep(LOCK_POLL_S)
+            continue
+        # While most machines are away, no name can be taken exclusively. The merge of the two sides
+        # then keeps the files of both.
+        except BlockingIOError:
+            pass
+        break
+    try:
+        yield
+    finally:
+        with contextlib.suppress(FileNotFoundError):
+            fs.remove(path)
+
+
+@contextlib.contextmanager
+def local_table(table: str, keys: Collection[str], if_exists: str) -> Iterator[Path]:
+    """Yield a staging folder, which becomes the local `table` unless the block raises."""
+    target = Path(table).resolve()
+    work = target.with_name(f".{target.name}.{os.urandom(8).hex()}")
+    staging, earlier = work / "new", work / "earlier"
+    staging.mkdir(parents=True)
+    parent = os.open(target.parent, os.O_RDONLY)
+    try:
+        yield staging
+        # Some network file systems can't lock a folder.
+        with contextlib.suppress(OSError):
+            fcntl.flock(parent, fcntl.LOCK_EX)
+        check(table, keys, if_exists)
+        if if_exists == "append" and target.exists():
+            shutil.copytree(
+                target, staging, symlinks=True, copy_function=os.link, dirs_exist_ok=True
+            )
+        with contextlib.suppress(FileNotFoundError):
+            target.rename(earlier)
+        staging.rename(target)
+    finally:
+        if earlier.exists() and not target.exists():
+            earlier.rename(target)
+        os.close(parent)
+        shutil.rmtree(work)

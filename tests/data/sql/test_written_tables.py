@@ -1,0 +1,150 @@
+"""A result that is written as a table reads back exactly, here and in other programs."""
+
+import datetime
+import decimal
+import json
+import random
+import subprocess
+import sys
+from collections import Counter
+
+import duckdb
+import pyarrow as pa
+import pyarrow.dataset as ds
+import pytest
+
+import grid
+from grid.data.sql.errors import SqlError
+from grid.data.sql.writing import hive, tables
+
+pytestmark = pytest.mark.slow
+
+MOMENT = datetime.datetime(2024, 1, 5, 1, 2, 3, 4)
+KEYS = {
+    "text": pa.array([None, "", "a/b", "007", "NULL", "null", "a=b %41", "é ", "..", "2024-01-05"]),
+    "digits": pa.array(["1", "20", "300"]),
+    "small": pa.array([-1, 0, None, 7], pa.int16()),
+    "day": pa.array([datetime.date(2024, 1, 5), None]),
+    "moment": pa.array([MOMENT, None]),
+    "zoned": pa.array([MOMENT], pa.timestamp("us", "Europe/Rome")),
+    "flag": pa.array([True, False, None]),
+    "price": pa.array([decimal.Decimal("1.50"), decimal.Decimal("-20.00")], pa.decimal128(9, 2)),
+    "share": pa.array([1.0, 0.1, 1e300]),
+}
+
+
+def rows_of(table, names):
+    return Counter(tuple(row[name] for name in names) for row in table.to_pylist())
+
+
+def read(place):
+    return sorted(grid.sql(f"SELECT n FROM '{place}'"))
+
+
+def numbers(*values):
+    return grid.sql("FROM t", t={"n": values, "k": [value % 2 for value in values]})
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_random_tables_read_back_exactly(here, monkeypatch, capfd, seed):
+    monkeypatch.setattr(hive, "CHUNK_BYTES", 2_000)
+    monkeypatch.setattr(tables, "SHARE_BYTES", 1)
+    rng = random.Random(seed)
+    keys = [[*KEYS][seed], [*KEYS][-1 - seed % 3]]
+    columns = {key: KEYS[key].take(rng.choices(range(len(KEYS[key])), k=200)) for key in keys}
+    source = pa.table({"n": range(200), "note": ["x", None] * 100, **columns})
+    result = grid.sql("SELECT * FROM t", t=source)
+    result.write("out/", partition_by=keys)
+    back = grid.sql("SELECT * FROM 'out'").to_arrow()
+    assert back.select(source.column_names).schema.types == result.schema.types
+    assert rows_of(back, source.column_names) == rows_of(source, source.column_names)
+    assert "warning" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("key", ["text", "digits", "small", "day", "moment", "flag"])
+def test_other_programs_read_the_same_rows(here, key):
+    source = pa.table({"n": range(len(KEYS[key])), key: KEYS[key]})
+    grid.sql("FROM t", t=source).write("out/", partition_by=key)
+    expected = rows_of(source, ["n", key])
+    layout = ds.partitioning(pa.schema([source.schema.field(key)]), flavor="hive")
+    assert rows_of(ds.dataset("out", partitioning=layout).to_table(), ["n", key]) == expected
+    (kind,) = duckdb.from_arrow(source.select([key])).types
+    options = f"hive_partitioning = true, hive_types = {{'{key}': '{kind}'}}"
+    found = duckdb.sql(f"SELECT n, {key} FROM read_parquet('out/*/*.parquet', {options})")
+    assert Counter(found.fetchall()) == expected
+
+
+def test_a_filter_on_a_partition_uses_its_declared_type(here):
+    source = {"n": [1, 2, 3], "zip": ["07", "7", "8"]}
+    grid.sql("FROM t", t=source).write("out/", partition_by="ZIP")
+    assert list(grid.sql("SELECT n FROM 'out' WHERE zip = '7'")) == [(2,)]
+
+
+def test_an_existing_table_changes_only_as_asked(here):
+    numbers(1, 2).write("out/", partition_by="k")
+    with pytest.raises(SqlError, match="exists already"):
+        numbers(3).write("out/", partition_by="k")
+    with pytest.raises(SqlError, match="is partitioned by k"):
+        numbers(3).write("out/", if_exists="append")
+    numbers(3).write("out", partition_by="k", if_exists="append")
+    assert read("out") == [(1,), (2,), (3,)]
+    grid.sql("SELECT n * 10 AS n FROM 'out' WHERE k = 1").write("out", if_exists="replace")
+    assert read("out") == [(10,), (30,)]
+    grid.sql("FROM 'out' WHERE n < 0").write("out", if_exists="replace")
+    assert read("out") == []
+    assert [path.name for path in here.iterdir()] == ["out"]
+
+
+def test_a_folder_that_is_no_table_is_never_replaced(here):
+    (here / "work").mkdir()
+    (here / "work/notes.txt").write_text("mine")
+    for place in "work/", "./", "work/notes.txt/":
+        with pytest.raises(SqlError, match=r"no table|can't become a table"):
+            numbers(1).write(place, if_exists="replace")
+    assert (here / "work/notes.txt").read_text() == "mine"
+
+
+def test_a_failed_write_leaves_the_table_as_it_was(here):
+    numbers(1).write("out/")
+    reserved = grid.sql("SELECT 1 AS n, '__HIVE_DEFAULT_PARTITION__' AS k")
+    for keys in "k", "missing", ["k", "n"], ["k", "K"]:
+        with pytest.raises(SqlError):
+            reserved.write("out/", partition_by=keys, if_exists="replace")
+    assert read("out") == [(1,)]
+    assert [path.name for path in here.iterdir()] == ["out"]
+
+
+SPARK_READS = """
+import json, sys
+from pyspark.sql import SparkSession
+builder = SparkSession.builder.master("local[1]").config("spark.ui.enabled", "false")
+spark = builder.config("spark.driver.bindAddress", "127.0.0.1").config("spark.driver.host", "127.0.0.1").getOrCreate()
+rows = spark.read.schema("n BIGINT, text STRING, small SMALLINT, day DATE").parquet("out").collect()
+json.dump(sorted([row.n, row.text, row.small, str(row.day)] for row in rows), open("rows.json", "w"))
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("reader", ["dask.dataframe", "pyspark"])
+def test_dask_and_spark_read_the_same_rows(here, reader):
+    module = pytest.importorskip(reader)
+    # Spark refuses a folder with an empty value, also in DuckDB's own output.
+    texts = [text for text in KEYS["text"].to_pylist() if text != ""]
+    count = len(texts)
+    others = {
+        key: KEYS[key].take([n % len(KEYS[key]) for n in range(count)]) for key in ("small", "day")
+    }
+    source = pa.table({"n": range(count), "text": texts, **others})
+    keys = source.column_names[1:]
+    grid.sql("FROM t", t=source).write("out/", partition_by=keys)
+    if reader == "pyspark":
+        subprocess.run([sys.executable, "-c", SPARK_READS], check=True)
+        expected = [[*row.values()] for row in source.to_pylist()]
+        assert json.loads((here / "rows.json").read_text()) == [
+            [*row[:3], str(row[3])] for row in expected
+        ]
+        return
+    layout = {"flavor": "hive", "schema": source.select(keys).schema}
+    frame = module.read_parquet("out", dataset={"partitioning": layout}).compute(scheduler="sync")
+    found = pa.Table.from_pandas(frame, preserve_index=False).select(source.column_names)
+    assert rows_of(found.cast(source.schema), ["n", *keys]) == rows_of(source, ["n", *keys])
