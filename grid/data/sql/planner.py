@@ -95,7 +95,7 @@ def plan_query(query: str, tables: Tables, partitions: int, frugal: bool, explai
         # names the columns whose sums may overflow, and `check` prints warnings about the query.
         context = session.open_session(folder, frugal=frugal)
         paths = local.footers(files_of(tables), folder)
-        size, huge, check = catalog.register(context, tables, paths, folder, query)
+        size, huge, check = catalog.register(context, tables, paths, folder, query, frugal)
         session.configure(context, _partition_settings(size, partitions, frugal) | session.SPLIT)
         # 2. Translate the query, under the settings that allow stages (`SPLIT`). `frame` is a
         # DataFusion `DataFrame` with the query's plan. `frame_of` would call `check` to print

@@ -8,8 +8,8 @@ identical call. The tasks submitted here must therefore depend only on the query
 results of earlier tasks.
 
 There are two fallbacks. If a task runs out of memory, the query is planned again in "frugal" mode,
-with smaller partitions and with joins that can spill to disk. If a stage fails for a reason other
-than its data, one task runs the whole query.
+with smaller partitions, and with joins and DISTINCT aggregates that can spill to disk. If a stage
+fails for a reason other than its data, one task runs the whole query.
 
 Planning may also find Parquet files that DataFusion can't scan with their table's types. Each
 attempt is therefore wrapped in `refit.retried`, which rewrites such files, puts them into the dict

@@ -128,7 +128,7 @@ def whole_query(query: str, tables: Tables, frugal: bool, cores: int = 1) -> Res
         paths = [sparse_paths.get(file) or os.path.abspath(file) for file in files]
         # `huge` names the integer columns whose sums might overflow, and `check` warns of doubtful
         # comparisons of text.
-        _, huge, check = catalog.register(context, tables, paths, folder, query)
+        _, huge, check = catalog.register(context, tables, paths, folder, query, frugal)
         frame = session.frame_of(context, query, tables, huge, check, frugal)
         physical = frame.execution_plan()
         plan_text = physical.display_indent() if sparse_paths else ""

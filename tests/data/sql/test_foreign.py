@@ -164,3 +164,48 @@ def test_column_of_some_parquet_files_is_named(capsys: pytest.CaptureFixture[str
     assert capsys.readouterr().err == ""
     assert rows("SELECT sum(cost) FROM 'd'") == [(5,)]
     assert capsys.readouterr().err.count("d/b.parquet lacks the column cost of d/a.parquet") == 1
+
+
+def write_items(*items: object, kinds: tuple[object, ...] = (None, None)) -> None:
+    write("d/_SUCCESS", "")
+    for name, item, kind in zip("ab", items, kinds, strict=True):
+        pq.write_table(pa.table({"id": [1], "item": pa.array([item], kind)}), f"d/{name}.parquet")
+
+
+OLD, NEW = {"n": 1, "price": 2}, {"n": 1, "cost": 10}
+MAPS = tuple(pa.map_(pa.string(), pa.scalar(each).type) for each in (OLD, NEW))
+
+
+@pytest.mark.parametrize(
+    ("items", "kinds", "value", "path"),
+    [
+        ((OLD, NEW), (None, None), "item.price", "item"),
+        ((OLD, NEW), (None, None), "item['price']", "item"),
+        (([OLD], [NEW]), (None, None), "item[1].price", "item"),
+        (({"part": [OLD]}, {"part": [NEW]}), (None, None), "item.part[1].price", "item.part"),
+        (([("k", OLD)], [("k", NEW)]), MAPS, "item['k'].price", "item"),
+    ],
+)
+def test_nested_field_of_some_parquet_files_is_named(
+    items: tuple[object, ...],
+    kinds: tuple[object, ...],
+    value: str,
+    path: str,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    write_items(*items, kinds=kinds)
+    warning = f"d/b.parquet lacks the column {path}.price of d/a.parquet"
+    assert rows(f"SELECT sum({value}) FROM 'd'") == [(2,)]
+    assert capsys.readouterr().err.count(warning) == 1
+    for whole in ("item", "*"):
+        rows(f"SELECT {whole} FROM 'd'")
+        assert warning in capsys.readouterr().err
+    rows(f"SELECT sum({value.replace('price', 'n')}), sum(id) FROM 'd'")
+    rows(f"SELECT sum({value}) FROM read_parquet('d', union_by_name = true)")
+    assert capsys.readouterr().err == ""
+
+
+def test_nested_fields_agree_in_any_order_and_case(capsys: pytest.CaptureFixture[str]) -> None:
+    write_items(OLD, {"Price": 10, "n": 1})
+    assert rows("SELECT sum(item.price) FROM 'd'") == [(12,)]
+    assert capsys.readouterr().err == ""

@@ -78,6 +78,7 @@ def register(
     paths: Sequence[str],
     folder: Path,
     query: str = "",
+    frugal: bool = False,
 ) -> Registered:
     """Register `tables` in the session, and return what their files' footers reveal.
 
@@ -86,7 +87,7 @@ def register(
     in `folder` instead. Each link is named after the file's index in `paths`.
 
     If `query` is given, text is scanned as Arrow's string views, which filters read faster. The
-    query still sees ordinary strings.
+    query still sees ordinary strings. `frugal` asks for views that need less memory.
 
     Raises SqlError if a file is not valid Parquet, a view is invalid, or `query` uses a column
     whose types in different files are incompatible. Raises `refit.Needed` if `query` can't read
@@ -154,7 +155,7 @@ def register(
             table, list(files_by_schema.items()), functools.partial(_footer, table, links)
         )
         # Warn if some files lack a column that the query reads.
-        drift.warn_of_parquet(table, files_by_schema, read_columns)
+        drift.warn_of_parquet(table, files_by_schema, read_columns, queries)
         mark_by_column = {
             column: f"grid_unfit_{table_index}_{position}_"
             for position, column in enumerate(table_layout.schema.names)
@@ -196,7 +197,7 @@ def register(
     check = Checker(lambda name, column: sample(tables[name], column)).check
     # 4. Now that all tables exist, add the SQL views, and search the query's plan for marks.
     _add_views_and_check_marks(
-        session, tables, query, Registered(size, huge_columns, check), layouts, marks
+        session, tables, query, Registered(size, huge_columns, check), layouts, marks, frugal
     )
     return Registered(size, huge_columns, check)
 
@@ -259,6 +260,7 @@ def _add_views_and_check_marks(
     facts: Registered,
     layouts: _Layouts,
     marks: dict[str, _Column],
+    frugal: bool,
 ) -> None:
     """Register the SQL views, and check that `query` reads no unfit or conflicting column.
 
@@ -266,7 +268,7 @@ def _add_views_and_check_marks(
     SqlError for a conflict, and `refit.Needed` for an unfit column.
     """
     try:
-        register_views(session, tables, facts.huge, facts.check)
+        register_views(session, tables, facts.huge, facts.check, frugal)
         # `frame_of` translates the query into a DataFusion `DataFrame`, without running it.
         plan = frame_of(session, query, tables, facts.huge) if marks and query else None
         plan_text = "" if plan is None else plan.optimized_logical_plan().display_indent()

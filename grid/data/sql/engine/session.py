@@ -157,6 +157,7 @@ def frame_of(
     """
     from datafusion import SQLOptions
 
+    from grid.data.sql.language import distinct_values
     from grid.data.sql.language.translate import translate
 
     options = SQLOptions().with_allow_ddl(allow=False).with_allow_dml(allow=False)
@@ -165,7 +166,13 @@ def frame_of(
     # A hidden table is one that only views use.
     visible_tables = [name for name, table in tables.items() if not table.hidden]
     translated = translate(query, visible_tables, plan, huge, check, is_view)
-    if frugal and _breaks_merge_join(plan, translated):
+    if frugal and "DISTINCT" in translated:
+        # If DataFusion can't plan the rewritten query, the original may still fit into memory.
+        with contextlib.suppress(Exception):
+            spread = translate(query, visible_tables, plan, huge, distinct_values.spread, is_view)
+            plan(spread).execution_plan()
+            translated = spread
+    if frugal and not is_view and _breaks_merge_join(plan, translated):
         configure(session, {"optimizer.prefer_hash_join": True})
     return plan(translated)
 
@@ -202,6 +209,7 @@ def register_views(
     tables: Tables,
     huge: Collection[str] | None = None,
     check: Callable[..., None] | None = None,
+    frugal: bool = False,
 ) -> None:
     """Register the views among `tables`. All other tables must already be registered.
 
@@ -235,6 +243,7 @@ def register_views(
                     dict.fromkeys(scope, Table(())),
                     huge,
                     check and functools.partial(check, view=name, scope=scope),
+                    frugal,
                     is_view=True,
                 )
         except SqlError as error:

@@ -3,14 +3,18 @@
 For example, `jan.csv` has the column `price`, and `feb.csv` calls it `cost`. The table then has
 both columns, and `sum(price)` leaves out February. This is known as schema drift. The query still
 runs, but the user gets a warning, unless `union_by_name = true` says that the files may differ.
+
+The fields of a struct are compared in the same way, also within lists and the values of maps.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from grid.api.extension import tell
+from grid.data.sql.parquet import nested
 from grid.data.sql.readers import Note
 from grid.data.sql.table import Table
 
@@ -18,6 +22,8 @@ KIND = "column "
 """The `kind` of this module's notes is this prefix, followed by the column's name."""
 _READERS = {"tsv": "csv", "arrow": "csv"}
 """The `read_*` function to suggest for each format that has none of its own name."""
+_QUOTED_FIELD = re.compile(r"[\[,]\s*'([^']*)'\s*[\])]")
+"""Matches the field's name in `item['price']` and in `get_field(item, 'price')`."""
 
 
 def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Note]:
@@ -57,14 +63,49 @@ def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Not
                 break
 
 
-def warn_of_parquet(table: Table, schemas: Mapping[Any, list[int]], read: Collection[str]) -> None:
+def warn_of_parquet(
+    table: Table, schemas: Mapping[Any, list[int]], read: set[str], queries: list[str]
+) -> None:
     """Print the `notes` about a Parquet table, in the task that has read its footers.
 
-    `schemas` has the indexes of the files with each schema. `read` has the query's words in lower
-    case, or is empty if the query may read any column.
+    `schemas` has the indexes of the files with each schema. `read` has the words of `queries` in
+    lower case, or is empty if they may read any column.
     """
-    files = ((table.path(indexes[0]), schema.names) for schema, indexes in schemas.items())
-    for note in notes("parquet", files) if table.paths and not table.mixes else ():
-        column = note.kind.removeprefix(KIND)
-        if (not read or column.lower() in read) and column not in table.partitions:
+    if not table.paths or table.mixes:
+        return
+    if read:
+        read = read.union(_QUOTED_FIELD.findall(" ".join(queries).lower()))
+    files = [(table.path(indexes[0]), schema) for schema, indexes in schemas.items()]
+    for note in nested_notes("parquet", files, read):
+        if note.kind.removeprefix(KIND) not in table.partitions:
             tell(f"warning: {note.file} {note.text}")
+
+
+def nested_notes(
+    kind: str, files: list[tuple[str, Any]], read: Collection[str] = (), prefix: str = ""
+) -> Iterator[Note]:
+    """Yield the `notes` about the columns that a query may read, and about the fields within them.
+
+    `files` pairs each file's name with its Arrow schema. In a recursive call it has the types of
+    one struct instead, and `prefix` is that struct's path, such as "item.".
+    """
+    names = {each.name.lower() for _, fields in files for each in fields}
+    # A query that names none of a struct's fields may use the whole struct.
+    reads_all = not read or (prefix and names.isdisjoint(read))
+    wanted = names if reads_all else read
+    paths = [(file, [prefix + each.name for each in fields]) for file, fields in files]
+    for note in notes(kind, paths):
+        if note.kind.removeprefix(KIND + prefix).lower() in wanted:
+            yield note
+    # A file that lacks a whole struct has been reported above, and takes no part in its comparison.
+    files_by_struct: dict[str, list[tuple[str, Any]]] = {}
+    for file, fields in files:
+        for each in fields:
+            inner = each.type
+            while nested.shape(inner) in ("list", "map"):
+                inner = nested.members(inner)[-1].type
+            if nested.shape(inner):
+                files_by_struct.setdefault(each.name.lower(), []).append((file, inner))
+    for name, structs in files_by_struct.items():
+        if name in wanted:
+            yield from nested_notes(kind, structs, read, f"{prefix}{name}.")
