@@ -235,7 +235,7 @@ def test_try_cast_warns_exactly_where_duckdb_differs(capsys, kind, texts) -> Non
 
 def test_adding_months_is_no_field_of_a_time(capsys) -> None:
     ours("add_months(d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo', 1)")
-    assert capsys.readouterr().err == ""
+    assert "AT TIME ZONE" not in capsys.readouterr().err
 
 
 def test_query_of_a_database_gets_one_warning(capsys) -> None:

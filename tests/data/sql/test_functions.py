@@ -106,8 +106,9 @@ def test_rows_are_those_of_duckdb(here: Path, data: Any, capsys: Any, name: str)
     )
     assert same(ours, theirs), (ours, theirs)
     assert "pivot" not in name or result.to_arrow().column_names == expected.columns
-    # These two cases use `first` without an order, and the class `\w`.
-    assert bool(capsys.readouterr().err) == (name in ("no rows", "scalars"))
+    # These cases use `first` without an order, the class `\w`, and Spark's spellings.
+    warned = ("no rows", "scalars", "Spark's aggregates", "TOP and malformed JSON")
+    assert bool(capsys.readouterr().err) == (name in warned)
 
 
 def test_functions_in_python_are_divided_among_tasks(here: Path, data: Any) -> None:
@@ -144,7 +145,7 @@ def test_a_sample_with_a_limit_is_taken_from_the_whole_file() -> None:
         ("PIVOT t ON g USING sum(k)", "PIVOT needs the list of values"),
         ("FROM t ORDER BY g FETCH FIRST 2 ROWS WITH TIES", "Write QUALIFY rank"),
         ("SELECT TOP 1 k FROM t UNION SELECT TOP 1 g FROM t", "Put its SELECT in brackets"),
-        ("FROM t USING SAMPLE 10% (bernoulli, 1)", "can't have a seed"),
+        ("FROM t USING SAMPLE 10% (bernoulli, 1)", "a sample with a seed"),
         ("FROM t a ASOF JOIN t b ON a.id > b.id", "Use a plain JOIN"),
     ],
 )

@@ -5,7 +5,8 @@ names as case-sensitive, and answers a few valid queries wrongly. `translate.py`
 query through these steps, and is the place to start reading:
 
 1. `parsing.py` turns the text into a syntax tree, with the sqlglot dialect in `dialect.py`.
-   `syntax.py` rewrites the clauses that DataFusion lacks, such as PIVOT.
+   `clauses.py` refuses the clauses that would have no effect, and `syntax.py` rewrites those that
+   DataFusion lacks, such as PIVOT.
 2. `names.py` and `from_clauses.py` decide which table and column each name refers to, with the help
    of `scopes.py`.
 3. Rules replace parts of the tree. `rules.py` applies them, and a rule learns the type of an
@@ -14,6 +15,7 @@ query through these steps, and is the place to start reading:
    - `operators.py`, `floats.py` and `coercions.py` correct arithmetic and comparisons, with the
      help of `numbers.py`.
    - `ambiguities.py` and `ambiguous_text.py` find the expressions about which engines disagree.
+     `ambiguous_spark.py` finds further ones in a query that was written for Spark.
    - `subqueries.py` and `correlation.py` rewrite the subqueries that DataFusion can't join.
    - `workarounds.py`, `barriers.py` and `outer_joins.py` avoid the bugs of DataFusion's optimizer.
 4. `checker.py` prints the warnings. `text_comparisons.py` finds text that is compared with a date

@@ -83,6 +83,19 @@ class Reader(DuckDBParser):
         pivot = exp.Subquery(this=super()._parse_simplified_pivot(is_unpivot))
         return self._parse_query_modifiers(exp.select("*").from_(pivot, copy=False))
 
+    def _parse_table_sample(self, as_modifier: bool = False) -> exp.TableSample | None:
+        # The tree is the same for `SYSTEM (10)` and `SYSTEM (10 ROWS)`, but their meaning is not.
+        start = self._index
+        if sample := super()._parse_table_sample(as_modifier):
+            sample.meta["words"] = [word.text.upper() for word in self._tokens[start : self._index]]
+        return sample
+
+    def _parse_ordered(self, *args: Any, **kwargs: Any) -> exp.Ordered | None:
+        # The tree is the same for `ORDER BY x` and `ORDER BY x NULLS LAST`, which differ in Spark.
+        if key := super()._parse_ordered(*args, **kwargs):
+            key.meta["places_nulls"] = self._tokens[self._index - 2].text.upper() == "NULLS"
+        return key
+
     def _warn_unsupported(self) -> None:
         """Don't log statements that sqlglot doesn't know. DataFusion gets them unchanged."""
 

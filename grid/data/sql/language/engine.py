@@ -62,10 +62,10 @@ def type_of(node: exp.Expr) -> Any:
         return pa.int64()
     if "field" not in node.meta:
         node.meta["field"] = Field("", type=_probe_type(node))
-    return _type_of_field(node.meta["field"])
+    return type_of_field(node.meta["field"])
 
 
-def _type_of_field(field: Field) -> Any:
+def type_of_field(field: Field) -> Any:
     """Return the type of `field`, or None, and keep it in the field.
 
     `field.item` is the expression in a SELECT that computes the field. Without one, the field has
@@ -74,7 +74,7 @@ def _type_of_field(field: Field) -> Any:
     if field.type is None and field.item:
         field.type = type_of(field.item)
     elif field.type is None and field.inputs:
-        kinds = tuple(dict.fromkeys(map(_type_of_field, field.inputs)))
+        kinds = tuple(dict.fromkeys(map(type_of_field, field.inputs)))
         if len(kinds) == 1:
             field.type = kinds[0]
         elif None not in kinds:
@@ -98,7 +98,7 @@ class _Prober(Writer):
             # is written out, because some functions inspect the value of an argument.
             if not expression.meta["field"].name and not expression.find(exp.Column, exp.Query):
                 return write(expression)
-            self.kinds.append(_type_of_field(expression.meta["field"]))
+            self.kinds.append(type_of_field(expression.meta["field"]))
             return f"c{len(self.kinds) - 1}"
         if not key and isinstance(expression, exp.Window):
             # A window's keys and frame have no effect on its type.
@@ -179,6 +179,12 @@ def _session() -> Any:
 def builtin_aggregates() -> frozenset[str]:
     """Return the names of DataFusion's aggregate functions."""
     return frozenset(_session().udafs())
+
+
+@functools.cache
+def builtin_scalars() -> frozenset[str]:
+    """Return the names of DataFusion's functions that see one row at a time."""
+    return frozenset({*_session().udfs(), "unnest"})
 
 
 @functools.cache

@@ -89,17 +89,15 @@ class FromClauses:
             right = scope.fields[right_start.fields :]
             left_qualified = scope.qualified[left_start.qualified : right_start.qualified]
             right_qualified = scope.qualified[right_start.qualified :]
-            # Resolve the join's condition. That of an ASOF JOIN is called MATCH_CONDITION.
-            for key in ("on", "match_condition"):
-                if condition := join.args.get(key):
-                    # A join in brackets doesn't see the tables before the brackets.
-                    clause_columns = (
-                        scope.fields[clause_start.fields :],
-                        scope.qualified[clause_start.qualified :],
-                    )
-                    condition_scope = Scope(scope.outer, *clause_columns, is_known=scope.is_known)
-                    self._resolver.expression(condition, condition_scope, ctes)
-                    scope.is_correlated |= condition_scope.is_correlated
+            if condition := join.args.get("on"):
+                # A join in brackets doesn't see the tables before the brackets.
+                clause_columns = (
+                    scope.fields[clause_start.fields :],
+                    scope.qualified[clause_start.qualified :],
+                )
+                condition_scope = Scope(scope.outer, *clause_columns, is_known=scope.is_known)
+                self._resolver.expression(condition, condition_scope, ctes)
+                scope.is_correlated |= condition_scope.is_correlated
             # Keys can't be matched if some table's columns are unknown (`is_known` is false).
             keys = self._keys(join, left, right) if scope.is_known else {}
             if join.kind in ("SEMI", "ANTI"):

@@ -241,8 +241,6 @@ class Resolver:
             raise self.error(
                 f"{write(item)} matches no table in FROM. Check the tables and their aliases", item
             )
-        if star.args.get("ilike"):
-            raise self.error("* ILIKE is not supported. List the columns", star)
 
         def chosen(word: exp.Expr) -> list[Field]:
             """Return the star's columns that `word` names. Raises SqlError if there are none."""

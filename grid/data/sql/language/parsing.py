@@ -59,6 +59,7 @@ _BRACKETS = {
     **dict.fromkeys((TokenType.L_PAREN, TokenType.L_BRACKET, TokenType.L_BRACE), 1),
     **dict.fromkeys((TokenType.R_PAREN, TokenType.R_BRACKET, TokenType.R_BRACE), -1),
 }
+_QUOTES = ("'", '"', "`", "$")
 _QUERY_STARTS = frozenset({"select", "with", "from", "values", "table", "("})
 
 
@@ -120,6 +121,16 @@ def tokens(text: str) -> list[Token]:
     if max(itertools.accumulate(depth_changes), default=0) > BRACKETS_MAX:
         raise _too_deep(BRACKETS_MAX, "nested brackets")
     return tokenizer.tokens
+
+
+@functools.lru_cache(maxsize=8)
+def outline(text: str) -> str:
+    """Return the tokens of `text` in upper case, with one space between them and no comments.
+
+    A string or a quoted name is reduced to its closing quote, so it can't be taken for a keyword.
+    """
+    spellings = (text[token.start : token.end + 1] for token in tokens(text))
+    return " ".join(each[-1] if each.endswith(_QUOTES) else each.upper() for each in spellings)
 
 
 @functools.lru_cache(maxsize=8)

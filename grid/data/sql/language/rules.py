@@ -52,6 +52,8 @@ class Context:
 
     It is None if the plan only serves to choose what to fetch from a database.
     """
+    is_for_spark: bool = False
+    """Whether the query has a spelling that only Spark knows (`ambiguous_spark.py`)."""
 
     doubts: dict[str, None] = field(default_factory=dict)
     """The findings of `ambiguities.py`, in their order."""

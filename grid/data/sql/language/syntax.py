@@ -25,6 +25,7 @@ from grid.data.sql.language.dialect import (
 from grid.data.sql.language.functions.calls import AGGREGATES
 from grid.data.sql.language.tree import (
     BIT_PRECEDENCE,
+    bare_call,
     is_aggregate,
     own_nodes,
     whole_call,
@@ -114,16 +115,42 @@ def _bit_operator(node: exp.Expr) -> None:
         left.set("expression", node)
 
 
-def _in(node: exp.Expr) -> None:
-    # sqlglot sets "field" for `x IN tags`, which has no brackets.
-    if node.args.get("field"):
-        raise _RefusedError("IN needs brackets. For a list or an array, write x = ANY(list)", "")
+def _group(node: exp.Expr) -> None:
+    """Rewrite `GROUP BY a, b WITH ROLLUP` as `GROUP BY ROLLUP (a, b)`, and WITH CUBE likewise."""
+    suffixes = [*node.args.pop("rollup", ()), *node.args.pop("cube", ())]
+    # "all" is True after GROUP BY ALL, and False after GROUP BY DISTINCT.
+    has_quantifier = node.args.get("all") is not None
+    if suffixes[1:] or (has_quantifier and (suffixes or node.expressions)):
+        raise _RefusedError(
+            "this GROUP BY is not supported. List its keys, as in GROUP BY ROLLUP (a, b)", "GROUP"
+        )
+    for suffix in suffixes:
+        suffix.set("expressions", [_item_at(key) for key in node.expressions])
+        node.set("expressions", [suffix])
+
+
+def _item_at(key: exp.Expr) -> exp.Expr:
+    """Return the item for which a key such as `GROUP BY 1` stands. Within ROLLUP, 1 is a number."""
+    items = key.parent_select.expressions if key.parent_select else []
+    if key.is_int and 0 < key.to_py() <= len(items):
+        key = items[key.to_py() - 1].unalias().copy()
+    return key
+
+
+def _cte(node: exp.Expr) -> None:
+    # DataFusion can't parse this hint. `shared_queries.py` decides what must be computed once.
+    node.set("materialized", None)
 
 
 def _null_treatment(node: exp.Expr) -> None:
     """Move IGNORE NULLS from within a call's brackets to behind them, where DataFusion heeds it."""
-    for inner in node.expressions:
+    for argument in node.expressions:
+        inner = argument.this if isinstance(argument, exp.Order) else argument
         if isinstance(inner, exp.IgnoreNulls | exp.RespectNulls):
+            # In `round(first(x) IGNORE NULLS)`, the clause belongs to the inner call.
+            is_window = isinstance(whole_call(node), exp.Window)
+            if "is_moved" in inner.meta or (is_aggregate(bare_call(inner)) and not is_window):
+                continue
             inner.replace(inner.this)
             # sqlglot wraps a call in one node for each clause that follows it, and `whole` is the
             # outermost. IGNORE NULLS goes around all of them except OVER.
@@ -131,12 +158,18 @@ def _null_treatment(node: exp.Expr) -> None:
             whole = whole.this if isinstance(whole, exp.Window) else whole
             whole.replace(outer := type(inner)())
             outer.set("this", whole)
+            outer.meta["is_moved"] = True
 
 
 def _window(node: exp.Expr) -> None:
-    """Spell out a named window after IGNORE NULLS, because `barriers.py` may reverse its order."""
+    """Spell out the named window on which another is based, as in `OVER (w ORDER BY day)`.
+
+    DataFusion would ignore `w` there. A name after IGNORE NULLS is spelled out too, because
+    `barriers.py` may reverse the window's order.
+    """
     select = node.find_ancestor(exp.Select)
-    if not select or not isinstance(node.this, exp.IgnoreNulls):
+    has_own_parts = any(map(node.args.get, ("partition_by", "order", "spec")))
+    if not select or not (has_own_parts or isinstance(node.this, exp.IgnoreNulls)):
         return
     # `node.alias` is the `w` of `OVER w`. Copying the definition of `w` sets the alias to the
     # window on which `w` is based, if any. That one is defined earlier, so one backward pass
@@ -147,16 +180,12 @@ def _window(node: exp.Expr) -> None:
             for key, value in definition.copy().args.items():
                 if not node.args.get(key):
                     node.set(key, value)
+    if node.alias:
+        message = f"no window is named {node.alias}. Define it with WINDOW before it is used"
+        raise _RefusedError(message, node.alias)
 
 
 def _limit(node: exp.Expr) -> None:
-    options = node.args.get("limit_options")
-    if options and options.args.get("with_ties"):
-        raise _RefusedError(
-            "WITH TIES is not supported. Write QUALIFY rank() OVER (…) <= N", "TIES"
-        )
-    if options and options.args.get("percent"):
-        raise _RefusedError("a limit in percent is not supported. Write USING SAMPLE 10%", "")
     # sqlglot parses `SELECT TOP 5` as a LIMIT with this mark.
     if node.meta.get("top") and node.parent:
         places = (node.parent, node.parent.parent)
@@ -166,7 +195,7 @@ def _limit(node: exp.Expr) -> None:
 
 def _join(node: exp.Expr) -> None:
     method = node.text("method").upper()
-    if method == "ASOF" and not node.args.get("match_condition"):
+    if method == "ASOF":
         raise _RefusedError(
             "ASOF JOIN is not supported. Use a plain JOIN, and keep the nearest row with "
             "QUALIFY row_number() OVER (PARTITION BY … ORDER BY …) = 1",
@@ -200,12 +229,15 @@ def _relation(node: exp.Expr) -> None:
 
 
 def _sampled(source: exp.Expr, sample: exp.Expr) -> exp.Select:
-    if sample.args.get("seed"):
-        raise _RefusedError("a sample can't have a seed. Filter on a key, as in id % 10 = 0", "")
-    if percent := sample.args.get("percent"):
+    method = sample.text("method").upper()
+    percent = sample.args.get("percent")
+    size = sample.args.get("size")
+    if percent and method in ("SYSTEM", "BLOCK", "BERNOULLI", "ROW"):
         return select_from(source).where(build("random() * 100 < $1", percent), copy=False)
-    if not (size := sample.args.get("size")):
-        raise _RefusedError("this sample is not supported. Write USING SAMPLE 10%", "")
+    # In PostgreSQL, the 10 of `SYSTEM (10)` is a percentage.
+    if not size or (method != "RESERVOIR" and "ROWS" not in sample.meta["words"]):
+        message = "this sample is not supported. Write USING SAMPLE 10% or USING SAMPLE 10 ROWS"
+        raise _RefusedError(message, method)
     return select_from(source).order_by(call("random"), copy=False).limit(size, copy=False)
 
 
@@ -227,6 +259,9 @@ def _pivot_statement(node: exp.Expr) -> None:
     # A Pivot without a table of its own follows an item of FROM, and `_relation` handles it.
     if not node.this:
         return
+    foreign_clauses = ("using", "group") if node.args.get("unpivot") else ("into",)
+    if any(map(node.args.get, foreign_clauses)):
+        raise _RefusedError("only PIVOT has USING and GROUP BY, and only UNPIVOT has INTO", "")
     if node.args.get("unpivot"):
         into = node.args.get("into")
         name, values = (
@@ -342,12 +377,11 @@ def _unnest(node: exp.Expr) -> None:
     """Refuse to join a table with the items of one of its own lists, which DataFusion can't do."""
     is_joined = isinstance(node.parent, exp.Join | exp.Lateral) and node.arg_key == "this"
     has_column = any(isinstance(each, exp.Column) for each in own_nodes(node))
-    # "view" marks Spark's LATERAL VIEW.
-    if node.args.get("view") or (isinstance(node, exp.Unnest) and is_joined and has_column):
+    if is_joined and has_column:
         raise _RefusedError(
             "a table can't be joined with the items of its own list. Put unnest() among the "
             "columns instead, as in SELECT id, unnest(tags) AS tag FROM t",
-            "lateral" if node.args.get("view") else "unnest",
+            "unnest",
         )
 
 
@@ -355,13 +389,10 @@ _REWRITES: dict[type[exp.Expr], Callable[[exp.Expr], None]] = {
     **dict.fromkeys(BIT_PRECEDENCE, _bit_operator),
     # Our parser makes every function call an `Anonymous` node.
     exp.Anonymous: _call,
+    exp.CTE: _cte,
     exp.DataType: _type,
-    exp.Fetch: _limit,
-    exp.In: _in,
+    exp.Group: _group,
     exp.Join: _join,
-    exp.Comprehension: _refuse_lambda,
-    exp.Lambda: _refuse_lambda,
-    exp.Lateral: _unnest,
     exp.Limit: _limit,
     exp.Pivot: _pivot_statement,
     exp.Select: _using_sample,

@@ -1,7 +1,8 @@
 """Takes a query from the user's text to the text that DataFusion runs.
 
-The steps are: parse it (`parsing.py`), rewrite the syntax that DataFusion lacks (`syntax.py`),
-resolve its names (`names.py`), apply the rules (`rules.py`), and write the tree (`dialect.py`).
+The steps are: parse it (`parsing.py`), refuse the clauses that would have no effect (`clauses.py`),
+rewrite the syntax that DataFusion lacks (`syntax.py`), resolve its names (`names.py`), apply the
+rules (`rules.py`), and write the tree (`dialect.py`).
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from grid.data.sql.errors import SqlError
 # Importing a module registers its rules. The rules for one node are tried in this order.
 from grid.data.sql.language import (  # noqa: F401
     ambiguities,
+    ambiguous_spark,
     ambiguous_text,
+    clauses,
     coercions,
     correlation,
     floats,
@@ -58,13 +61,18 @@ def translate(
     if statement is None and first_words == ["show", "tables"]:
         return f"SELECT unnest({write(exp.convert(sorted(tables)))}) AS name"
     if statement is None:
+        clauses.check_words(text)
         return text
+    clauses.check(statement.tree, text)
+    context = rules.Context(text, huge, ambiguous_spark.is_for_spark(statement.tree, text))
+    if context.is_for_spark:
+        ambiguous_spark.check_spellings(statement.tree, context)
     try:
         with parsing.deep_recursion():
             tree = rewritten(statement.tree.copy(), text)
             (resolver := Resolver(text, tables, plan)).query(tree, None, ())
             outer_joins.rename_namesakes(tree)
-            tree = rules.applied(tree, context := rules.Context(text, huge))
+            tree = rules.applied(tree, context)
             tree.meta.update(doubts=context.doubts, suspicions=context.suspicions)
             if check:
                 check(tree, resolver.tables)

@@ -19,7 +19,7 @@ from sqlglot import exp
 from grid.api.extension import series
 from grid.data.sql.errors import SqlError
 from grid.data.sql.language.dialect import build
-from grid.data.sql.language.engine import SCALARS, builtin_functions, hidden, is_a
+from grid.data.sql.language.engine import SCALARS, builtin_functions, builtin_scalars, hidden, is_a
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.tree import MODIFIERS, bare_call, is_constant, whole_call
 
@@ -136,12 +136,38 @@ def _from_template(call: Call) -> Replacement:
     return build(forms[len(arguments)], *arguments)
 
 
+_IGNORED_BY = {
+    "DISTINCT": r"corr|covar.*|regr_.*|approx_(percentile.*|quantile)|percentile_approx"
+    r"|nth_value|lag|lead",
+    "ORDER BY": r"percentile(_approx)?|approx_(percentile|quantile)",
+    "RESPECT NULLS": r"collect_.*|mode|quantile.*|percentile.*|(arg_?)?(max|min)(_by)?|any_value",
+    "a second argument": r"(first|last)_value",
+}
+"""The aggregates and window functions in which each clause would have no effect."""
+
+
+def _refuse_ignored_clauses(call: Call) -> None:
+    """Raise SqlError if `call` has a clause that DataFusion or a translation would drop."""
+    if call.name in builtin_scalars():
+        call.plain(len(call.arguments))
+    presence = {
+        "DISTINCT": call.is_distinct,
+        "ORDER BY": call.order,
+        "RESPECT NULLS": isinstance(call.node.parent, exp.RespectNulls),
+        "a second argument": call.arguments[1:],
+    }
+    for clause, names in _IGNORED_BY.items():
+        if presence[clause] and re.fullmatch(names, call.name):
+            raise call.error(f"{call.name} can't have {clause}. Rewrite the call without it")
+
+
 @rule(exp.Anonymous, *MODIFIERS)
 def _call(whole: exp.Expr, context: Context) -> Replacement:
     node = bare_call(whole)
     if not isinstance(node, exp.Anonymous) or whole_call(node) is not whole:
         return None
     call = Call(node, whole, context)
+    _refuse_ignored_clauses(call)
     translation = TRANSLATIONS.get(call.name)
     replacement = (translation(call) if translation else None) or _from_template(call)
     # DataFusion's optimizer reasons wrongly about casts and quotients, so `hidden` wraps them in
