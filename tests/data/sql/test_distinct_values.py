@@ -86,6 +86,7 @@ OTHER_SHAPES = (
     "SELECT k, count(DISTINCT s), count(*) FROM a GROUP BY k, ROLLUP (k)",
     "SELECT k, count(DISTINCT k), count(DISTINCT 1), count(DISTINCT s) FROM a GROUP BY k",
     "SELECT 1 AS one, count(DISTINCT s), count(*) FROM a WHERE id < 0 GROUP BY one",
+    f"SELECT {', '.join(f'count(DISTINCT id % {n})' for n in range(1, 66))} FROM a",
 )
 
 

@@ -38,6 +38,9 @@ from grid.data.sql.language.tree import (
     with_items,
 )
 
+KEYS_MAX = 64
+"""The most keys that DataFusion allows in grouping sets. It checks that only when it runs them."""
+
 
 def spread(tree: exp.Expr, *_: object) -> None:
     """Rewrite the SELECTs of the translated `tree` in place. This fits `translate`'s `check`.
@@ -69,6 +72,8 @@ def _spread_select(select: exp.Select) -> None:
         for number, value in enumerate(value_by_call.values())
     }
     values = list(set_keys.values())
+    if len(keys + values) > KEYS_MAX:
+        return
     # 2. Move the tables into the inner query, and add the grouping sets.
     inner = exp.Select(group=group)
     select.set("group", None)
@@ -130,7 +135,7 @@ def _distinct_value(whole: exp.Expr) -> exp.Expr | None:
         return None
     if whole is not function:
         value = build("CASE WHEN $1 THEN $2 END", whole.expression.this.copy(), value.copy())
-    return None if is_constant(value) or value.find(exp.Query) else value.unnest().copy()
+    return None if is_constant(value) else value.unnest().copy()
 
 
 def _left_out(values: list[exp.Expr]) -> exp.Expr:
