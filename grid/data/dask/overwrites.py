@@ -41,10 +41,10 @@ def refuse_if_read(filesystem: Any, folder: str) -> None:
         with contextlib.suppress(Exception):
             search.dump(source.operands)
         for text in search.texts:
-            is_read = text.startswith(fs.SCHEME) and fs.normal(text) in files_and_folders
+            is_read = text.startswith("grid://") and fs.normal(text) in files_and_folders
             if is_read or (search.uses_grid and text.lstrip("/") in files):
                 raise ValueError(
-                    f"can't overwrite {fs.SCHEME}{folder}, because the same task graph reads from "
+                    f"can't overwrite grid://{folder}, because the same task graph reads from "
                     "it. Write to another folder, or call persist() on the data frame first"
                 )
 
