@@ -103,6 +103,7 @@ def test_heeded_arguments_exist() -> None:
         ("SELECT /*+ BROADCAST(t) */ count(*) FROM t WITH (NOLOCK)", [(3,)]),
         ("WITH w AS MATERIALIZED (SELECT sum(n) s FROM t) SELECT a.s FROM w a, w b", [(12,)]),
         ("SELECT substr('PREWHERE' FROM 2 FOR 1) AS \"FOR UPDATE\"", [("R",)]),
+        ("SELECT substr('ab' FROM 2 FOR 1) AS format ORDER BY format DESC", [("b",)]),
     ],
 )
 def test_clause_has_its_effect(here: Path, query: str, expected: list[Any]) -> None:
@@ -126,6 +127,7 @@ def test_clause_has_its_effect(here: Path, query: str, expected: list[Any]) -> N
         ("SELECT id FROM t DISTRIBUTE BY id", "DISTRIBUTE BY is not"),
         ("SELECT id FROM t PREWHERE id > 1", "PREWHERE is not"),
         ("SELECT id FROM t SETTINGS a = 1", "SETTINGS is not"),
+        ("SELECT id FROM t FORMAT JSON", "FORMAT is not"),
         ("SELECT id FROM t FOR JSON AUTO", "FOR JSON is not"),
         ("SELECT substr(g FROM 1 FOR 1) FROM t TABLESAMPLE (1 ROWS)", "TABLESAMPLE is not"),
         ("SELECT id FROM t CONNECT BY id = PRIOR n", "CONNECT BY is not"),

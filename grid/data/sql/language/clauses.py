@@ -159,7 +159,7 @@ _ADVICE = {
 _DROPPED_BY_DATAFUSION = re.compile(
     r"\b(PREWHERE|TABLESAMPLE|(SORT|CLUSTER|DISTRIBUTE|CONNECT) BY|ON OVERFLOW|AS OF"
     r"|FOR (UPDATE|SHARE|JSON|XML|BROWSE)|WITH (ROLLUP|CUBE|TOTALS|ORDINALITY)"
-    r"|SETTINGS(?= \w+ =)|FORMAT(?= \w+( ;)?$))\b"
+    r"|SETTINGS(?= \w+ =)|FORMAT(?= (?!ASC|DESC)\w+( ;)?$))\b"
 )
 """Finds the clauses that must not reach DataFusion in a query that sqlglot can't parse."""
 
