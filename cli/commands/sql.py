@@ -120,6 +120,8 @@ def sql(
     with termination_raises(), contextlib.ExitStack() as stack:
         tables = Tables(query, table or [], stack, has_stdin=has_stdin)
         status = run(query, tables, result_format, output, memory, partitions, layout)
+    if status == DETACHED and layout and not fs.is_url(output):
+        console.say(f"{output} stays as it is, because only this command can write it")
     raise Exit(status)
 
 
@@ -128,11 +130,12 @@ def _layout(
 ) -> Layout:
     """Check the options of a table, before its query runs. Raises UsageError or Failure."""
     is_possible = output and ("://" not in output or fs.is_url(output))
-    if not (output and is_possible) or form not in (None, Format.parquet) or (replace and append):
-        raise UsageError(
-            "a table is a folder of Parquet files, on this machine or in grid://",
-            "give -o FOLDER/, no other --format, and at most one of --replace and --append",
-        )
+    if not (output and is_possible):
+        raise UsageError("a table needs a folder, here or in grid://", "name it with -o FOLDER/")
+    if form not in (None, Format.parquet):
+        raise UsageError(f"a table is Parquet, not {form}", "leave out --format")
+    if replace and append:
+        raise UsageError("--replace and --append contradict each other", "leave one out")
     keys = [key.strip() for each in columns for key in each.split(",")]
     if_exists = "replace" if replace else "append"
     layout = keys, if_exists if replace or append else "fail"
@@ -196,13 +199,16 @@ def run(
                 raise
             status = _run_here(script, env, deliver)
         else:
+            needs = [features.WRITES_TABLES] if layout else []
             with client:
                 options = {
                     "files": tables.files,
                     "env": env,
                     "name": " ".join(query.split())[:NAME_CHARS],
                 }
-                status = _run_on_grid(home, client, script, options | tables.options, deliver)
+                status = _run_on_grid(
+                    home, client, script, options | tables.options, deliver, needs
+                )
     return status if status in (0, DETACHED) else FAILED
 
 
@@ -280,6 +286,7 @@ def _run_on_grid(
     script: Path,
     options: OptionValues,
     deliver: Deliver,
+    needs: list[str],
 ) -> int:
     """Run the script as a job, deliver its result file, and return the exit status."""
     from cli.commands.results import report_end
@@ -297,7 +304,7 @@ def _run_on_grid(
                     "lay_out": False,
                     "kind": JobKind.QUERY,
                 }
-            submission["needs"].append(features.TABLES)
+            submission["needs"] += [features.TABLES, *needs]
             console.busy("Handing the query to the grid")
             outcome = output_stream.run(
                 client.stream("submit", submission=submission, detach=False), home.remember_job

@@ -135,7 +135,8 @@ class Progress:
         # A script that runs without tasks is not waiting, so a log needs no line about it.
         is_news = text not in ("", self._printed_reason) and event.code != "driver"
         # An installation may take minutes, so a log hears of it sooner than of other waits.
-        if is_news and event.code == "installing" and event.for_s >= LINE_INTERVAL_S / 5:
+        is_first = not self._printed_reason
+        if is_first and event.code == "installing" and event.for_s >= LINE_INTERVAL_S / 5:
             self._next_line_s = 0.0
         if is_news and not is_terminal(sys.stderr) and self._time_for_a_line(self._now()):
             self._printed_reason = text

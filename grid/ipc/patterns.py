@@ -58,6 +58,8 @@ SECRET_PATH = re.compile(
 """Matches the paths under which keys and credentials are usually stored."""
 ZARR_METADATA = frozenset({".zarray", ".zattrs", ".zgroup", ".zmetadata"})
 """The only dotfiles that are sent without being named. A Zarr store is unreadable without them."""
+REMOVED_INPUTS = ".grid/removed-inputs"
+"""In this file of a job's folder, its only command lists the own files that it has removed."""
 MARKER_PREFIX = ".grid-"
 """A job with `--in-place` has a hidden subfolder, its *marker*, whose name begins like this."""
 RECORDS = "commands"

@@ -183,6 +183,9 @@ GRACE: Final = "grace"
 CACHE: Final = "cache"
 """The job keeps `~/.cache` for its owner's later jobs. See `grid.worker.owner_caches`."""
 
+WRITES_TABLES: Final = "writes-tables"
+"""The job writes a query's result as a table. See `grid.data.sql.writing`."""
+
 SHELLS: Final = "shells"
 """The job is a shell. As a peer's feature, this also means that it serves streams, and understands
 `Locate`, `Enter` and `Entered`. See `grid.peer.shells`.
@@ -214,6 +217,7 @@ SUPPORTED: Final = (
     CACHE,
     LINKS,
     DISK,
+    WRITES_TABLES,
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),
     *("libraries", "reuse", "setup", "slurm-signal", "sql-guards", "warnings", "wheels"),

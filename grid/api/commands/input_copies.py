@@ -76,8 +76,8 @@ class InputCopies:
             self._add_if_missing(os.path.dirname(folder))
             self._new_folders[folder] = None
 
-    def remove(self) -> int:
-        """Remove the unchanged files and unused folders. Return how many the command removed."""
+    def remove(self) -> list[str]:
+        """Remove the unchanged files and unused folders. Return those the command has removed."""
         states = {path: _state(path) for path in self._call.files}
         found = states | {folder: _listing(folder) for folder in self._new_folders}
         returned = tuple(
@@ -99,7 +99,7 @@ class InputCopies:
         for folder in reversed(self._new_folders):
             with contextlib.suppress(OSError):  # The folder holds output.
                 os.rmdir(folder)
-        return sum(state is None for state in states.values())
+        return [path for path, state in states.items() if state is None]
 
 
 def fetch(name: str) -> str:

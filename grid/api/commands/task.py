@@ -39,6 +39,7 @@ from grid.api.folders import (
 )
 from grid.api.session.current import current
 from grid.ipc import wire
+from grid.ipc.patterns import REMOVED_INPUTS
 from grid.ipc.phrases import last_line
 from grid.platform.host import is_macos
 
@@ -113,7 +114,13 @@ def run(settings: plan.Settings, line: str) -> Result:
             raise GridError(why)
         current().trace_failure(why)
     report_system()
-    return Result(ended, removed_inputs)
+    # The script's folder never had these files, so the leader can't see that they are gone.
+    if removed_inputs and not (settings.has_items or ended.is_unfinished):
+        root = current().setup.code
+        names = "\0".join(os.path.relpath(path, root) for path in removed_inputs)
+        with open(f"{root}/{REMOVED_INPUTS}", "wb") as file:
+            file.write(os.fsencode(names))
+    return Result(ended, len(removed_inputs))
 
 
 def _under_shell_server(argv: list[str]) -> list[str]:

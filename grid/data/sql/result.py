@@ -13,8 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import grid
-from grid.api.extension import job_copy_root
-from grid.api.remote_files import fs
+from grid.api.extension import fs, job_copy_root
 from grid.data.sql import formats, shuffle, workbook
 from grid.data.sql.arrow import pa
 from grid.data.sql.engine import local
@@ -104,10 +103,15 @@ class Result:
         `grid://`.
         """
         if os.fspath(path).endswith("/") or partition_by or if_exists:
-            if format not in (None, "parquet") or if_exists not in (None, *MODES):
-                raise ValueError(f"a table is Parquet, and if_exists is one of {', '.join(MODES)}")
+            if format not in (None, "parquet"):
+                raise ValueError(f"a table is Parquet, not {format}: leave out the format")
+            if if_exists not in (None, *MODES):
+                raise ValueError(f"if_exists is {if_exists!r}: choose one of {', '.join(MODES)}")
             if not fs.is_url(path) and (job_copy_root() or "://" in os.fspath(path)):
-                raise SqlError(f"the job can't write a table to {path}: name a folder in grid://")
+                raise SqlError(
+                    f"can't write a table to {path}, which the job's other machines can't reach: "
+                    "name a folder in grid://"
+                )
             self._write_table(os.fspath(path), partition_by, if_exists or "fail")
             return
         chosen = format or formats.of_output(path)

@@ -30,6 +30,7 @@ import os
 import posixpath
 import stat
 from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import suppress
 from itertools import groupby, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
@@ -37,13 +38,15 @@ from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
 import trio
 
 from grid.ipc import frames
+from grid.ipc.patterns import REMOVED_INPUTS
 from grid.platform.notifications import COUNTING
 from grid.platform.stubs import Content
 from grid.protocol import codec, listing
 from grid.protocol.errors import PeerError, in_one_line
 from grid.protocol.job import BlobRef, OutputFile
+from grid.protocol.limits import OUTPUT_NAME_CHARS_MAX
 from grid.replication.raft.limits import ENTRY_BYTES_MAX
-from grid.scheduler.output.origins import Origins
+from grid.scheduler.output.origins import Origins, open_below
 from grid.scheduler.output.output_search import (
     Found,
     Tally,
@@ -148,6 +151,10 @@ async def _keep(
             removed_from(top, submitted_states),
         )
     )
+    with suppress(OSError), open_below(top, REMOVED_INPUTS) as listed:
+        removed_names += os.fsdecode(listed.read(OUTPUT_NAME_CHARS_MAX)).split("\0")
+        changed_files = [each for each in changed_files if each[0] != REMOVED_INPUTS]
+        tally.files -= 1
     # `passed` names the limit on a job's output that the files exceed, or returns "".
     if exceeded_limit := tally.passed():
         why = f"a job can return at most {exceeded_limit}. Write fewer files, or write to grid://"

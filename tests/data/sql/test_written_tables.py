@@ -86,6 +86,9 @@ def test_an_existing_table_changes_only_as_asked(here):
         numbers(3).write("out/", partition_by="k")
     with pytest.raises(SqlError, match="is partitioned by k"):
         numbers(3).write("out/", if_exists="append")
+    for other in "'x' AS n, 1 AS k", "1 AS m, 1 AS k", "1 AS n, '01' AS k":
+        with pytest.raises(SqlError, match="other columns or types"):
+            grid.sql(f"SELECT {other}").write("out/", partition_by="k", if_exists="append")
     numbers(3).write("out", partition_by="k", if_exists="append")
     assert read("out") == [(1,), (2,), (3,)]
     grid.sql("SELECT n * 10 AS n FROM 'out' WHERE k = 1").write("out", if_exists="replace")
@@ -98,7 +101,7 @@ def test_an_existing_table_changes_only_as_asked(here):
 def test_a_folder_that_is_no_table_is_never_replaced(here):
     (here / "work").mkdir()
     (here / "work/notes.txt").write_text("mine")
-    for place in "work/", "./", "work/notes.txt/":
+    for place in "work/", "./", "work/notes.txt/", "new.csv":
         with pytest.raises(SqlError, match=r"no table|can't become a table"):
             numbers(1).write(place, if_exists="replace")
     assert (here / "work/notes.txt").read_text() == "mine"

@@ -38,6 +38,10 @@ def test_changes_to_a_data_set_are_output_and_reach_no_other_run(grid, monkeypat
         runs(submit(LISTS, "--output", "../unchanged", *options), listing)
         assert not any((peer.folder.parent / "unchanged").glob("*"))
 
+    # A later job doesn't get what an earlier one has removed.
+    assert submit("rm -r data/b", "--name", "first", "--output", "../first").status == 0
+    runs(submit("cat data/*/* | wc -c", "--after", "first"), "300\n")
+
     # The second attempt sees the files as they were submitted.
     done = submit(f"{LISTS}; rm -rf data/b; false", "--retries", "1", "--output", "../failed")
     assert (done.status, done.out) == (1, listing)

@@ -22,7 +22,7 @@ grid.sql("SELECT n + 100 AS n, k FROM 'grid://t'").write("grid://t", partition_b
 try:
     grid.sql("SELECT 1").write("local/")
 except grid.SqlError as error:
-    print(error)
+    print('refused' if 'name a folder in grid://' in str(error) else error)
 """
 
 
@@ -38,6 +38,7 @@ def test_the_command_writes_appends_and_replaces(grid, table):
     assert "exists already" in peer("sql", ROWS.format(3, 10), *write).err
     appends = [peer.begin("sql", ROWS.format(4, 10), *write, "--append") for _ in range(3)]
     assert [each.finish().status for each in appends] == [0, 0, 0]
+    assert "other columns" in peer("sql", "SELECT 'x' AS n, 1 AS k", *write, "--append").err
     assert summary(peer, table) == "40,180,4"
     runs(peer("sql", f"FROM '{table}' WHERE k = 1", "-o", table, "--replace"), "")
     assert summary(peer, table) == "12,57,1"
@@ -58,7 +59,7 @@ def test_an_append_happens_once_although_its_machine_dies_before_it_can_report_t
     peers.remove(victim)
     gate.open()
     done = peers[0]("result", job, within_s=INSTALL_S)
-    runs(done, "the job can't write a table to local/: name a folder in grid://\n")
+    runs(done, "refused\n")
     assert summary(peers[0], "grid://t") == "20,1090,3"
 
 

@@ -18,6 +18,7 @@ query through these steps, and is the place to start reading:
      `ambiguous_spark.py` finds further ones in a query that was written for Spark.
    - `subqueries.py` and `correlation.py` rewrite the subqueries that DataFusion can't join.
    - `workarounds.py`, `barriers.py` and `outer_joins.py` avoid the bugs of DataFusion's optimizer.
+   - `distinct_values.py` rewrites DISTINCT aggregates after a query has run out of memory.
 4. `checker.py` prints the warnings. `text_comparisons.py` finds text that is compared with a date
    or number of another spelling. Both look at the values that `samples.py` finds.
 5. `dialect.py` writes the tree as text again.

@@ -17,6 +17,7 @@ from grid.data.sql.table import NULL_PARTITION
 
 CHUNK_BYTES: Final = 64 << 20
 """This much of a task's rows is divided at once, and gives one file for each partition."""
+NAME_BYTES_MAX: Final = 255
 KEY_TYPES: Final = re.compile(r"(large_)?string|u?int\d|bool|date32|timestamp|decimal|double|float")
 """Matches the names of the types that survive as a folder's name."""
 
@@ -79,5 +80,7 @@ def folder_of(texts: dict[str, str | None]) -> str:
         # Readers take the bare word for a null too.
         if name.upper() == "NULL":
             name = f"%{ord(name[0]):X}{name[1:]}"
+        if len(f"{key}={name}".encode()) > NAME_BYTES_MAX:
+            raise SqlError(f"a value of {key} is too long for a folder's name: use another column")
         names.append(f"{key}={name}/")
     return "".join(names)

@@ -14,12 +14,13 @@ from __future__ import annotations
 import contextlib
 import shutil
 import uuid
+import zlib
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
 import grid
-from grid.api.remote_files import fs
+from grid.api.extension import current, fs
 from grid.data.sql import formats, progress, shuffle
 from grid.data.sql.arrow import pa
 from grid.data.sql.engine import local
@@ -37,9 +38,10 @@ def write(
     """Write the rows in `pieces` as a table, partitioned by `names`. Raises SqlError or OSError."""
     keys = hive.keys_among(schema, names)
     targets.check(table, keys, if_exists)
+    current().need("writes-tables")
     # These tasks have effects, so none may run twice at once, or be answered by `--reuse`.
     once = grid.options(pure=False)
-    (write_id,) = once.map(progress.Named("begin", _begin), [table], [if_exists])
+    (write_id,) = once.map(progress.Named("begin", _begin), [table], [if_exists], [schema])
     staging = targets.staging_of(table, write_id) if fs.is_url(table) else ""
     shares = [*_shares(pieces)]
     task = partial(_write_share, schema, keys, write_id, staging)
@@ -64,10 +66,11 @@ def write(
         raise
 
 
-def _begin(table: str, if_exists: str) -> str:
+def _begin(table: str, if_exists: str, schema: Any) -> str:
     """Return a new id. For an append, start its staging folder as a copy of the table."""
-    # The job's seed doesn't affect this kind of id.
-    write_id = uuid.uuid4().hex
+    columns = sorted(f"{field.name.lower()} {field.type}".replace("large_", "") for field in schema)
+    # The job's seed doesn't affect a UUID. The hash lets an append compare the columns by name.
+    write_id = f"{uuid.uuid4().hex}-{zlib.crc32(repr(columns).encode()):08x}"
     if fs.is_url(table) and if_exists == "append":
         with contextlib.suppress(FileNotFoundError):
             fs.rename(table, targets.staging_of(table, write_id), copy=True)

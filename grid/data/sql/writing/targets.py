@@ -16,16 +16,19 @@ import posixpath
 import re
 import shutil
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from grid.api.remote_files import fs
+from grid.api.extension import fs
+from grid.data.sql import formats
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files.listing import UNFINISHED
 
 MODES: Final = "fail", "replace", "append"
 BYPRODUCT: Final = re.compile(r"_SUCCESS|_(common_)?metadata|\..*\.crc|\.DS_Store")
+SCHEMA_HASH: Final = re.compile(r"-[0-9a-f]{32}-([0-9a-f]{8})\.parquet$")
+"""Matches the end of the name of one of our files: its write's id, with a hash of the columns."""
 LOCK_S: Final = 120.0
 """A lock in `grid://` that is older than this belongs to a writer that has died."""
 LOCK_POLL_S: Final = 0.2
@@ -41,8 +44,11 @@ def check(table: str, keys: Collection[str], if_exists: str) -> None:
         names = [str(each.relative_to(path)) for each in path.rglob("*") if not each.is_dir()]
         is_file = path.exists() and not path.is_dir()
         is_possible = not (is_file or Path.cwd().is_relative_to(path))
-    if not is_possible:
-        raise SqlError(f"{table} can't become a table: name a folder of its own, such as out/")
+    if not is_possible or (formats.of_path(table, "") and not (names or table.endswith("/"))):
+        raise SqlError(
+            f"{table} can't become a table: name a folder of its own, such as out/. "
+            "To write one file, leave out the options for tables"
+        )
     if names and if_exists == "fail":
         raise SqlError(
             f"{table} exists already. To change it, add --replace or --append "
@@ -62,6 +68,15 @@ def check(table: str, keys: Collection[str], if_exists: str) -> None:
                 f"{table} is partitioned by {', '.join(present_keys) or 'no column'}: "
                 "append with the same partition columns"
             )
+
+
+def _check_columns(table: str, names: Iterable[str]) -> None:
+    """Raise SqlError if the files with these names don't all have the same columns."""
+    if len({match[1] for match in map(SCHEMA_HASH.search, names) if match}) > 1:
+        raise SqlError(
+            f"the new rows have other columns or types than {table}, which is unchanged. "
+            "Compare the two with DESCRIBE, and use CAST and AS to make them agree"
+        )
 
 
 def _files_in(folder: str) -> dict[str, fs.Info]:
@@ -96,6 +111,7 @@ def publish_in_grid(
         if sum(write_id in name for name in staged) != file_count:
             raise SqlError(f"files were removed from grid://{staging}: write {table} again")
         if if_exists == "append":
+            _check_columns(table, [*present, *staged])
             # The folder began as a copy of the table, which may have changed since.
             gone = [name for name in staged.keys() - present.keys() if name.endswith(".parquet")]
             fs.remove(*(staged[name].path for name in gone if write_id not in name))
@@ -147,6 +163,7 @@ def local_table(table: str, keys: Collection[str], if_exists: str) -> Iterator[P
             shutil.copytree(
                 target, staging, symlinks=True, copy_function=os.link, dirs_exist_ok=True
             )
+            _check_columns(table, map(str, staging.rglob("*")))
         with contextlib.suppress(FileNotFoundError):
             target.rename(earlier)
         staging.rename(target)
