@@ -23,8 +23,9 @@ import trio
 from grid.ipc import frames, wire
 from grid.worker.processes.channel import ChildGone
 from grid.worker.processes.environment import python_minor
-from grid.worker.processes.fork_server import WorkerStartError
+from grid.worker.processes.fork_server import ForkServer, WorkerStartError
 from grid.worker.processes.pool import with_root
+from grid.worker.processes.spares import Spares
 
 START_S = (0.003, 0.03)
 """The time to fork a process on an idle machine and on a busy one."""
@@ -350,6 +351,8 @@ class SimPool:
         before: Callable[[str], None],
         leased: Callable[[], None],
     ) -> None:
+        self.spares = Spares(ForkServer.start, is_wanted=False)
+        """These are never run, so there is no spare."""
         self.broken = broken
         self.rng = rng
         self.mains = mains
