@@ -1,10 +1,6 @@
 """Tests that a Spark query gets Spark's answer, a warning or a refusal (see `spark/`)."""
 
 import json
-import os
-import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pyarrow.parquet as pq
@@ -12,13 +8,12 @@ import pytest
 
 import grid
 from tests.data.sql.spark import reference
+from tests.data.sql.spark.process import run_with_pyspark
 from tests.data.sql.spark.table import ROWS
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 
-ROOT = Path(__file__).parents[3]
 ANSWERS = json.loads(Path(reference.__file__).with_name("answers.json").read_text())
-SPARK_TIMEOUT_S = 1200
 
 
 @pytest.fixture(autouse=True)
@@ -33,12 +28,7 @@ def ours(query: str) -> str:
 
 @pytest.mark.full
 def test_kept_answers_are_those_of_pyspark(here: Path) -> None:
-    uv = shutil.which("uv", path=f"{ROOT / '.uv/bin'}{os.pathsep}{os.environ['PATH']}")
-    if not uv or not shutil.which("java"):
-        pytest.skip("needs uv and java")
-    python = [uv, "run", "--no-project", "--python", sys.executable, "--with", "pyspark==4.3.0"]
-    command = [*python, "python", reference.__file__, "t.parquet", "answers.json"]
-    subprocess.run(command, check=True, timeout=SPARK_TIMEOUT_S)
+    run_with_pyspark(reference.__file__, "t.parquet", "answers.json")
     assert json.loads((here / "answers.json").read_text()) == ANSWERS
 
 

@@ -2,10 +2,9 @@
 
 import datetime
 import decimal
+import importlib
 import json
 import random
-import subprocess
-import sys
 from collections import Counter
 
 import duckdb
@@ -16,6 +15,7 @@ import pytest
 import grid
 from grid.data.sql.errors import SqlError
 from grid.data.sql.writing import hive, tables
+from tests.data.sql.spark.process import run_with_pyspark
 
 pytestmark = pytest.mark.slow
 
@@ -128,9 +128,9 @@ json.dump(sorted([row.n, row.text, row.small, str(row.day)] for row in rows), op
 
 
 @pytest.mark.full
+@pytest.mark.filterwarnings("ignore:The inplace keyword")  # Dask uses it, and pandas warns.
 @pytest.mark.parametrize("reader", ["dask.dataframe", "pyspark"])
 def test_dask_and_spark_read_the_same_rows(here, reader):
-    module = pytest.importorskip(reader)
     # Spark refuses a folder with an empty value, also in DuckDB's own output.
     texts = [text for text in KEYS["text"].to_pylist() if text != ""]
     count = len(texts)
@@ -141,12 +141,13 @@ def test_dask_and_spark_read_the_same_rows(here, reader):
     keys = source.column_names[1:]
     grid.sql("FROM t", t=source).write("out/", partition_by=keys)
     if reader == "pyspark":
-        subprocess.run([sys.executable, "-c", SPARK_READS], check=True)
+        run_with_pyspark("-c", SPARK_READS)
         expected = [[*row.values()] for row in source.to_pylist()]
         assert json.loads((here / "rows.json").read_text()) == [
             [*row[:3], str(row[3])] for row in expected
         ]
         return
+    module = importlib.import_module(reader)
     layout = {"flavor": "hive", "schema": source.select(keys).schema}
     frame = module.read_parquet("out", dataset={"partitioning": layout}).compute(scheduler="sync")
     found = pa.Table.from_pandas(frame, preserve_index=False).select(source.column_names)

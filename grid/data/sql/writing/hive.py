@@ -76,7 +76,7 @@ def folder_of(texts: dict[str, str | None]) -> str:
     for key, text in texts.items():
         if text == NULL_PARTITION:
             raise SqlError(f"{key} has the value {text}, which would be read as NULL: replace it")
-        name = NULL_PARTITION if text is None else quote(text, safe="")
+        name = NULL_PARTITION if text is None else _escaped(text)
         # Readers take the bare word for a null too.
         if name.upper() == "NULL":
             name = f"%{ord(name[0]):X}{name[1:]}"
@@ -84,3 +84,8 @@ def folder_of(texts: dict[str, str | None]) -> str:
             raise SqlError(f"a value of {key} is too long for a folder's name: use another column")
         names.append(f"{key}={name}/")
     return "".join(names)
+
+
+def _escaped(text: str) -> str:
+    """Escape only ASCII characters. Spark would read each escaped byte of others as a character."""
+    return "".join(quote(each, safe="") if each.isascii() else each for each in text)

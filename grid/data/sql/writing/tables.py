@@ -101,13 +101,11 @@ def _write_share(
     declared = pa.schema(map(schema.field, keys)).serialize().hex()
     with local.scratch() as folder:
         paths = {}
-        for index, (place, rows) in enumerate(
-            hive.divided(batches, schema, keys) if pieces else [empty]
-        ):
-            path = paths[f"{place}part-{number:05}-{index:05}-{write_id}.parquet"] = folder / str(
-                index
-            )
-            formats.write_parquet(rows.to_reader(), path, {DECLARED: declared})
+        files = hive.divided(batches, schema, keys) if pieces else [empty]
+        for index, (place, rows) in enumerate(files):
+            name = f"{place}part-{number:05}-{index:05}-{write_id}.parquet"
+            paths[name] = folder / str(index)
+            formats.write_parquet(rows.to_reader(), paths[name], {DECLARED: declared})
         if not staging:
             return {name: grid.store(path, move=True) for name, path in paths.items()}
         fs.put((path, f"{staging}/{name}") for name, path in paths.items())
