@@ -38,6 +38,11 @@ test_training() {
     PATH=$PWD/.uv/training/bin:$PATH pytest "${options[@]}" -m "not full" -n 3 \
         tests/e2e/training/test_torch.py tests/e2e/pools/test_libraries.py tests/api/analysis/test_loop_state.py \
         tests/api/pickling/test_views.py tests/api/pickling/test_tensor_devices.py
+    # These tests interrupt real programs that save their own checkpoints.
+    "$uv" pip install --quiet --python .uv/training lightning transformers accelerate emcee h5py
+    .ci/install-tools training
+    TRAINING_PYTHON=$PWD/.uv/training/bin/python PATH=$PATH:$PWD/.uv/gromacs/bin \
+        "$uv" run --quiet pytest "${options[@]}" -n 2 -m full tests/e2e/resuming/test_programs.py -k "real_program or gromacs"
 }
 
 # Run the tests from $2 on with conda-forge's Python $1, which lacks some of Linux's calls.

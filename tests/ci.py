@@ -8,7 +8,7 @@ A fresh clone doesn't know which of its commits are new. *The change* is therefo
 committed in the hours before the newest commit, and all that is uncommitted or unpushed. It may
 touch every package, and its tests may take several times the budget. They are taken in this order:
 
-1. The first pattern that `packages.toml` lists for each changed package. These always fit.
+1. The first pattern that `packages.toml` lists for each changed package. These always run.
 2. The changed test files, the latest first, up to half of the remaining time.
 3. The packages' other tests. The package that has had the least time takes the next file.
 4. The remaining changed test files.
@@ -100,8 +100,7 @@ def share(durations: Mapping[str, float], commit: str, changed: Sequence[str]) -
     chosen = _Share(durations)
     chosen.add(file for file in durations if file.startswith(FIXED))
     spent_s = {
-        package: chosen.add(matching(rotation, PACKAGES[package][:1]), CHANGE_S)
-        for package in packages
+        package: chosen.add(matching(rotation, PACKAGES[package][:1])) for package in packages
     }
     chosen.add(changed_tests, (chosen.used_s + CHANGE_S) / 2)
     waiting = {package: matching(rotation, PACKAGES[package]) for package in packages}

@@ -1,8 +1,10 @@
 """Tests which slow tests CI chooses for a change, and that its tables are complete."""
 
+import json
 import os
 import random
 import re
+import shutil
 import subprocess
 from collections import Counter
 
@@ -14,6 +16,7 @@ from tests.program import ROOT
 DURATIONS = ci.durations_in(ROOT)
 FIXED = {file for file in DURATIONS if file.startswith(ci.FIXED)}
 SOURCES = [f"{package}/changed.py" for package in ci.PACKAGES]
+COMMIT = "git -c user.name=A -c user.email=a@example.org commit -q --allow-empty -m change"
 FILES = {
     f"tests/{name}/test_{n}.py": ci.CHANGE_S * (1 + n) / 4000
     for name in ("peer", "large", "small", "other")
@@ -41,10 +44,20 @@ def test_each_end_to_end_test_belongs_to_a_package_and_each_pattern_matches():
 
 
 def test_change_of_everything_keeps_the_time_limit_and_runs_the_first_tests_of_each_package():
-    files = ci.share(DURATIONS, "0", [*DURATIONS, *SOURCES])
-    assert seconds(files) <= ci.CHANGE_S + ci.ROTATION_S
+    # The guess for a file without a recorded duration must not fail anything.
+    recorded = json.loads(ci.DURATIONS.read_text())
+    durations = {file: recorded.get(file, 0) for file in DURATIONS}
+    files = ci.share(durations, "0", [*durations, *SOURCES])
+    first = ci.matching(durations, [patterns[0] for patterns in ci.PACKAGES.values()])
+    assert {*FIXED, *first} <= files
+    limit_s = ci.CHANGE_S + ci.ROTATION_S
+    assert seconds(files, durations) <= limit_s, "begin packages.toml's lists with shorter tests"
+
+
+def test_new_files_without_durations_crowd_out_no_first_test_of_a_package():
+    new = {f"tests/peer/test_new_{n}.py": ci.UNMEASURED_S for n in range(100)}
     first = ci.matching(DURATIONS, [patterns[0] for patterns in ci.PACKAGES.values()])
-    assert {*FIXED, *first} - files == set(), "begin the lists of packages.toml with shorter tests"
+    assert {*new, *first} <= ci.share(DURATIONS | new, "0", SOURCES)
 
 
 @pytest.mark.parametrize("package", ["grid/api/settings", "grid/api/pickling"])
@@ -115,13 +128,76 @@ def test_the_parts_hold_each_file_once_and_take_about_as_long():
     assert max(loads) - min(loads) < 20
 
 
-def test_the_workflow_runs_all_that_everything_does_but_guests_and_benchmarks():
+def test_the_workflow_runs_all_that_everything_does_but_guests_and_measurements():
     script = (ROOT / ".ci" / "run").read_text()
     environments = re.search(r"^environments=\((.*)\)", script, re.M)[1].split()
     matrix = (ROOT / ".github/workflows/ci.yml").read_text().partition("parts:")[2]
     parts = matrix.partition("steps:")[0].replace("-", "").split()
     tests = [part for part in parts if part.startswith("tests:")]
     assert tests == [f"tests:{number}/{len(tests)}" for number in range(1, len(tests) + 1)]
-    everything = re.search(r"everything\) parts=\((.*)\)", script)[1].split()
-    named = {part for part in everything if part.isalpha()} - {"guests", "benchmarks"}
-    assert {*parts} - {*tests} == {*named, *environments}
+    everything = re.search(r"^all=\((.*)\)", (ROOT / ".ci/everything").read_text(), re.M)[1].split()
+    named = {part for part in everything if part.isalpha()} - {"guests", "compare", "benchmarks"}
+    assert {*parts} - {*tests} == named >= {*environments}
+
+
+@pytest.fixture
+def release(tmp_path):
+    """A repository with the real `.ci/everything`, whose parts do what files in `tmp_path` say."""
+    root = tmp_path / "clone"
+    for name in ".ci/everything", "tests/skips.py", "tests/skips.toml":
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, root / name)
+    (root / ".gitignore").write_text(".uv\n")
+    (root / ".ci/run").write_text(
+        f"#!/bin/sh\nmkdir -p .uv; echo $1 >>{tmp_path}/ran\n"
+        f"cat {tmp_path}/skips-$1 >.uv/omissions 2>/dev/null; test ! -e {tmp_path}/fails-$1\n"
+    )
+    (tmp_path / "id").write_text("#!/bin/sh\necho 0\n")
+    for program in root / ".ci/run", tmp_path / "id":
+        program.chmod(0o755)
+    environment = os.environ | {
+        "GIT_CONFIG_GLOBAL": os.devnull,
+        "XDG_STATE_HOME": str(tmp_path / "state"),
+        "PATH": f"{tmp_path}:{os.environ['PATH']}",
+    }
+
+    def run(line):
+        (tmp_path / "ran").write_text("")
+        done = subprocess.run(
+            line, shell=True, cwd=root, env=environment, text=True, capture_output=True
+        )
+        return done.returncode, (tmp_path / "ran").read_text().split(), done.stdout + done.stderr
+
+    run(f"git init -q && git add . && {COMMIT}")
+    return run
+
+
+@pytest.mark.slow
+def test_everything_goes_on_after_a_failure_and_repeats_only_what_has_not_passed(release, tmp_path):
+    (tmp_path / "fails-readme").touch()
+    (tmp_path / "skips-conda").write_text("tests/test_a.py::test_b: frob is not installed\n")
+    status, ran, said = release(".ci/everything")
+    assert (status, ran[0], ran[-1]) == (1, "checks", "benchmarks")
+    assert "frob is not installed" in said
+    assert release(".ci/everything")[:2] == (1, ["readme", "conda"])
+    (tmp_path / "fails-readme").unlink()
+    (tmp_path / "skips-conda").write_text("tests/test_a.py::test_b: it needs Python 3.15\n")
+    assert release(".ci/everything")[:2] == (0, ["readme", "conda"])
+    assert release(".ci/everything")[:2] == (0, [])
+    assert release("git status --porcelain")[2] == ""
+
+
+@pytest.mark.slow
+def test_everything_notes_the_commit_of_each_part_and_forgets_a_pass_that_a_failure_follows(
+    release, tmp_path
+):
+    release(".ci/everything checks readme")
+    first = release("git rev-parse --short=9 HEAD")[2].strip()
+    release(COMMIT)
+    second = release("git rev-parse --short=9 HEAD")[2].strip()
+    status, ran, said = release(".ci/everything readme")
+    assert (status, ran) == (0, ["readme"])
+    assert re.search(f"checks +passed on {first}.*\nreadme +passed on {second}", said)
+    (tmp_path / "fails-readme").touch()
+    assert re.search(f"readme +failed on {second}", release(".ci/everything readme")[2])
+    assert release("touch new.py; .ci/everything")[:2] == (2, [])

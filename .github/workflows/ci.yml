@@ -1,7 +1,8 @@
 # All checks for Linux are in .ci/run, so that they are the same here and on a contributor's machine.
-# Together these jobs run every test but those on guests, which need root on Debian.
-# They therefore need not choose tests by the change, as a plain .ci/run does.
-# Shared runners are too noisy for the benchmarks.
+# These jobs don't choose tests by the change, as a plain .ci/run does. But they run without root, so they
+# skip the tests of networks, mounts, Slurm and guests, and each job's last lines name those.
+# Shared runners are too noisy for the benchmarks and for the comparison with the last release.
+# Only `.ci/run everything`, as root, runs every test.
 name: CI
 
 on:
