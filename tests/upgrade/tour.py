@@ -65,6 +65,11 @@ class Tour:
             self.note(step, json.loads(line))
         return done
 
+    def plain_step(self, step: str, machine: Machine, command: str, *words: str) -> None:
+        """Note the exit status of a command that has no `--json`."""
+        if command in self._commands:
+            self.facts[f"{step}: exit status"] = machine(command, *words).status
+
 
 def take(folder: Path, commands: Collection[str], python: Path | None = None) -> dict[str, Any]:
     """Take the tour with a release that has these commands, and return its facts."""
@@ -123,8 +128,8 @@ def _jobs(tour: Tour, machine: Machine) -> None:
     tour.step("start", machine, "start", "last")
     tour.step("cancel", machine, "cancel", "last")
     tour.step("wait, cancelled", machine, "wait", "last")
-    tour.facts["shell, ended: exit status"] = machine("shell", "last", "--", "true").status
-    tour.facts["forward, ended: exit status"] = machine("forward", "last", "0:80").status
+    tour.plain_step("shell, ended", machine, "shell", "last", "--", "true")
+    tour.plain_step("forward, ended", machine, "forward", "last", "0:80")
     tour.step("stack, ended", machine, "stack", "last")
     tour.step("forget", machine, "forget", "last")
 

@@ -97,21 +97,32 @@ class Installation:
             self.job_count += 1
             folder = self._folder / f"job{self.job_count}"
             if on_peers and not self._peers:
-                self._start_peers()
+                self.start_peers()
         write(programs, folder, on_peers)
         try:
             if on_peers:
                 # The timeout only ends a hang, which then counts as a failed job.
                 timeout = f"{PATIENCE_S - 30:.0f}s"
-                return self._grid("submit", "--timeout", timeout, "job.py", folder=folder)
+                return self.grid("submit", "--timeout", timeout, "job.py", folder=folder)
             return _run([str(self.bin / "python"), "job.py"], folder, self._environment("local"))
         finally:
             shutil.rmtree(folder)
 
     def tasks_by_peer(self) -> list[int]:
         """Return how many tasks of the last job on the peers each of them has run."""
-        peers = json.loads(self._grid("show", "last", "--json").out)["peers"]
+        peers = json.loads(self.grid("show", "last", "--json").out)["peers"]
         return [peer["done"] for peer in peers.values()]
+
+    def processor_s(self) -> float:
+        """Return the processor time of the peers, their descendants, and all ended commands."""
+        ticks = 0
+        for pid in (each for peer in self._peers for each in tree(peer.pid)):
+            with contextlib.suppress(OSError):
+                fields = Path(f"/proc/{pid.number}/stat").read_bytes().rpartition(b")")[2].split()
+                # These are the user and system times of the process and of its ended children.
+                ticks += sum(map(int, fields[11:15]))
+        own = os.times()
+        return ticks / os.sysconf("SC_CLK_TCK") + own.children_user + own.children_system
 
     def close(self) -> None:
         """Kill the peers with all their children."""
@@ -131,15 +142,17 @@ class Installation:
             "NO_COLOR": "1",
         }
 
-    def _grid(self, *words: str, folder: Path | None = None) -> Run:
+    def grid(self, *words: str, folder: Path | None = None) -> Run:
+        """Run a command on the first peer's machine."""
         command = [str(self.bin / "grid"), *words]
         return _run(command, folder or self._folder, self._environment(PEERS[0]))
 
-    def _start_peers(self) -> None:
+    def start_peers(self) -> None:
+        """Start both peers, and wait until they see each other."""
         self._start_peer(PEERS[0])
-        self._start_peer(PEERS[1], json.loads(self._grid("invite", "--json").out)["invite"])
+        self._start_peer(PEERS[1], json.loads(self.grid("invite", "--json").out)["invite"])
         until(
-            lambda: len(json.loads(self._grid("status", "--json").out)["peers"]) == 2,
+            lambda: len(json.loads(self.grid("status", "--json").out)["peers"]) == 2,
             "the peers see each other",
         )
 

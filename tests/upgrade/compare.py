@@ -1,0 +1,197 @@
+"""Runs the same programs on a release and on today's code, and lists what differs.
+
+    python -m tests.upgrade.compare          # the last release
+    python -m tests.upgrade.compare 0.12.0
+
+It compares four things:
+
+- The signatures, options, exit statuses and JSON formats that `record.py` records.
+- The status, output and files of each example, as a job on two peers.
+- What the programs of the script oracle's sample print, with `python job.py` and on two peers.
+- The cost of all these, and of the everyday commands. A cost is the processor time of the command
+  and of both peers with their children, so other load on the machine matters little.
+
+It exits with 1 if anything differs or has grown by half, unless `ACCEPTED` lists it. An addition
+is printed but is no difference. Nor is a program of the oracle that only today's code gets right.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import importlib.metadata
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from uv import find_uv_bin
+
+from tests.e2e.scripts.oracle.generator import COPIES
+from tests.e2e.scripts.oracle.runs import CURRENT, MODES, Installation, installed
+from tests.e2e.scripts.oracle.search import Search
+from tests.e2e.scripts.oracle.seeds import generate
+from tests.e2e.scripts.oracle.test_oracle import SEEDS, WIDE_SEEDS
+from tests.examples.harness import ONE_THREAD, extra_options, source
+from tests.examples.test_examples import left
+from tests.program import ROOT
+from tests.upgrade import snapshot, tour
+from tests.upgrade.releases import COMMITS, probe, python_of
+
+ACCEPTED: dict[str, str] = {}
+"""Maps a pattern for an intended difference to the words of CHANGELOG.md that announce it."""
+GROWTH_MAX = 1.5
+ROUNDS_MAX = 4
+"""A program runs at most this often on each side. The first round installs its packages, and the
+least cost counts, because noise only adds to it.
+"""
+LEFT_OUT = "embeddings.py", "torch_checkpoints.py"
+"""These examples would install gigabytes for each side. `tests/examples` runs them."""
+ORACLE_PACKAGES = "numpy", "pandas"
+EVERYDAY = "status", "jobs", "show last", "logs last", "result last", "--help"
+
+Facts = Mapping[str, Any]
+
+
+def grown(name: str, old_s: float, new_s: float) -> list[str]:
+    """Return a line if a cost has grown by half."""
+    line = f"{name}: cost {old_s:.2f} processor seconds, and costs {new_s:.2f}"
+    return [line] if new_s >= GROWTH_MAX * old_s else []
+
+
+def changed(name: str, old: Facts, new: Facts) -> list[str]:
+    """Return a line for each fact that only one side has, or whose values differ."""
+    return [
+        f"{name}: {fact}: was {old.get(fact)!r}, is {new.get(fact)!r}"
+        for fact in sorted({*old, *new})
+        if old.get(fact) != new.get(fact)
+    ]
+
+
+@dataclass
+class Side:
+    """Runs one program on one installation, and keeps the outcome of each round."""
+
+    installation: Installation
+    program: Callable[[Installation], Facts]
+
+    def __post_init__(self) -> None:
+        self.rounds: list[Facts] = []
+        self.cost_s = float("inf")
+
+    def run(self) -> None:
+        began_s = self.installation.processor_s()
+        self.rounds.append(self.program(self.installation))
+        self.cost_s = min(self.cost_s, self.installation.processor_s() - began_s)
+
+
+def compare(name: str, old: Side, new: Side, rounds_min: int = 2) -> list[str]:
+    """Run a program on both sides until their costs agree, and return their differences.
+
+    A fact that varies between the release's own rounds, such as a printed duration, is left out.
+    """
+    for number in range(1, ROUNDS_MAX + 1):
+        old.run()
+        new.run()
+        if number >= rounds_min and not grown(name, old.cost_s, new.cost_s):
+            break
+    facts = {fact for each in (*old.rounds, *new.rounds) for fact in each}
+    steady = [fact for fact in facts if len({each.get(fact) for each in old.rounds}) == 1]
+    varying = f"; these vary in the release too: {sorted(facts.difference(steady))}"
+    print(f"{name}: {old.cost_s:.2f} and {new.cost_s:.2f} s", end="")
+    print(varying if len(steady) < len(facts) else "", flush=True)
+    was, now = ({fact: side.rounds[-1].get(fact) for fact in steady} for side in (old, new))
+    return changed(name, was, now) + grown(name, old.cost_s, new.cost_s)
+
+
+def example(script: str, installation: Installation) -> Facts:
+    """Submit an example. Return its status, each line that it prints, and its files' hashes."""
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name, "examples")
+        shutil.copytree(ROOT / "examples", folder, ignore=shutil.ignore_patterns("__pycache__"))
+        (folder / script).write_text(source(script))
+        before = left(folder)
+        run = installation.grid(
+            "submit", *extra_options(script), *ONE_THREAD, script, folder=folder
+        )
+        files = {path: data for path, data in left(folder).items() if before.get(path) != data}
+    if run.status:
+        print(f"{script} exits with {run.status} on {installation.bin}: {run.err[-500:]}")
+    return {
+        "status": run.status,
+        **{f"line {number}": line for number, line in enumerate(run.out.splitlines(), 1)},
+        **{path: hashlib.sha256(data).hexdigest()[:12] for path, data in files.items()},
+    }
+
+
+def command(line: str, installation: Installation) -> Facts:
+    """Run a command ten times, since the system counts processor time in coarse ticks."""
+    return {"status": max(installation.grid(*line.split()).status for _ in range(10))}
+
+
+def oracle(mode: str, installation: Installation) -> Facts:
+    """Return how each program of the oracle's sample compares with its serial run."""
+    programs = [generate(seed).without(COPIES) for seed in (*SEEDS, *WIDE_SEEDS)]
+    results = Search(installation, mode).check(programs, parallel=2)
+    return {f"seed {result.program.seed}": result.verdict for result in results}
+
+
+def interface(python: Path, folder: Path) -> Facts:
+    """Return all that `record.py` would record about an installation's interface."""
+    offered = probe("interface", python)
+    folder.mkdir()
+    os.environ["GRID_SHARE"] = f"{folder}:rw"
+    answers = tour.take(folder, {fact.split()[1] for fact in offered["commands"]}, python)
+    del os.environ["GRID_SHARE"]
+    return {**offered["api"], **offered["commands"], **answers}
+
+
+def differences(python: Path, folder: Path) -> Iterator[str]:
+    """Yield the differences between the release with this Python and today's code."""
+    was, now = interface(python, folder / "old"), interface(Path(sys.executable), folder / "new")
+    print("added:", *sorted(now.keys() - was.keys()), sep="\n  ", flush=True)
+    yield from snapshot.broken(was, now)
+    scripts = sorted({path.name for path in ROOT.glob("examples/*.py")}.difference(LEFT_OUT))
+    programs = {script: partial(example, script) for script in (*scripts, "project/main.py")}
+    programs |= {f"grid {line}": partial(command, line) for line in EVERYDAY}
+    with installed(python.parent) as old, installed(CURRENT) as new:
+        old.start_peers()
+        new.start_peers()
+        for name, program in programs.items():
+            yield from compare(name, Side(old, program), Side(new, program))
+        for mode in MODES:
+            sides = (Side(each, partial(oracle, mode)) for each in (old, new))
+            for line in compare(f"oracle, {mode}", *sides, rounds_min=1):
+                if line.endswith(("is 'right'", "was 'wrong', is 'told'")):
+                    print(f"corrected: {line}")
+                else:
+                    yield line
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.upgrade.compare")
+    parser.add_argument("version", nargs="?", default=[*COMMITS][-1], choices=[*COMMITS])
+    version = parser.parse_args().version
+    with tempfile.TemporaryDirectory() as name:
+        python = python_of(version, Path(name))
+        packages = [f"{each}=={importlib.metadata.version(each)}" for each in ORACLE_PACKAGES]
+        subprocess.run([find_uv_bin(), "pip", "install", "-qp", python, *packages], check=True)
+        found = [*differences(python, Path(name))]
+    unaccepted = [line for line in found if not any(fnmatchcase(line, each) for each in ACCEPTED)]
+    print(f"\n{len(found)} differences from {version}, of which {len(unaccepted)} are new:")
+    for line in found:
+        print(" ", line, "" if line in unaccepted else "(accepted)")
+    if unaccepted:
+        print("Fix each new one, or announce it in CHANGELOG.md and add it to ACCEPTED.")
+    return 1 if unaccepted else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
