@@ -63,7 +63,7 @@ _NO_WHEEL: Final = re.compile(r"([\w.-]+)==\S+\s+has\s+no\s+(?:usable\s+)?wheels
 _BUILD_VARIABLES: Final = re.compile(
     r"(?i)PATH|NO_COLOR|\w+_PROXY|SSL_CERT_(FILE|DIR)"
     r"|UV_((DEFAULT_|EXTRA_)?INDEX(_URL)?|FIND_LINKS|OFFLINE|NATIVE_TLS|SYSTEM_CERTS"
-    r"|INSECURE_HOST|HTTP_(RETRIES|TIMEOUT)|NO_PROGRESS|NO_WRAP|PYTHON_DOWNLOADS)"
+    r"|TLS_CA_STORE|INSECURE_HOST|HTTP_(RETRIES|TIMEOUT)|NO_PROGRESS|NO_WRAP|PYTHON_DOWNLOADS)"
 )
 """The environment variables that a package's build may see. A value that contains "@" is withheld,
 because it may be a URL with a password.

@@ -17,7 +17,7 @@ _ACCESS: Final = re.compile(
     r"|KEYRING_PROVIDER|CREDENTIALS_DIR|\w+_TOKEN|API_KEY|NATIVE_TLS|SYSTEM_CERTS|INSECURE_\w+"
     r"|HTTP_RETRIES|\w+_TIMEOUT|CONCURRENT_\w+|STACK_SIZE|CACHE_DIR|NO_CACHE|GIT_LFS|PREVIEW\w*"
     r"|CONFIG_FILE|NO_(SYSTEM_)?CONFIG|PYTHON_\w+|(NO_)?MANAGED_PYTHON|LIBC|NO_BUILD(_PACKAGE)?"
-    r"|SKIP_WHEEL_FILENAME_CHECK)"
+    r"|SKIP_WHEEL_FILENAME_CHECK|TLS_\w+)"
 )
 """uv's variables that say where packages and interpreters come from, and how to get them."""
 _VERSIONS: Final = re.compile(
