@@ -21,8 +21,8 @@ IN_WORKSPACE: Final = re.compile(rb"/workspaces/\d+/work/(?:driver|worker)-\d+/"
 """Matches a path in a process's copy of the job's folder (see `pool.with_root`). Each peer's home
 is elsewhere, but the layout below it is the same, also in a sandbox.
 """
-SLURM_LOG: Final = re.compile(r"(.*/)?slurm-[\d_]+\.out")
-"""Matches the default log of a Slurm script, which often prints its folder just for the record."""
+LOG: Final = re.compile(r"(.*/)?(slurm-[\d_]+\.out|[^/]*\.log|wandb/.*)")
+"""Matches the logs of programs and trackers, which often name their folder just for the record."""
 
 
 class DeadPaths:
@@ -35,7 +35,7 @@ class DeadPaths:
         """Search the first chunk of a file, or of a link's target, and return all chunks."""
         rest = iter(bodies)
         first = next(rest, b"")
-        if IN_WORKSPACE.search(first, 0, SEARCHED_BYTES_MAX) and not SLURM_LOG.fullmatch(name):
+        if IN_WORKSPACE.search(first, 0, SEARCHED_BYTES_MAX) and not LOG.fullmatch(name):
             self._names.append(name)
         return itertools.chain([first], rest)
 
@@ -44,6 +44,6 @@ class DeadPaths:
         if self._names:
             console.warn(
                 f"the paths in {clean(listed(self._names))} lead into the job's copy of "
-                "your folder, which is gone. Have the job write relative paths, without $PWD or "
-                "realpath"
+                "your folder, which lasts only while the job runs. Have the job write relative "
+                "paths, without $PWD or realpath"
             )

@@ -59,13 +59,14 @@ def fetch_now(client: Client, job: str, into: Path) -> list[File]:
         fetch(client, job, changed, into, is_early=True)
         local_names.finish()
     elif not user_files:
-        console.note("No file has changed." if files else "The job has written no file yet.")
+        console.note("No file has changed." if files else "The job has no files to fetch yet.")
     if user_files:
         console.warn(
             f"not written: {listed(user_files)}, because your own files are replaced only once the "
             f"job has ended. To get the job's: grid result {short(job)} -o NEW_FOLDER --now"
         )
-    console.say("The job is still running, so its files may be incomplete and may still change.")
+    if changed:
+        console.say("The job has not ended, so its files may be incomplete and may still change.")
     return changed
 
 

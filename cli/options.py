@@ -37,7 +37,7 @@ def requirements_option(panel: str | None = None) -> Any:
 JSON = option(help="Print the output as JSON.")
 MODULE = option("--module", "-m", help="Run the named module in place of a file, like python -m.")
 """This is a flag, and the name takes the script's place. Options after it thus go to the module."""
-OVERWRITE = option(help="Replace existing files. This is the default.")
+OVERWRITE = option(hidden=True)
 """A flag that has no effect. Programs written for the first release still pass this flag, so it is
 accepted. It does not disable the safety checks in `cli.destination`.
 """

@@ -208,7 +208,9 @@ class Selection:
             state_by_job |= {job: "retried" for name in names for job in self._retried(name)}
         wanted_states = states or USUAL_STATES.get(self._command, LIVE + ENDED)
         skipped = Counter(state for state in state_by_job.values() if state not in wanted_states)
+        retried = listed([short(job) for job, state in state_by_job.items() if state == "retried"])
         counts = ", ".join(f"{count} {state}" for state, count in sorted(skipped.items()))
+        counts = counts.replace("retried", f"retried, namely {retried}")
         found = [job for job in self.rows if state_by_job.get(job) in wanted_states]
         return found, counts and f"left out: {counts}"
 

@@ -13,7 +13,7 @@ from cli.options import ALL, JOBS, JSON, STATE
 from cli.parameters import Repeated
 from cli.records import Refusal, Removals
 from cli.selection import select
-from grid.ipc.answers.jobs import Forgotten
+from grid.ipc.answers.jobs import IS_UNREACHABLE, Forgotten
 from grid.ipc.control_client import ControlError, typed
 from grid.ipc.phrases import series
 
@@ -58,7 +58,7 @@ def _report(result: Forgotten, label: str) -> None:
         )
     for machine in result.kept_on:
         console.alert(f"{clean(machine.name)} still keeps job {job}: {clean(machine.reason)}")
-    if result.kept_on:
+    if any(machine.reason == IS_UNREACHABLE for machine in result.kept_on):
         console.say(
             "A machine that is off removes the job when it is back, if its peergrid is current. "
             f"To try again yourself, type: grid forget {job}"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import UNSET, UnsetType
 
-from cli.display.console import console
+from cli.display.console import console, is_terminal
 from cli.display.text import Line, Lines, clean, download_command, files_line, short
 from cli.display.verify import checks_of, name_in
 from cli.errors import DETACHED, TIMED_OUT, Exit, Failure, UsageError, status_of_outcome
@@ -67,6 +68,10 @@ def logs(
     """Print the output of a job's script, or of one of its tasks."""
     stage, index = parse_task(task) if task else (None, None)
     with open_job(job) as (home, client, job_id):
+        # In a sweep, the last job is easily taken for another one.
+        if job == "last" and home.last_job and is_terminal(sys.stdout):
+            known = client.ask(Description, "show", job=job_id)
+            console.note(f"This is the log of your last job, {known.name} ({short(job_id)}).")
         ask = partial(client.stream, "logs", job=job_id, follow=follow, stage=stage, index=index)
         outcome = typed(Logs, _watch(client, job_id, ask)).outcome
         # `outcome` says how the job has ended. There is none while it runs, or for a task's log.

@@ -41,6 +41,8 @@ FAILURE_NEWS_S = 3 * 86400
 FOLDER_SHARE = 7
 """The folder in a table's `grid result` command takes at most a seventh of the screen's width."""
 LIVE_STATES = ("running", "pending")
+FIRST_SAVE_S = 300
+"""A resumable job has this long to save before a table remarks that it has no snapshot."""
 PENDING_WORDS = {
     "queued": "queued",
     "awaiting-dependencies": "waiting",
@@ -279,7 +281,9 @@ def where(job: JobRow, width: int = 0, retry: JobRow | None = None) -> str:
     # for a key that the peer's answer lacks.
     checked = job.verify.checked if job.verify else UNSET
     remarks = [] if checked is UNSET else [f"{checked:,} checked"]
-    remarks += [clean(code).replace("-", " ") for code in job.remarks or ()]
+    is_new = (running_s(job, time.time()) or 0) < FIRST_SAVE_S
+    codes = [code for code in job.remarks or () if not (is_new and code == "no-snapshot")]
+    remarks += [clean(code).replace("-", " ") for code in codes]
     if job.state in LIVE_STATES:
         if priority := job.priority:
             remarks.append(f"priority {priority}")

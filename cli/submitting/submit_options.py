@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from cli.errors import UsageError
-from cli.options import complete_job, parse_grace, requirements_option
+from cli.options import OVERWRITE, complete_job, parse_grace, requirements_option
 from cli.parameters import Flags, Repeated, argument, option
 from cli.submitting import notify
 from cli.submitting.reuse import check_options
@@ -190,7 +190,7 @@ class SubmitFlags(Flags, frozen=True):
         help="If most machines with a copy of the job are unreachable, "
         "hold back its output for this long (default 2m).",
     )
-    overwrite: bool = _rare(help="Replace existing files. This is the default.")
+    overwrite: bool = OVERWRITE
     json: bool = _rare(help="With -d: print the job's id as JSON.")
 
     @property

@@ -45,7 +45,9 @@ LABEL_SHARE: Final = 0.4
 """The share of the screen's width that a job's name and arguments may take."""
 BAR: Final = ""
 """The title of the column of progress bars."""
-DISPENSABLE: Final = "submitted", BAR, "id", "memory", "by", "done"
+EXTRAS: Final = "submitted", BAR, "id"
+"""The columns that give way, in this order, while the column "where" would be cut off."""
+DISPENSABLE: Final = *EXTRAS, "memory", "by", "done"
 """The columns that give way, in this order, while the table is too wide."""
 
 
@@ -129,7 +131,7 @@ def _screen_cells(retries: Mapping[str, JobRow], jobs: Sequence[JobRow], width: 
         _all_cells(job, width, retries) | {"job": name}
         for job, name in zip(jobs, names, strict=True)
     ]
-    needless = ["submitted", BAR, "id"] if width < WIDE else []
+    needless = [*EXTRAS] if width < WIDE else []
     if width < WIDE and len({owner_of(job) for job in jobs}) == 1:
         needless.append("by")
     needed = ["id"] if len(set(names)) < len(names) else []
@@ -140,7 +142,8 @@ def _screen_cells(retries: Mapping[str, JobRow], jobs: Sequence[JobRow], width: 
         if cells_width and (title in needed or title not in needless):
             widths[title] = max(cells_width, len(title)) + GAP
     for title in DISPENSABLE:
-        if sum(widths.values()) + COLUMN_LEAST >= width and title not in needed:
+        where_width = _column_width(rows, "where") if title in EXTRAS else 0
+        if sum(widths.values()) + max(where_width, COLUMN_LEAST) >= width and title not in needed:
             widths.pop(title, None)
     room = max(width - 1 - sum(widths.values()), COLUMN_LEAST)
     return [

@@ -61,9 +61,12 @@ UNLIKELY: Final = re.compile(
     # This is a job's own folder of results (see `grid.ipc.sweeps`), but not data-20240101.
     r"|-(?=\d*[a-f])[0-9a-f]{8}/"
     r"|\.(o|pyc|whl|R|r|jl|pl|smk|nf|slrm|sub|pbs)\Z"
+    r"|/([^/]*(requirements|constraints)[^/]*\.(txt|in)|environment[^/]*\.ya?ml|pyproject\.toml"
+    r"|(uv|poetry|pdm|pixi|Pipfile|[^/]*\.py)\.lock|pylock[^/]*\.toml|Pipfile|\.python-version)\Z"
 )
-"""Matches the products of builds and tools, and further kinds of script. A job that needs one
-usually names it, and otherwise fails without it.
+"""Matches the products of builds and tools, further kinds of script, and the files that declare
+packages, which are read at the submission. A job that needs one usually names it, and otherwise
+fails without it.
 """
 
 

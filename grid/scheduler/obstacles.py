@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from textwrap import shorten
 from typing import Final, TypeAlias
 
 from dht.core.callbacks import NameOf, PeerPredicate
@@ -28,6 +29,8 @@ NAMED_MAX: Final = 3
 """A message names at most this many machines, and counts the others."""
 LINES_MAX: Final = 8
 """The most reasons of one kind, such as jobs that hold slots. The largest holders are listed."""
+TITLE_CHARS_MAX: Final = 100
+"""A job's name and arguments are cut to this length, so that its reason stays readable."""
 NOTHING: Final = Resources()
 
 _Holders: TypeAlias = Mapping[bytes, Mapping[PeerId, Holder]]
@@ -251,13 +254,14 @@ class Machines:
         return reasons[:LINES_MAX]
 
     def _title(self, job: bytes) -> str:
-        """Return a phrase such as "ann's train.py (3f2a9c01)"."""
+        """Return a phrase such as "ann's train.py --lr 0.1 (3f2a9c01)"."""
         if job == self.job:
             return "this job"
         if (spec := self.spec_of(JobId(job))) is None:
             return f"job {short_id(job)}"
         owner = self.owner_label(spec.owner.hex(), spec.owner_name)
-        return f"{owner}'s {spec.name} ({short_id(job)})"
+        command_line = shorten(f"{spec.name} {spec.arguments}", TITLE_CHARS_MAX, placeholder=" …")
+        return f"{owner}'s {command_line} ({short_id(job)})"
 
 
 def in_words(needs: Resources) -> str:

@@ -92,7 +92,7 @@ def why_held(run: JobRun, names: NamesOf, what: str = "its output is shown") -> 
     )
     wait = f"{run.spec.options.alone_after_s:g} s"
     return (
-        f"{who} can't be reached and may be running the job, too: "
+        f"{who} can't be reached, which leaves the job without a majority of its copies: "
         f"{what} once they are back, or after {wait}"
     )
 
@@ -237,7 +237,7 @@ def _handed_out_reason(
             "moving", tasks, "is on its way to a machine", "are on their way to a machine"
         )
     code = "elsewhere"
-    where = f"running or queued on {names_or_count(peers, names)}"
+    where = f"on {names_or_count(peers, names)}"
     if helpers is not None and all(map(helpers.has_no_room, peers)):
         code = "queued"
         where = f"waiting for room on {names_or_count(peers, names)}"

@@ -271,7 +271,7 @@ def test_tasks_that_a_paused_helper_finishes_are_not_called_waiting(monkeypatch)
         await trio.sleep(2)
         await helper.ask("pause", {"finish": True})
         await trio.sleep(2)
-        assert f"2 tasks are running or queued on {helper.name}" in await explained(story, leader)
+        assert f"2 tasks are on {helper.name}" in await explained(story, leader)
 
     play(plot, 2)
 

@@ -153,7 +153,7 @@ def _explain(program: str, ended: process.Ended) -> None:
     if "bdb.BdbQuit" in errors or b"Quitting pdb" in output:
         outside_writes.current.warn(unsent_messages.NO_TERMINAL)
         return
-    text = sandbox_messages.forbidden(program, f"{errors}\n{ended.why}", current().setup)
+    text = sandbox_messages.program_note(program, f"{errors}\n{ended.why}", current().setup)
     # A guarded program has already said it.
     if text and text not in errors:
         outside_writes.current.warn(text)

@@ -120,6 +120,10 @@ class Outside:
         """Make the script print this warning, unless this process has already reported it."""
         self._add(Notice(text))
 
+    def has_advised(self, remedy: str) -> bool:
+        """Return True if this process has reported a warning that ends with `remedy`."""
+        return any(each.text.endswith(remedy) for each in self._known.get((False, False), ()))
+
     def refuse(self, text: str) -> None:
         """Raise GridError for a lookup that would silently give a wrong answer.
 

@@ -64,6 +64,8 @@ _FORBIDDEN: Final = (
     r"|\b(shmget|semget|msgget|io_uring).*not implemented"
 )
 """A pattern for the messages with which programs report such a refusal."""
+_NO_REPOSITORY: Final = r"(?i)not a git repository|^(\S*/)?git .*exit status 128"
+"""A pattern for Git's error outside a repository, or its status if the error was not captured."""
 _SEARCH_FUNCTION_WORDS: Final = "glob", "walk", "select"
 """Some functions silently treat an unlistable folder as empty. Their names contain one of these
 words.
@@ -100,7 +102,10 @@ def how_to_share(folder: str, mode: str = "") -> str:
     The caller must have checked the folder with `advice.objection`.
     """
     share = shlex.quote(folder + mode)
-    return f"grid set --share {share} (without a grid: GRID_SHARE={share} grid submit ...)"
+    commands = f"grid set --share {share} (without a grid: GRID_SHARE={share} grid submit ...)"
+    return (
+        f"{commands}. All members' jobs can then change or delete its files" if mode else commands
+    )
 
 
 def hidden_path_message(
@@ -123,6 +128,13 @@ def hidden_path_message(
     is_file = "." in os.path.basename(path)[1:] and parent != "/"
     if objection := advice.objection(path, setup.home):
         return f"the sandbox on {setup.name} hides {path}: {objection}"
+    # Programs look for their cached files before they create them, so the machine has probably
+    # never had this one.
+    if advice.contains(os.path.expanduser("~/.cache"), path):
+        return (
+            f"the sandbox on {setup.name} gives each job an empty ~/.cache: "
+            "to keep its files from one job to the next, submit with --cache"
+        )
     # Suggest just the file if its folder would expose too much. Programs keep their tokens beside
     # their settings in hidden folders.
     exposes_more = "/." in parent or advice.objection(parent, setup.home)
@@ -150,8 +162,13 @@ def read_only(path: str, setup: wire.Setup) -> str:
     return f"{text}, or make the folder writable by typing on that machine: {command}"
 
 
-def forbidden(program: str, errors: str, setup: wire.Setup) -> str:
-    """Return a message if a failed program's name or error output points to the sandbox, or ""."""
+def program_note(program: str, errors: str, setup: wire.Setup) -> str:
+    """Return a message if a failed program's name or errors point to running in a job, or ""."""
+    if not setup.in_place and re.search(_NO_REPOSITORY, f"{program} {errors}"):
+        return (
+            "the job's copy of your folder has no .git: pass what the job needs from Git as a "
+            "variable, as in grid submit --env COMMIT=$(git rev-parse HEAD)"
+        )
     is_known = re.fullmatch(_FORBIDDEN_PROGRAMS, os.path.basename(program))
     if setup.sandbox is None or not (is_known or re.search(_FORBIDDEN, errors)):
         return ""
@@ -187,11 +204,11 @@ def no_network(session: bool) -> str:
 
 
 def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
-    """Return advice about `error` if the sandbox may have caused it, and "" otherwise.
+    """Return advice about `error` if the sandbox or a missing .git may have caused it, or "".
 
     `session` is True if the job was started by `grid.connect`.
     """
-    if setup.sandbox is None or isinstance(error, SystemExit):
+    if isinstance(error, SystemExit):
         return ""
     try:
         text = f"{error} {getattr(error, 'stderr', '')}"
@@ -201,7 +218,8 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
     # The script's own exception classes may raise anything when they are formatted.
     except Exception:
         return ""
-    if message := forbidden(program, text, setup):
+    message = program_note(program, text, setup)
+    if message or setup.sandbox is None:
         return message
     # Python doesn't say which call was refused, as with `os.unshare`.
     if isinstance(error, OSError) and error.errno == errno.EPERM and failed_path is None:
@@ -353,7 +371,7 @@ class Lookups:
         # A test would silently return False. Other calls raise FileNotFoundError, which `note`
         # explains.
         elif is_test and search_warning is None:
-            outside_writes.current.warn(hidden_path_message(path, self._setup))
+            outside_writes.current.warn(hidden_path_message(path, self._setup, by_folder=True))
 
     def _helper_functions(self, call: patches.Call) -> list[str] | None:
         """Return the names of the standard functions between the job's code and `call`.

@@ -19,7 +19,7 @@ import traceback
 from collections.abc import Iterator
 
 from grid.api.errors import GridError
-from grid.api.folders import sandbox_messages, unsent_list
+from grid.api.folders import outside_writes, sandbox_messages, unsent_list
 from grid.api.patches import exists
 from grid.ipc import advice, patterns, wire
 from grid.ipc.phrases import first_few
@@ -168,10 +168,12 @@ def explain(error: BaseException, setup: wire.Setup) -> None:
         return
     for exception in chain(error):
         notes = getattr(exception, "__notes__", ())
-        for note in (
-            _note(exception, setup),
-            sandbox_messages.note(exception, setup, is_session(setup)),
-        ):
+        file_note = _note(exception, setup)
+        sandbox_note = sandbox_messages.note(exception, setup, is_session(setup))
+        # The failed `open` may already have caused a warning with the sandbox's remedy.
+        if file_note and outside_writes.current.has_advised(sandbox_note.partition(": ")[2]):
+            sandbox_note = ""
+        for note in file_note, sandbox_note:
             if not note:
                 continue
             # The process that raised the error may already have added a more precise version of

@@ -395,6 +395,10 @@ class Cancelled(Struct):
     """The job's state afterwards. A job that had already ended keeps its state."""
 
 
+IS_UNREACHABLE = "it can't be reached"
+"""The reason of a `Holder` that is probably off, and will remove the job when it is back."""
+
+
 class Holder(Named):
     """A machine that has not deleted its copy of a job."""
 

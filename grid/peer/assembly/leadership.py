@@ -193,7 +193,7 @@ class Leadership:
         self.repair = Repair(jobs, self.holdings, self.adoption, net.access)
         self.removals = Removals(self.hosted, self.holdings, membership)
         self.owner_requests: OwnerRequests = OwnerRequests(
-            jobs, self.queries, membership, self.removals, nursery
+            jobs, self.queries, membership, self.removals, nursery, lambda: net.members.out
         )
         # New jobs from this machine's user.
         self.submissions: Submissions = Submissions(

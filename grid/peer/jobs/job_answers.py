@@ -523,7 +523,8 @@ class JobAnswers:
         if run.life.outcome is None and running_script(run):
             grace_s = grace_of(run.spec)
             text = (
-                f"{run.spec.name} is being stopped, and has up to {grace_s:g} s to save its state"
+                f"{run.spec.name} is being stopped. It has up to {grace_s:g} s to save its state, "
+                "and what it has saved is then copied to another machine"
             )
             raise ControlError(STOPPING, text, hint)
         if run.life.outcome is None:

@@ -25,7 +25,7 @@ from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId, peer_from_hex, short_id
 from dht.core.membership import Membership, Role
 from grid.ipc.answers.following import File
-from grid.ipc.answers.jobs import Forgotten, Holder
+from grid.ipc.answers.jobs import IS_UNREACHABLE, Forgotten, Holder
 from grid.ipc.answers.values import Named
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
@@ -36,6 +36,8 @@ from grid.protocol.job import FINAL, JobId
 from grid.protocol.messages import Notice
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Container
+
     from dht.supervision import Nursery
     from grid.peer.job_registry import JobRegistry
     from grid.peer.jobs.queries import JobQueries
@@ -44,6 +46,7 @@ MACHINES_ASKED_MAX: Final = 64
 """The maximum number of machines that are asked to forget a job. The job's replicas (the machines
 that store its log) are chosen first, and then other connected peers.
 """
+IS_REVOKED: Final = "it is revoked, so only its owner can delete that copy"
 DOWNLOADS_MAX: Final = 32
 """The number of jobs whose unfinished downloads this peer tracks at once."""
 
@@ -57,6 +60,7 @@ class OwnerRequests:
     membership: Membership
     removals: Removals
     nursery: Nursery
+    revoked: Callable[[], Container[PeerId]]
     _missing: dict[JobId, set[str]] = field(
         default_factory=lambda: BoundedTable(DOWNLOADS_MAX), init=False
     )
@@ -108,7 +112,7 @@ class OwnerRequests:
                 if error.code == "leader-unreachable":
                     # The other peers were asked only in case they have the job.
                     if peer in known_holders:
-                        why_kept[peer] = "it can't be reached"
+                        why_kept[peer] = IS_REVOKED if peer in self.revoked() else IS_UNREACHABLE
                 elif error.code not in (REMOVED, "unknown-job"):
                     why_kept[peer] = error.message
 

@@ -39,7 +39,7 @@ def test_pattern_merges_a_sweep_with_a_retried_run(grid: Grid, tmp_path: Path) -
     (stale := peer.folder / f"fit-{fits[1][:8]}").mkdir()
     (stale / "result").write_text("0\n")
     done = peer("submit", "--file", stale.name, "--after", "fit*", "--", "sh", "-c", MERGE)
-    assert "matches 3 jobs (left out: 1 retried)" in done.err
+    assert f"matches 3 jobs (left out: 1 retried, namely {fits[1][:8]})" in done.err
     assert f"the job gets {stale.name}/result from your folder" in done.err
 
     done = peer("submit", "--after", "fit", "--", "sh", "-c", "cat res''ult")
