@@ -9,5 +9,5 @@ which `grid.transport.streams` carries between them, and `grid.worker.child.shel
 - `locating.py` runs on the job's leader, which says where the host is and notes who has entered.
 - `hosting.py` runs on the host, which decides who gets in.
 - `entering.py` runs on the user's machine, and handles the two commands.
-- `splicing.py` copies the bytes.
+- `copying.py` copies the bytes.
 """

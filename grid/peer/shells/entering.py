@@ -26,9 +26,9 @@ from grid.ipc.ports import listen_on
 from grid.ipc.release import upgrade_command
 from grid.peer import asking
 from grid.peer.control import Call, job_in
+from grid.peer.shells.copying import copy_both_ways
 from grid.peer.shells.hosting import CONNECT_S, NO_LISTENER, Carry, Hosting
 from grid.peer.shells.locating import NOT_RUNNING, not_running
-from grid.peer.shells.splicing import splice
 from grid.protocol import features
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL, JobId
@@ -193,7 +193,7 @@ class Entering:
             await self._require_feature(host, "runs")
             stream = await self.mesh.open_stream(host, encode(request))
         stack.callback(stream.close)
-        return partial(splice, job=stream)
+        return partial(copy_both_ways, job=stream)
 
     async def _require_feature(self, peer: PeerId, verb: str) -> None:
         await self.mesh.connect(peer)

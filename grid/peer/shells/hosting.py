@@ -19,8 +19,8 @@ from msgspec.structs import replace
 from dht.core.identity import PeerId, peer_id
 from dht.core.membership import Certificate, Role
 from grid.ipc.control_client import ControlError
+from grid.peer.shells.copying import End, copy_both_ways
 from grid.peer.shells.locating import Locating, not_running
-from grid.peer.shells.splicing import End, splice
 from grid.protocol import features
 from grid.protocol.job import JobId, JobSpec, why_nobody_enters
 from grid.protocol.messages import Enter, Entered
@@ -42,7 +42,7 @@ NO_LISTENER: Final = "no-listener"
 """The code of the error for a port on which nothing listens."""
 
 Carry: TypeAlias = Callable[[End], Awaitable[bool]]
-"""Copies bytes between the user's connection and the job, and returns what `splice` does."""
+"""Copies bytes between the user's connection and the job, as `copy_both_ways` does."""
 
 
 @dataclass
@@ -94,7 +94,7 @@ class Hosting:
             is_whole = False
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._end_if_refused, user, spec, nursery.cancel_scope)
-                is_whole = await splice(stream, connection, count)
+                is_whole = await copy_both_ways(stream, connection, count)
                 nursery.cancel_scope.cancel()
             return is_whole
 

@@ -13,7 +13,7 @@ End: TypeAlias = trio.SocketStream | Stream
 BROKEN: Final = trio.BrokenResourceError, trio.ClosedResourceError
 
 
-async def splice(
+async def copy_both_ways(
     user: End, job: End, count: Callable[[int, bool], None] = lambda size, is_input: None
 ) -> bool:
     """Copy until both sides have finished sending, and return False if one broke off instead.
