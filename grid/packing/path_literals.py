@@ -140,7 +140,7 @@ class Finder(Protocol):
 
 
 class References:
-    """Clues to what a module may import or read. All attributes are plain data."""
+    """Clues to what a module may import or read. JSON can hold all its attributes."""
 
     def __init__(self) -> None:
         self.modules: OrderedSet = {}
@@ -153,16 +153,17 @@ class References:
         """The folders that the module adds to `sys.path`."""
         self.variables: OrderedSet = {}
         """The names, or prefixes such as "APP_", of environment variables that may be read."""
-        self.answers: dict[tuple[str, str], bool] = {}
-        """The answer to each question about a path, by the question's kind and the path."""
+        self.answers: dict[str, bool] = {}
+        """The answer to each question, which is its kind, a space and a path."""
 
     def replay(self, finder: Finder, near: Path) -> bool:
         """Ask `finder` the recorded questions, and return False at the first other answer."""
-        return all(_ask(finder, *key, near) == answer for key, answer in self.answers.items())
+        return all(_ask(finder, key, near) == answer for key, answer in self.answers.items())
 
 
-def _ask(finder: Finder, question: str, text: str, near: Path) -> bool:
+def _ask(finder: Finder, key: str, near: Path) -> bool:
     """Return the answer to a question. Nothing else in the analysis may depend on the disk."""
+    question, _, text = key.partition(" ")
     if question == "is_folder":
         return os.path.isdir(text)
     if question == "take_input":
@@ -239,9 +240,9 @@ class _Reader:
     def _ask(self, question: str, text: str) -> bool:
         """Return the finder's answer, and record it. `question` is usually a method's name."""
         answers = self.references.answers
-        if (question, text) not in answers:
-            answers[question, text] = _ask(self._finder, question, text, self._near)
-        return answers[question, text]
+        if (key := f"{question} {text}") not in answers:
+            answers[key] = _ask(self._finder, key, self._near)
+        return answers[key]
 
     def _report_env_variables(self, nodes: list[ast.AST]) -> None:
         """Report the environment variables that the module may read.

@@ -19,7 +19,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import functools
-import marshal
+import json
 import os
 import re
 import sys
@@ -85,7 +85,7 @@ class SourceFile:
         if known := self._recall(context):
             return ImportFacts([*map(Import._make, known[0])], *known[1:])
         facts = _read_imports(self._parsed(), self._package)
-        self._remember(context, ([*map(tuple, facts.statements)], *facts[1:]))
+        self._remember(context, facts)
         return facts
 
     def references(self, finder: Finder) -> References:
@@ -104,11 +104,11 @@ class SourceFile:
 
     def _recall(self, context: tuple[str, ...]) -> Any:
         record = self._data is not None and self._cache.lookup(*self._identity(context))
-        return marshal.loads(record) if record else None
+        return json.loads(record) if record else None
 
     def _remember(self, context: tuple[str, ...], value: Any) -> None:
         if self._data is not None:
-            self._cache.store(*self._identity(context), marshal.dumps(value))
+            self._cache.store(*self._identity(context), json.dumps(value).encode())
 
     def _identity(self, context: tuple[str, ...]) -> tuple[bytes, bytes]:
         """Return the key and the version of a record."""
