@@ -264,6 +264,7 @@ class Helpers:
             running=self._count_running,
             is_installing=lambda: bool(self.installing),
             excuses=self.retries.excuses,
+            would_recur=self.retries.would_recur,
             retried=self._on_retry,
             may_retry=self.retries.ask,
             lost=self._command_runs.requeued,

@@ -12,6 +12,8 @@ move. Such a task gets a *preference*: the machines that should run it.
   job. Other signals depend on the input, and ban no machine.
 - A queued command that fails on a machine without its submitter's shared folders runs once on a
   member that has them. That uses no retry either.
+- A resumable program that has exceeded a machine's limit, such as `--scratch`, would do so again
+  there. It waits for another machine, and fails if none is left.
 - A command that rests have stopped repeatedly prefers machines that don't rest.
 
 If the leader is among the preferred machines, the task is the next to leave its queue. Otherwise it
@@ -19,8 +21,8 @@ is *parked* outside the queue. In both cases, a preferred helper gets it with it
 
 **The invariant.** No task waits for a machine that won't take it. Each sweep derives the
 preferences anew from the machines that fit the task, and an empty one means any machine. Only a
-trial and a command that lacks folders wait without a time limit, because the alternative is to
-fail. A ban likewise applies only to tasks that another machine fits.
+trial and a command that lacks folders or room wait without a time limit, because the alternative is
+to fail. A ban likewise applies only to tasks that another machine fits.
 
 For example, task 7 dies of SIGILL on the leader A while B is busy. It is parked until B asks for
 work. B's result bans A, whose remaining tasks all go to B. Had B died of SIGILL too, that would
@@ -76,6 +78,8 @@ BANNED: Final = (
 _WORKER_SIGILL: Final = "(signal 4)"
 _COMMAND_SIGILL: Final = re.compile(r"killed by signal 4 |exit status 132$")
 """No field of a failure has the signal, but all releases describe it in these words."""
+_OVER_LIMIT: Final = "to allow more there, use grid set"
+"""All releases have these words in the failure of a task that a machine's limit has killed."""
 
 
 @dataclass(slots=True)
@@ -88,6 +92,8 @@ class _Preference:
     """The machines on which it has failed. The latest is last."""
     crashed_on: list[PeerId] = field(default_factory=list)
     """Those of them on which it has died of SIGILL."""
+    exceeded_on: list[PeerId] = field(default_factory=list)
+    """Those of them whose limits it has exceeded, if it is a resumable program."""
     has_failed: bool = False
     """True if the task is a command that has been told to report its failure as a result."""
     wants_shares: bool = False
@@ -152,8 +158,19 @@ class MachinePreferences:
         """Return True if a failure may be the machine's fault, and so uses up no retry."""
         return self._moves(peer, task, self._cause_of(failure))
 
+    def would_recur(self, peer: PeerId, task: Task, failure: wire.Failed) -> bool:
+        """Return True if a task has now exceeded the limits of every machine that fits it."""
+        if not self._is_over_limit(failure):
+            return False
+        self._look_at_machines()
+        fitting = self._fitting(self._runner.store.stages[task[0]].needs)
+        return {*fitting} <= {peer, *self._preferences.get(task, _Preference()).exceeded_on}
+
+    def _is_over_limit(self, failure: wire.Failed) -> bool:
+        return self._runner.is_resumable and _OVER_LIMIT in failure.message
+
     def _cause_of(self, failure: wire.Failed) -> Cause:
-        """Return the cause of a task's failure. This is the only place that reads its text."""
+        """Return the cause of a task's failure, which only its text tells."""
         if failure.kind == wire.DIED:
             is_sigill = _WORKER_SIGILL in failure.message
             return Cause.ILLEGAL_INSTRUCTION if is_sigill else Cause.KILLED
@@ -242,6 +259,8 @@ class MachinePreferences:
             preference.failed_on = [*(each for each in preference.failed_on if each != peer), peer]
             if is_sigill and peer not in preference.crashed_on:
                 preference.crashed_on.append(peer)
+            if self._is_over_limit(failure):
+                preference.exceeded_on.append(peer)
             self._look_at_machines()
             self._place(task, preference)
 
@@ -354,6 +373,9 @@ class MachinePreferences:
         if preference.is_surveying or stage not in self._scheduler.ledger:
             return None
         places = self._fitting(self._runner.store.stages[stage].needs)
+        untried = [peer for peer in places if peer not in preference.exceeded_on]
+        if preference.exceeded_on and untried:
+            return untried
         if preference.wants_shares and (sharers := self._with_shares(places)):
             return sharers
         if preference.is_trial:

@@ -206,6 +206,8 @@ class HelperHooks:
     """Returns True while a helper installs the job's packages, and so will add its slots."""
     excuses: Callable[[PeerId, Task, wire.Failed], bool] = lambda peer, task, failure: False
     """Returns True if a failure may be the machine's fault, and so uses up no retry."""
+    would_recur: Callable[[PeerId, Task, wire.Failed], bool] = lambda peer, task, failure: False
+    """Returns True if a worker's death is the task's own fault, and awaits it everywhere."""
     retried: Callable[[PeerId, Task, wire.Failed], None] = lambda peer, task, failure: None
     """Called before a task that has failed on this peer is queued again."""
     may_retry: Callable[[PeerId, wire.MayRetry, Callable[[wire.ToChild, Payload], None]], None] = (
@@ -637,7 +639,9 @@ class Dispatcher:
         if is_valid and self.hooks.excuses(peer, (stage.index, task), failure):
             stage.reruns[task] = stage.reruns.get(task, 0) + 1
             return True
-        return self.ledger.fail(stage.index, function, task, failure.kind)
+        is_own_fault = is_valid and self.hooks.would_recur(peer, (stage.index, task), failure)
+        kind = "raised" if is_own_fault else failure.kind
+        return self.ledger.fail(stage.index, function, task, kind)
 
     def cancel(self, index: int, lo: int, hi: int, record: bool = False) -> None:
         """Cancel tasks [lo, hi), or the whole rest of the stage if `hi` is -1.

@@ -452,3 +452,16 @@ def test_combinations_are_right_or_refused(one):
     for options in (["--verify", "quorum:2"], ["-m"], ["-d", "--script-on", "here"]):
         done = one.job("", "--resumable", *options)
         assert (done.status, "--resumable" in done.err) == (2, True)
+
+
+@pytest.mark.skipif(bool(probe().why), reason="it needs a sandbox")
+def test_program_beyond_scratch_is_tried_once_on_each_machine(grid, story):
+    laptop, _, second = desks(grid, "--scratch", "20M")
+    assert second("resume").status == 0
+    grows = 'note("began"); Path("big").write_bytes(bytes(50 << 20)); wait_for("never")'
+    for attempt in range(9):
+        (story.folder / f"attempt-{attempt}").write_text(grows)
+    # The laptop leads this job. A leader that exceeds its own limit fails the job at once.
+    done = laptop.job(PROGRAM, "--resumable", *story.options)
+    assert (done.status, "use grid set --scratch" in done.err) == (125, True)
+    assert story.events == ["began"] * 2
