@@ -65,7 +65,7 @@ def fetch_now(client: Client, job: str, into: Path) -> list[File]:
             f"not written: {listed(user_files)}, because your own files are replaced only once the "
             f"job has ended. To get the job's: grid result {short(job)} -o NEW_FOLDER --now"
         )
-    if changed:
+    if files:
         console.say("The job has not ended, so its files may be incomplete and may still change.")
     return changed
 

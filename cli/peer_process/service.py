@@ -257,7 +257,7 @@ def install(home: Home, options: JoinOptions) -> Ready:
     _systemctl("enable", "--now", unit.name)
     if not _run("loginctl", "enable-linger"):
         console.say(
-            "The service starts when you log in. To start it at boot: "
+            "The service runs only while you are logged in. To run it from boot on: "
             f"sudo loginctl enable-linger {getpass.getuser()}"
         )
     # 3. Do through the running peer what the saved options don't cover: ask for the invite to

@@ -167,6 +167,7 @@ def test_one_warning_names_the_files_with_paths_into_the_workspace(
         "b.json": b'{"in": "/h/workspaces/0/work/driver-1/w"}',
         "similar": b"/workspaces/1/work/a workspaces/x/work/worker-1/ /work/worker-2/w/a",
         "slurm-5_1.out": DEAD,
+        "train.log": DEAD,
         "late": bytes(dead_paths.SEARCHED_BYTES_MAX) + DEAD,
     }
     fetch_contents(tmp_path, contents)

@@ -153,3 +153,19 @@ def test_old_jobs_of_a_long_list_are_listed_and_found_from_any_machine(grid: Gri
     until(lambda: listed(laptop) == jobs[::-1], "the other machine lists all jobs")
     runs(desk("result", "job0.py"), "out")
     assert desk.status()["jobs_known"] == len(jobs)
+
+
+def test_revoked_machine_is_not_expected_to_remove_a_job(grid: Grid) -> None:
+    laptop = grid.found()
+    leaver = grid.join(laptop)
+    gate = Gate(grid.root / "gate")
+    job = laptop.detached(f"{GATE}gate()\n{JOB}", *gate.options)
+    until(lambda: len(laptop.show(job)["replicas"]) == 2, "each peer is a replica")
+    gate.open()
+    assert laptop("wait", job).status == 0
+    until(lambda: (laptop.home / "jobs" / job / "kept").exists(), "the laptop keeps the job")
+    leaver.stop()
+    assert laptop("revoke", leaver.id).status == 0
+    said = laptop("forget", job).err
+    assert "it is revoked" in said
+    assert "when it is back" not in said

@@ -180,3 +180,10 @@ def test_readmes_licences_and_unused_scripts_are_not_offered(desk: Path) -> None
     assert of_command(read("make")).notes == []
     fill(desk, "license_plates.csv")
     assert offered(packed(desk, "")) == ("1 file", ["license_plates.csv"])
+
+
+def test_files_that_declare_packages_are_not_offered(desk: Path) -> None:
+    for name in "requirements.txt", "dev-requirements.in", "environment.yml", "poetry.lock":
+        write(desk, name, "")
+    assert packed(desk, "").notes == []
+    assert packed(desk, "open('requirements.txt')").notes == ["sent with the job: requirements.txt"]

@@ -128,3 +128,20 @@ def test_unedited_program_is_not_told_to_use_setup(monkeypatch: pytest.MonkeyPat
     assert use_setup("Add it") == "Add it in a function passed to grid.setup"
     monkeypatch.setenv(wire.AS_IS, "1")
     assert "grid.setup" not in use_setup("Add it")
+
+
+@pytest.mark.parametrize("sandbox", [None, wire.SandboxInfo(("/",), (), network=False)])
+@pytest.mark.parametrize(
+    ("command", "status", "errors", "is_told"),
+    [
+        (["git", "rev-parse", "HEAD"], 128, None, True),
+        ("/usr/bin/git describe", 128, None, True),
+        ("make", 2, "fatal: not a git repository (or any parent)", True),
+        (["git", "diff", "--no-index", "a", "b"], 1, None, False),
+        (["digit"], 128, None, False),
+    ],
+)
+def test_git_is_said_to_lack_its_repository(sandbox, command, status, errors, is_told) -> None:
+    error = subprocess.CalledProcessError(status, command, stderr=errors)
+    unsent_messages.explain(error, msgspec.structs.replace(SETUP, sandbox=sandbox))
+    assert ("--env COMMIT=" in "".join(getattr(error, "__notes__", ()))) == is_told

@@ -76,3 +76,18 @@ def test_only_recent_failures_without_a_retry_are_counted():
     new, retried = (job(n, "", state="failed", ended_s=time.time()) for n in (1, 2))
     old = job(3, "", state="failed", ended_s=2.0)
     assert recent_failures([new, retried, old, job(4, "", reuses=retried.id)]) == [new]
+
+
+@pytest.mark.parametrize("width", range(120, 200, 10))
+def test_no_extra_column_cuts_off_where_a_job_runs(width):
+    running = {"started_s": time.time() - 9, "held": Held(4, 1), "machines": ["workstation-12"]}
+    jobs = [job(n, f"--seed {n} --data " + str(n) * 30, gpus=1, **running) for n in (1, 2)]
+    assert job_columns(jobs).cells(jobs, width)[0]["where"] == "workstation-12 (1 GPU per task)"
+
+
+def test_a_job_has_time_to_save_before_it_is_said_to_have_no_snapshot():
+    young, old = (
+        job(1, "", started_s=time.time() - age_s, remarks=["no-snapshot"], machines=["attic"])
+        for age_s in (5, 3600)
+    )
+    assert (where(young), where(old)) == ("attic", "attic (no snapshot)")
