@@ -30,6 +30,7 @@ COMMANDS = {
     "open-page": "benchmarks open-page --rounds 1",
     "sql": "benchmarks data memory",
     "tpch": "benchmarks data tpch --engines duckdb datafusion grid stages",
+    "writing": "benchmarks data writing",
     "terasort": "benchmarks data terasort --gb 1 --engines grid sort",
     "commands": "benchmarks commands --only wc gzip",
     "many-slots": "benchmarks many-slots --rounds 1",
