@@ -66,7 +66,7 @@ JOB_HELP = (
     "'last' is the newest job submitted from this machine."
 )
 JOB = argument(metavar="JOB", help=JOB_HELP, autocompletion=complete_job)
-_LAST_HELP = f"{JOB_HELP} Without one, it is the grid's newest job, preferring unfinished ones."
+_LAST_HELP = f"{JOB_HELP} If there is none, it is the grid's newest, preferring unfinished ones."
 LAST_JOB = argument(default="last", metavar="JOB", help=_LAST_HELP, autocompletion=complete_job)
 """A job argument for commands in which it is optional and defaults to "last"."""
 _JOBS_HELP = f"{JOB_HELP} A pattern, such as 'fit-*', is like --all with the matching names."

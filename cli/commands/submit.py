@@ -187,7 +187,9 @@ class Job:
     def print_notes(self) -> None:
         """Print the collected notes to stderr."""
         for note in self.notes:
-            console.say(note, "yellow" if isinstance(note, WarningNote) else "dim")
+            # The queue may have made a warning of a note that the peer has given, too.
+            if f"warning: {note}" not in self.notes:
+                console.say(note, "yellow" if isinstance(note, WarningNote) else "dim")
 
 
 def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> Job:

@@ -262,7 +262,8 @@ def state_word(job: JobRow) -> str:
     if job.is_stuck or job.phase == "awaiting-machine":
         return "stuck"
     if job.state == "running":
-        return job.state
+        # An interrupted job keeps its state while it waits for another machine.
+        return "queued" if job.wait_reason and "restarted" in (job.remarks or ()) else job.state
     return "waiting" if job.waits_for else PENDING_WORDS.get(job.phase or "", "starting")
 
 

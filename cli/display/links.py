@@ -28,7 +28,7 @@ def relayed(peer: Machine, name_chars_max: int) -> str:
 
 
 def alone_warning(why: str) -> str:
-    return f"this machine reaches no other member of its grid yet: {clean(why)}"
+    return f"this machine reaches no other member of its grid: {clean(why)}"
 
 
 def warning_lines(status: Status, width: int, room: int) -> Lines:

@@ -222,7 +222,7 @@ def _offer_retry(home: Home, client: Client, job: Description) -> list[str]:
     if first is not job:
         purpose = f"retry {label(first)}, which it needs,"
     elif features.RESUMABLE in job.needs:
-        purpose = "continue from the last snapshot"
+        purpose = "retry, from the last snapshot if there is one,"
     else:
         purpose = "retry"
     if command.changed:

@@ -25,7 +25,17 @@ from grid.packing.auto_files import SHOWN_MAX, FileCollector
 from grid.packing.terms import JobOptions, Notes, Variables
 from grid.platform import proxies
 
-GIVEN_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD", "_")
+GIVEN_VARIABLES = (
+    "PATH",
+    "HOME",
+    "USER",
+    "LOGNAME",
+    "SHELL",
+    "TMPDIR",
+    "PWD",
+    "_",
+    "XDG_CACHE_HOME",
+)
 """Environment variables that each machine sets for itself, so the user needn't send them."""
 PREFIX_MIN = 3
 """The minimum length of a prefix of environment variable names. A string in the script, such as

@@ -92,8 +92,8 @@ def why_held(run: JobRun, names: NamesOf, what: str = "its output is shown") -> 
     )
     wait = f"{run.spec.options.alone_after_s:g} s"
     return (
-        f"{who} can't be reached, which leaves the job without a majority of its copies: "
-        f"{what} once they are back, or after {wait}"
+        f"{who} can't be reached: {what} once most machines with a copy of the job are back, "
+        f"or after {wait}"
     )
 
 
@@ -227,8 +227,11 @@ def _handed_out_reason(
     peers = list(filter(scheduler.claims.total, scheduler.claims.holders()))
     if helpers is not None:
         # A machine is granted tasks before it has found out whether it can run the job.
+        # This machine has claims if it still runs tasks from an earlier term.
         peers = [
-            peer for peer in peers if peer not in helpers.installing and helpers.is_set_up(peer)
+            peer
+            for peer in peers
+            if peer == scheduler.me or (peer not in helpers.installing and helpers.is_set_up(peer))
         ]
     if not peers:
         # No other peer has reported that it holds the tasks yet, or this machine is still

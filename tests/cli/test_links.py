@@ -52,7 +52,7 @@ def test_machine_that_is_alone_says_so(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(console, "json", False)
-    warning = "this machine reaches no other member of its grid yet: no member answers"
+    warning = "this machine reaches no other member of its grid: no member answers"
     status = status_of(peers=[machine(1)], alone="no member answers")
     assert warning in texts(overview(status, 80, 8))
     announce(Ready(event="ready", peer="01", address="10.0.0.1:4743", alone="no member answers"))

@@ -8,8 +8,8 @@ It compares four things:
 - The signatures, options, exit statuses and JSON formats that `record.py` records.
 - The status, output and files of each example, as a job on two peers.
 - What the programs of the script oracle's sample print, with `python job.py` and on two peers.
-- The cost of all these, and of the everyday commands. A cost is the processor time of the command
-  and of both peers with their children, so other load on the machine matters little.
+- The cost of all these, and of the everyday commands. A cost is the processor time of the whole
+  machine, because no process accounts for a sandbox that it has killed. Use a quiet machine.
 
 It exits with 1 if anything differs or has grown by half, unless `ACCEPTED` lists it. An addition
 is printed but is no difference. Nor is a program of the oracle that only today's code gets right.
@@ -22,6 +22,7 @@ import hashlib
 import importlib.metadata
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -60,6 +61,12 @@ EVERYDAY = "status", "jobs", "show last", "logs last", "result last", "--help"
 Facts = Mapping[str, Any]
 
 
+def processor_s() -> float:
+    """Return the time for which this machine's processors have worked."""
+    user, nice, system = map(int, Path("/proc/stat").read_text().split()[1:4])
+    return (user + nice + system) / os.sysconf("SC_CLK_TCK")
+
+
 def grown(name: str, old_s: float, new_s: float) -> list[str]:
     """Return a line if a cost has grown by half."""
     line = f"{name}: cost {old_s:.2f} processor seconds, and costs {new_s:.2f}"
@@ -87,9 +94,9 @@ class Side:
         self.cost_s = float("inf")
 
     def run(self) -> None:
-        began_s = self.installation.processor_s()
+        began_s = processor_s()
         self.rounds.append(self.program(self.installation))
-        self.cost_s = min(self.cost_s, self.installation.processor_s() - began_s)
+        self.cost_s = min(self.cost_s, processor_s() - began_s)
 
 
 def compare(name: str, old: Side, new: Side, rounds_min: int = 2) -> list[str]:
@@ -179,6 +186,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.upgrade.compare")
     parser.add_argument("version", nargs="?", default=[*COMMITS][-1], choices=[*COMMITS])
     version = parser.parse_args().version
+    # A shell makes its background jobs ignore SIGINT, with which the tour ends `grid ui`.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     with tempfile.TemporaryDirectory() as name:
         python = python_of(version, Path(name))
         packages = [f"{each}=={importlib.metadata.version(each)}" for each in ORACLE_PACKAGES]

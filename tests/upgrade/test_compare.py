@@ -1,33 +1,30 @@
 """The comparison with the last release finds what differs, and only that."""
 
 from fnmatch import fnmatchcase
-from itertools import count
+
+import pytest
 
 from tests.program import ROOT
 from tests.upgrade import compare
 
 
-class Timed:
-    """Stands in for an installation whose rounds have these costs."""
+@pytest.fixture
+def side(monkeypatch):
+    """A function that returns a side whose rounds have the given costs and facts."""
+    used_s = []
+    monkeypatch.setattr(compare, "processor_s", lambda: sum(used_s))
 
-    def __init__(self, *costs_s):
-        self.costs_s, self.used_s = iter(costs_s), 0.0
+    def side(costs_s, **facts):
+        def program(_installation):
+            used_s.append(costs_s.pop(0))
+            return {"duration": len(used_s), **facts}
 
-    def processor_s(self):
-        return self.used_s
+        return compare.Side(None, program)
 
-
-def side(costs_s, **facts):
-    rounds = count()
-
-    def program(installation):
-        installation.used_s += next(installation.costs_s)
-        return {"duration": next(rounds) + costs_s[0], **facts}
-
-    return compare.Side(Timed(*costs_s), program)
+    return side
 
 
-def test_changed_lost_and_new_results_are_listed_but_not_one_that_always_varies():
+def test_changed_lost_and_new_results_are_listed_but_not_one_that_always_varies(side):
     old, new = side([9, 1], status=0, lost="a"), side([8, 1], status=1, extra="b")
     assert compare.compare("job", old, new) == [
         "job: extra: was None, is 'b'",
@@ -36,7 +33,7 @@ def test_changed_lost_and_new_results_are_listed_but_not_one_that_always_varies(
     ]
 
 
-def test_cost_is_listed_only_if_it_has_grown_by_half_in_every_round():
+def test_cost_is_listed_only_if_it_has_grown_by_half_in_every_round(side):
     assert compare.compare("job", side([9, 2, 2]), side([9, 4, 2.9])) == []
     (line,) = compare.compare("job", side([9, 2, 2, 2]), side([9, 4, 3, 5]))
     assert fnmatchcase(line, "job: cost 2.00 * 3.00")

@@ -30,6 +30,7 @@ from grid.ipc.answers.following import Ending, Piece, Printed, Progress, Waiting
 from grid.ipc.answers.jobs import Reason
 from grid.ipc.control_client import ControlError
 from grid.protocol import limits
+from grid.protocol.job import PENDING, JobId
 from grid.protocol.transcript import Span, Transcript
 from grid.scheduler.waiting import RUNNING
 
@@ -37,7 +38,6 @@ if TYPE_CHECKING:
     from grid.peer.control import Call
     from grid.peer.jobs.queries import JobQueries
     from grid.protocol.answers import Poll
-    from grid.protocol.job import JobId
 
 QUIET_S: Final = 1.0
 """After this long without output or progress, the stream asks why the job is waiting."""
@@ -87,6 +87,8 @@ class OutputStream:
         """The position of the next print to ask for, or -1 if the command wants no prints."""
         self._by = by
         """The leader that has numbered the prints, as "PEER_ID:EPOCH", or "" if unknown."""
+        self._has_started = True
+        """False if the latest answer said that the job is pending."""
         self._shown_before = list(shown)
         """The hashes of the output that the command showed before this stream began."""
         self._history = UNKNOWN
@@ -157,13 +159,15 @@ class OutputStream:
         """Return whether the answer is from a new leader or epoch. Tell the user of a move."""
         leadership = answer.by
         old_leadership = self._by
+        had_started, self._has_started = self._has_started, answer.state != PENDING
         if not leadership or leadership == old_leadership:
             return False
         self._by = leadership
         self._progress_version = -1
         old = old_leadership.partition(":")[0]
         new = leadership.partition(":")[0]
-        if old_leadership and new != old:
+        # A queued job also changes its leader, when it is placed. That is no news.
+        if had_started and old_leadership and new != old:
             old, new = (
                 self._queries.local.jobs.names([peer_from_hex(peer)]) for peer in (old, new)
             )

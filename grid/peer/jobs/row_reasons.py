@@ -128,5 +128,7 @@ class RowReasons:
         # The job also works while only its script runs ("driver"), or tasks are on their way to a
         # machine ("moving").
         is_working = any(reason.code in (*RUNNING, "driver", "moving") for reason in reasons)
+        # Output that is held back is not why tasks wait, so any other reason goes first.
+        reasons.sort(key=lambda reason: reason.code == "held")
         text = "" if is_working or not reasons else reasons[0].text
         return text, False

@@ -322,7 +322,7 @@ class Submissions:
                     if reason.code == Refusal.TRUST.value
                 ]
                 hint = ". ".join(
-                    [f"on this machine or another one, type: {ALLOW_NETWORK}", *trust_hints]
+                    [f"on a machine that runs tasks, type: {ALLOW_NETWORK}", *trust_hints]
                 )
                 raise ControlError(Refusal.NETWORK.value, text, hint)
             # This peer stores the first replica but can't run the job. Only a peer with a replica

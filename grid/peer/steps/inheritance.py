@@ -190,7 +190,8 @@ class Inheritance:
         for link in self._links:
             linked_files = dict(self._resolve_link(link))
             copies |= linked_files
-            if not linked_files:
+            # Trackers such as wandb leave links to their own logs, which no later job reads.
+            if not linked_files and not link.endswith(".log"):
                 self._add_warning(DANGLING, link)
         rows = [_row(file.name, file) for file in self._unplaced]
         for path, file in (self._files | copies).items():

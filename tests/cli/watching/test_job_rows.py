@@ -91,3 +91,10 @@ def test_a_job_has_time_to_save_before_it_is_said_to_have_no_snapshot():
         for age_s in (5, 3600)
     )
     assert (where(young), where(old)) == ("attic", "attic (no snapshot)")
+
+
+def test_an_interrupted_job_that_waits_for_a_machine_is_not_called_running():
+    waiting = job(1, "", remarks=["restarted"], wait_reason="1 task is waiting for a free core")
+    resumed = job(2, "--lr 2", remarks=["restarted"], machines=["attic"])
+    _, first, second = screen(waiting, resumed)
+    assert ("queued" in first, "running" in second) == (True, True)

@@ -113,17 +113,6 @@ class Installation:
         peers = json.loads(self.grid("show", "last", "--json").out)["peers"]
         return [peer["done"] for peer in peers.values()]
 
-    def processor_s(self) -> float:
-        """Return the processor time of the peers, their descendants, and all ended commands."""
-        ticks = 0
-        for pid in (each for peer in self._peers for each in tree(peer.pid)):
-            with contextlib.suppress(OSError):
-                fields = Path(f"/proc/{pid.number}/stat").read_bytes().rpartition(b")")[2].split()
-                # These are the user and system times of the process and of its ended children.
-                ticks += sum(map(int, fields[11:15]))
-        own = os.times()
-        return ticks / os.sysconf("SC_CLK_TCK") + own.children_user + own.children_system
-
     def close(self) -> None:
         """Kill the peers with all their children."""
         for peer in self._peers:
