@@ -436,11 +436,14 @@ class Watch:
             if size := self._cgroup.memory_bytes():
                 return usage.Used(size)
         began_s = time.thread_time()
-        used = self._memory_counter.count(self._threads, exact_above)
+        # `_threads` may be seconds old. A measurement that lacked a new process would attribute
+        # that process's shared memory to other programs, and later ones would keep it there.
+        threads = self._threads_below(self._watched.pids)
+        used = self._memory_counter.count(threads, exact_above)
         if used.size > self._memory_max and time.thread_time() - began_s < usage.HANDLES_S_MAX:
             # Measure again, because a starting subprocess briefly appears to have its parent's
             # pages. We don't if the first measurement has used up its processor time.
-            return self._memory_counter.count(self._threads, exact_above)
+            return self._memory_counter.count(threads, exact_above)
         return used
 
     def _memory_error(self) -> LimitError:

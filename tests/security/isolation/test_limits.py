@@ -128,6 +128,15 @@ def watch_of(process: subprocess.Popen[str], folder: Path) -> watch.Watch:
     return watch.Watch(FEW, Mock(pids=[process.pid], children=()), folder)
 
 
+def test_memory_of_a_process_counts_before_the_watch_of_processes_has_seen_it(
+    tmp_path: Path,
+) -> None:
+    with sandboxed(tmp_path, "held = b'x' * (64 << 20)") as process:
+        watching = watch_of(process, tmp_path)
+        step(process)
+        assert watching._memory(0).size >= 64 << 20
+
+
 async def test_kernel_stops_a_fork_bomb_between_two_looks(tmp_path: Path) -> None:
     if ((5, 14) if os.getuid() else (6, 14)) > KERNEL_VERSION:
         pytest.skip("it takes a cgroup here")
