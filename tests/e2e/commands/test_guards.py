@@ -66,6 +66,15 @@ TABLE = {
         "default\n",
         sandbox=True,
     ),
+    "test of a hidden file, and then an uncaught error": Row(
+        "os.path.exists('/lab/data/a.csv'); open('/lab/data/a.csv')", HIDDEN, status=1, sandbox=True
+    ),
+    "test of a cached file": Row(
+        "os.path.exists(os.path.expanduser('~/.cache/lib/a.pt'))", "with --cache", sandbox=True
+    ),
+    "lock in a read-only folder": Row(
+        "try: open('/usr/share/a.lock', 'w')\nexcept OSError: pass", "can then change", sandbox=True
+    ),
     "uncaught error of C code": Row(
         "sqlite3.connect('/lab/data/a.db')", "--share FOLDER ", status=1, sandbox=True
     ),

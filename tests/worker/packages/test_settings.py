@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from grid.worker.processes import indexes, tools
+from grid.worker.processes import indexes, tools, uv_command
 from grid.worker.processes.indexes import PYPI, Indexes
 from grid.worker.processes.tools import EnvironmentFailed
 from tests.doubles.packages import USER, Index, pin, sdist, serve, wheel
@@ -139,3 +139,8 @@ def test_fingerprint_depends_on_the_index_and_its_credentials() -> None:
     assert Indexes().fingerprint({}) == Indexes().fingerprint({"TERM": "xterm"})
     assert Indexes().fingerprint({}) != Indexes().fingerprint(password)
     assert Indexes().fingerprint({}) != Indexes("http://127.0.0.1:1").fingerprint({})
+
+
+def test_uv_gets_the_choice_of_certificate_authorities(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("UV_TLS_CA_STORE", "system")
+    assert uv_command.install_variables()["UV_TLS_CA_STORE"] == "system"
