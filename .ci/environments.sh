@@ -36,7 +36,7 @@ test_training() {
     "$uv" pip install --quiet --python .uv/training --group test --editable . \
         torch hydra-core tqdm optuna scikit-learn pyarrow xarray "dask[array]" netCDF4 "h5netcdf[h5py]"
     PATH=$PWD/.uv/training/bin:$PATH pytest "${options[@]}" -m "not full" -n 3 \
-        tests/e2e/training/test_torch.py tests/e2e/pools/test_libraries.py tests/api/analysis/test_loop_state.py \
+        tests/e2e/training/test_{torch,kept_calls}.py tests/e2e/pools/test_libraries.py tests/api/analysis/test_loop_state.py \
         tests/api/pickling/test_views.py tests/api/pickling/test_tensor_devices.py
     # These tests interrupt real programs that save their own checkpoints.
     "$uv" pip install --quiet --python .uv/training lightning transformers accelerate emcee h5py

@@ -16,7 +16,6 @@ from tests.e2e.resuming.interruptions import Ordeal, uninterrupted
 pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 STYLES = "Renames", "Folders", "Truncates", "Edits", "Database", "OpenOutputs", "Mapped"
-GROMACS_STEPS = "220000"
 
 
 @pytest.mark.parametrize(
@@ -44,6 +43,8 @@ def test_real_program_survives_ten_interruptions(grid, tmp_path, script):
 def test_gromacs_survives_ten_interruptions(grid, tmp_path):
     # conda-forge's `gmx` starts a program from a folder beside `bin`, which the sandbox hides.
     grid.options += ["--share", str(Path(shutil.which("gmx")).resolve().parents[1])]
-    command = ["bash", "gromacs.sh", GROMACS_STEPS]
-    result = Ordeal(grid, tmp_path, command, "mdrun").run(seed="gromacs", count=10)
-    assert result == uninterrupted(tmp_path / "plain", command)
+    grid.options += ["--share", str(tmp_path)]
+    endless = ["bash", "gromacs.sh", "-1"]
+    result = Ordeal(grid, tmp_path, endless, "mdrun").run(seed="gromacs", count=10)
+    steps, *_ = result.split()
+    assert result == uninterrupted(tmp_path / "plain", ["bash", "gromacs.sh", steps])
