@@ -208,12 +208,12 @@ class Private:
         began_s = time.monotonic()
         cache = os.path.expanduser("~/.cache")
         # With `--cache`, the folder is a link.
-        if began_s < self._cache_due_s or self.setup.verify or os.path.islink(cache):
+        if began_s < self._cache_due_s or os.path.islink(cache):
             return
         if self.name(cache) and disk_use.measure(cache).total > CACHE_HINT_BYTES:
             self.warn(
                 "the job has left over 200 MB in ~/.cache, which ends with it. "
-                "To keep that for your next jobs on the same machine, add --cache"
+                "To keep that for your next jobs on the same machine, add --cache (not with --verify)"
             )
         self._cache_due_s = began_s + PAUSE_PER_MEASUREMENT * (time.monotonic() - began_s)
 
