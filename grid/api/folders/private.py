@@ -213,7 +213,7 @@ class Private:
         if self.name(cache) and disk_use.measure(cache).total > CACHE_HINT_BYTES:
             self.warn(
                 "the job has left over 200 MB in ~/.cache, which ends with it. "
-                "To keep that for your next jobs on the same machine, add --cache (not with --verify)"
+                "To keep that for your next jobs on that machine, add --cache (not with --verify)"
             )
         self._cache_due_s = began_s + PAUSE_PER_MEASUREMENT * (time.monotonic() - began_s)
 
