@@ -82,9 +82,7 @@ def test_script_is_told_what_to_type_at_each_wall(one: Peer) -> None:
         "import grid, os; grid.submit(lambda: os.path.exists('/lab/settings.json')).result()"
     )
     assert done.status == 0, done.err
-    assert done.err.count("hides /lab/settings.json") == done.err.count("grid: the sandbox") == 1, (
-        done.err
-    )
+    assert done.err.count("hides /lab:") == done.err.count("grid: the sandbox") == 1, done.err
 
 
 CATCHES = """
