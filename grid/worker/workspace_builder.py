@@ -302,7 +302,7 @@ class _Builder:
             await inputs.defer(self.stubs)
         # The tasks of `grid sql` ask for each of their files, and never look into the folder.
         if leads or inputs.is_deferred or self._kind is not JobKind.QUERY:
-            place = partial(_input_place, os.path.dirname(spec.script).lstrip("/"))
+            place = partial(_input_place, os.path.dirname(spec.script))
             await inputs.lay_out(self._code, place, replaces=replaces)
 
     async def prepare_variables(
@@ -699,7 +699,7 @@ async def install_packages(spec: JobSpec, services: Services, data: JobData) -> 
 def _input_place(script_folder: str, name: str) -> str:
     """Return an input file's name in the job's folder, or "" if it belongs outside."""
     plain = patterns.plain_name(name)
-    place = os.path.normpath(os.path.join(script_folder, plain))
+    place = os.path.normpath(os.path.join(script_folder.lstrip("/"), plain))
     is_outside = plain.startswith(("/", patterns.STDLIB)) or f"{place}/".startswith("../")
     return "" if is_outside else place
 

@@ -100,9 +100,14 @@ async def test_output_that_becomes_a_link_after_it_was_listed(
     assert (kept, len(services.store), error[:12]) == ((), 0, "1 of 1 files")
 
 
-def test_script_with_an_absolute_name_places_no_input(tmp_path: Path, secret: Path) -> None:
-    with pytest.raises(RefusedError):
-        workspace_builder._input_path(tmp_path / "code", str(secret.parent), "authorized_keys")
+@pytest.mark.parametrize("script_folder", ["/root/.ssh", "//root", "/../..", "..", "a/../..", ""])
+@pytest.mark.parametrize("name", ["authorized_keys", "..", "../../x", "/x", "a/../../x"])
+def test_no_name_of_a_script_or_an_input_leads_out_of_the_job(
+    script_folder: str, name: str
+) -> None:
+    place = Path(workspace_builder._input_place(script_folder, name))
+    assert not place.is_absolute()
+    assert ".." not in place.parts
 
 
 def test_compressed_archive_is_not_unpacked(tmp_path: Path) -> None:
