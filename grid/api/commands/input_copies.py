@@ -45,7 +45,7 @@ class InputCopies:
         self._new_folders: dict[str, None] = {}
         self._moved_folders: list[str] = []
         self._states: dict[str, object] = {}
-        """The state of each file and of each new folder when the command starts."""
+        """The state of each file and of each moved folder when the command starts."""
 
     def place(self, *, may_move: bool) -> None:
         """Create the command's files and folders. Raises GridError or OSError."""
@@ -69,7 +69,17 @@ class InputCopies:
                 chmod(path, mode)
                 state = _state(path)
             self._states[path] = state
-        self._states |= {folder: _listing(folder) for folder in self._new_folders}
+        if self._moved_folders:
+            self._states |= self._listings()
+
+    def _listings(self) -> dict[str, set[str] | None]:
+        """List the moved folders and their subfolders, and no others.
+
+        A listing is taken for the command's own (see `grid.api.folders.listings`). That is harmless
+        only for a moved folder, which lacks none of the files that the command could look for.
+        """
+        moved = tuple(f"{folder}/" for folder in self._moved_folders)
+        return {each: _listing(each) for each in self._new_folders if f"{each}/".startswith(moved)}
 
     def _add_if_missing(self, folder: str) -> None:
         if folder and not exists(folder):
@@ -79,12 +89,11 @@ class InputCopies:
     def remove(self) -> list[str]:
         """Remove the unchanged files and unused folders. Return those the command has removed."""
         states = {path: _state(path) for path in self._call.files}
-        found = states | {folder: _listing(folder) for folder in self._new_folders}
-        returned = tuple(
-            f"{folder}/"
-            for folder in (self._moved_folders if found == self._states else ())
-            if _move(folder, _extracted(folder))
-        )
+        returned: tuple[str, ...] = ()
+        if self._moved_folders and states | self._listings() == self._states:
+            returned = tuple(
+                f"{folder}/" for folder in self._moved_folders if _move(folder, _extracted(folder))
+            )
         for path, state in states.items():
             if state is None or path.startswith(returned):
                 continue

@@ -84,6 +84,19 @@ LIST_OFTEN = "for n in $(seq 50); do ls $(dirname $0) >/dev/null; done"
 
 
 @pytest.mark.skipif(not HAS_PROC, reason="needs inotify")
+@pytest.mark.parametrize("lists", [False, True])
+@pytest.mark.parametrize("is_one_of_many", [False, True])
+def test_the_folder_of_an_input_counts_as_listed_only_if_the_command_lists_it(
+    peer, is_one_of_many, lists
+):
+    (peer.folder / "data1/y.csv").touch()
+    command = ["--", "sh", "-c", LIST_OFTEN if lists else "cat $0"]
+    words = ["--each", "data1/*", *command, "{}"] if is_one_of_many else [*command, "data1/x.csv"]
+    done = peer("submit", *words)
+    assert (done.status, bool(warnings_in(done))) == (0, lists), done.err
+
+
+@pytest.mark.skipif(not HAS_PROC, reason="needs inotify")
 @pytest.mark.parametrize("caller", ["a command", "the script"])
 def test_a_program_that_lists_a_folder_with_unsent_files_is_told(peer, caller):
     (peer.folder / "data1/y.csv").touch()
