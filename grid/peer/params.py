@@ -43,7 +43,7 @@ TYPES: Final[dict[str, Any]] = {
     "by": Leadership,
     "shown": list[Span],
     **dict.fromkeys(("path", "keep"), list[str]),
-    **dict.fromkeys(("key", "terms"), Hex),
+    **dict.fromkeys(("key", "terms", "machine"), Hex),
     "peers": list[str],
     **dict.fromkeys(("request", "folder"), bytes),
     "blobs": list[tuple[Hash, Annotated[int, msgspec.Meta(gt=0)]]],
