@@ -46,8 +46,12 @@ from tests.program import ROOT
 from tests.upgrade import snapshot, tour
 from tests.upgrade.releases import COMMITS, probe, python_of
 
-ACCEPTED: dict[str, str] = {}
+ACCEPTED: dict[str, str] = {
+    "oracle, *: seed 18: was 'right', is 'warned'": "even where the results are right",
+}
 """Maps a pattern for an intended difference to the words of CHANGELOG.md that announce it."""
+CORRECTIONS = "is 'right'", "was 'wrong', is 'told'", "was 'wrong', is 'warned'"
+"""The ends of the lines that report a better verdict of the oracle."""
 GROWTH_MAX = 1.5
 ROUNDS_MAX = 4
 """A program runs at most this often on each side. The first round installs its packages, and the
@@ -176,7 +180,7 @@ def differences(python: Path, folder: Path) -> Iterator[str]:
         for mode in MODES:
             sides = (Side(each, partial(oracle, mode)) for each in (old, new))
             for line in compare(f"oracle, {mode}", *sides, rounds_min=1):
-                if line.endswith(("is 'right'", "was 'wrong', is 'told'")):
+                if line.endswith(CORRECTIONS):
                     print(f"corrected: {line}")
                 else:
                     yield line
