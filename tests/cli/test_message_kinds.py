@@ -47,7 +47,7 @@ def test_an_error_has_a_separate_hint(parse, text, message, hint):
     [
         ("lap has vanished", True, "yellow"),
         ("pi.py was submitted on gone", False, ""),
-        ("lap is gone; pi.py continues here", None, "yellow"),
+        ("lap is gone; pi.py now runs here", None, "yellow"),
         ("lap is back", None, ""),
     ],
 )

@@ -217,8 +217,8 @@ class Visit:
             console.say("This shell was started without a terminal. Ctrl-C detaches.", "green")
             return
         console.say(
-            f"Shell {short(self.job)} on {clean(machine)}. For packages, start a shell with --with "
-            "NAME, and for the internet with --network. ~. detaches, and exit ends it.",
+            f"Shell {short(self.job)} on {clean(machine)}. A shell gets more packages with --with "
+            "NAME, and the internet with --network. ~. detaches, and exit ends it.",
             "green",
         )
 

@@ -159,7 +159,7 @@ class Presence:
                 are_gone if reachable else f"lost contact with {self.names(vanished)}",
                 bool(reachable),
             )
-        # 5. Give each former leader one line, such as "desk is gone; a.py continues here".
+        # 5. Give each former leader one line, such as "desk is gone; a.py now runs here".
         for peer, job_texts in moves_by_old_leader.items():
             verb = "has left" if peer in left_cleanly else "is gone"
             parts = [f"{self.name(peer)} {verb}", *job_texts] if peer in newly_lost else job_texts
@@ -199,8 +199,9 @@ class Presence:
                 self.tell(f"{label} was submitted on {self.name(first_leader(entry.spec))}")
             else:
                 where = "here" if new_leader == self._jobs.me else f"on {self.name(new_leader)}"
+                # This may also be a queued job's first start, so the text doesn't say "continues".
                 moves_by_old_leader.setdefault(old_leader, []).append(
-                    f"{label}{self._progress(job)} continues {where}"
+                    f"{label}{self._progress(job)} now runs {where}"
                 )
         if len(changed) > CHANGES_REPORTED_MAX:
             self.tell(
