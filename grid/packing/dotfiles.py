@@ -94,7 +94,7 @@ def choose(
         parts.append(f"not sent, as they may hold secrets: {_names(withheld)}")
     if suggested:
         options = first_few([*map(file_option, suggested)], NAMES_MAX).replace(", --", " --")
-        parts.append(f"other dotfiles are not sent. If all members may read them, add {options}")
+        parts.append(f"some dotfiles are not sent. If all members may read them, add {options}")
     return sent, suggested, withheld, "; ".join(parts)
 
 

@@ -311,7 +311,7 @@ class ProgramCheckpoints(Extension):
             text = f"the newest snapshot is {_age(newest)} old, and is not safe"
             warning = warning or f"only {newest.machine} has it"
         else:
-            text = "there is no snapshot yet, so an interruption would start the program over"
+            text = "there is no snapshot yet, so an interruption would lose the work so far"
             warning = warning or "only files that it saves in its working folder count"
         if warning:
             return False, 0.0, f"{text}: {warning}"

@@ -70,7 +70,7 @@ def leaderless(why: str, job_state: JobState | None) -> list[Reason]:
     return [Reason("no-leader", text, tasks)]
 
 
-def why_held(run: JobRun, names: NamesOf, what: str = "its output is shown") -> str:
+def why_held(run: JobRun, names: NamesOf, what: str = "new output is shown") -> str:
     """Return why the output of a job is being held back, or "" if it is not.
 
     Several machines store a replica of the job's log. If most of them become unreachable, the rest
@@ -142,7 +142,8 @@ def explain(
     if run.scheduler is None or run.place is None:
         if run.installing:
             return [_installing(own_name)]
-        return [Reason("starting", f"the job is being set up on {own_name}")]
+        # No machine is named, because this peer may be waiting for another to install packages.
+        return [Reason("starting", "the job's folder and packages are being set up")]
     hold_reason = why_held(run, names)
     reasons = [Reason("held", hold_reason)] if hold_reason else []
     helpers = run.helpers

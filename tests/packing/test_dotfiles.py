@@ -30,7 +30,7 @@ def test_unknown_untracked_and_linked_ones_are_suggested(desk):
     assert sent(desk) == {"data"}
     names = ".flake8", ".isort.cfg", ".padrc", ".pylintrc", ".config/tool.toml"
     options = " ".join(f"--file {name}" for name in names)
-    assert line(desk) == f"other dotfiles are not sent. If all members may read them, add {options}"
+    assert line(desk) == f"some dotfiles are not sent. If all members may read them, add {options}"
 
 
 def test_outside_a_repository_all_are_only_suggested(desk):
