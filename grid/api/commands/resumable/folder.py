@@ -11,7 +11,9 @@ that has grown meanwhile. If the two scans of a round agree, the copy is the fol
 between them. Only if that doesn't happen soon is the program held for one last round.
 
 A scan compares metadata, which misses two kinds of write: those through a memory map, and the rest
-of a long write in place. Files that allow those are always read while the program is held.
+of a long write in place. Files that allow those are always read while the program is held. So is a
+file that has become empty. Opening a checkpoint with the mode "w" empties it before the file counts
+as open, which can take long if it is large. The hold waits for the end of that call.
 
 A *name* is a path relative to the folder. The methods raise GridError or OSError.
 """
@@ -158,14 +160,20 @@ class ProgramFolder:
         raise OSError("the program's files keep changing, and it can't be held still")
 
     def _unobservable(self, found: Changes, writers: Mapping[str, int]) -> list[str]:
-        """Return the names of the files whose content may change while their metadata doesn't."""
+        """Return the names of the files that may be in mid-write although two scans agree."""
+        emptied = [
+            name
+            for name, state in found.items()
+            if state and not state.size
+            if (earlier := self.copied.get(name) or self._submitted.get(name)) and earlier.size
+        ]
         in_place = [
             name
             for name, flags in writers.items()
             if flags & (os.O_RDWR | os.O_APPEND) == os.O_RDWR
             if found.get(name) != self.copied.get(name)
         ]
-        return in_place + holding.mapped(self.root)
+        return emptied + in_place + holding.mapped(self.root)
 
     def _copy_round(self, found: Changes, unobservable: Container[str]) -> bool:
         """Read the files of a scan, and return True if the folder has not changed meanwhile."""

@@ -7,6 +7,7 @@ import stat
 import subprocess
 import sys
 import time
+from contextlib import contextmanager
 from itertools import pairwise
 
 import pytest
@@ -191,6 +192,26 @@ def test_log_that_grows_for_days_has_few_pieces_and_travels_a_few_times(store, t
     assert store.stored_bytes < 4 * path.stat().st_size
 
 
+def test_a_checkpoint_that_an_unfinished_open_has_emptied_is_not_copied(
+    store, tmp_path, monkeypatch
+):
+    folder = folder_at(tmp_path / "first")
+    model = tmp_path / "first/model"
+    model.write_text("old")
+    first = snapshot_of(folder)
+    model.write_text("")
+
+    @contextmanager
+    def held():
+        """The program leaves the kernel only now, and completes its save."""
+        model.write_text("new")
+        yield
+
+    monkeypatch.setattr("grid.platform.holding.held", held)
+    folder_at(tmp_path / "second").restore(snapshot_of(folder, first))
+    assert (tmp_path / "second/model").read_text() == "new"
+
+
 def run_imitation(style, root, steps):
     command = [sys.executable, "-B", PROGRAMS / "imitation.py", style, str(steps)]
     env = os.environ | {"SLOW_S": "0.02", "CONTROL": str(root.parent) if steps > 10_000 else ""}
@@ -213,7 +234,8 @@ def test_quiet_snapshots_of_a_running_program_can_be_resumed(store, tmp_path, st
         try:
             until((tmp_path / "steps").exists, "the program has saved")
             while len(snapshots) < 4:
-                if folder.copy(timing.is_quiet, tries=200):
+                # With no earlier version to go by, only a hold shows an `open` that is under way.
+                if folder.copy(timing.is_quiet, tries=200 if snapshots else 1):
                     snapshots += filter(None, [folder.snapshot(None, "desk", 1.0, is_quiet=True)])
         finally:
             program.kill()
