@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import functools
 from typing import Any
 
 import pytest
@@ -29,9 +28,12 @@ def pytest_collection_modifyitems(items: list[Any]) -> None:
 def _joblib(item: Any) -> bool:
     from joblib.testing import check_subprocess_call
 
-    # joblib kills a test's script after five seconds, which a busy machine can need to start it.
+    # joblib kills a test's script after some seconds, which a busy machine can need to start it.
     # The deadline of the whole suite still ends a hang.
-    item.module.check_subprocess_call = functools.partial(check_subprocess_call, timeout=None)
+    def call_patiently(command: list[str], **options: Any) -> None:
+        check_subprocess_call(command, **options | {"timeout": None})
+
+    item.module.check_subprocess_call = call_patiently
     given = item.callspec.params if hasattr(item, "callspec") else {}
     names = [name for name, value in given.items() if "backend" in name and value == "loky"]
     given.update(dict.fromkeys(names, "grid"))

@@ -27,8 +27,10 @@ HOLD = (
 @pytest.mark.parametrize("who", ["stranger", "task"])
 def test_input_at_a_terminal_counts_unless_our_own_task_has_it(monkeypatch, who, has_proc):
     monkeypatch.setattr(activity, "HAS_PROC", has_proc and activity.HAS_PROC)
-    master, slave = os.openpty()
-    path = os.ttyname(slave)
+    # Each sandbox numbers its own terminals from 0, so another test's shell may have the same
+    # device number as one of the first few here.
+    descriptors = [each for _ in range(64) for each in os.openpty()]
+    path = os.ttyname(descriptors[-1])
     command = [sys.executable, "-IS", "-c", HOLD, path, who]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         if int(holder.stdout.readline()) != holder.pid:
@@ -36,8 +38,8 @@ def test_input_at_a_terminal_counts_unless_our_own_task_has_it(monkeypatch, who,
         assert activity.was_typed_at([path], 300) == (who == "stranger")
         os.utime(path, (0, 0))
         assert not activity.was_typed_at([path], 300)
-    os.close(master)
-    os.close(slave)
+    for descriptor in descriptors:
+        os.close(descriptor)
 
 
 @pytest.mark.parametrize(
