@@ -150,7 +150,7 @@ class Visit:
         if kind != told:
             why = "; ".join(reason.text or reason.code for reason in reasons) or error
             # The running task is the very one to be entered, but would be taken for another job's.
-            if kind == "running":
+            if kind in ("running", "elsewhere"):
                 why = "the job is starting its command"
             ctrl_c = "Ctrl-C cancels the shell" if self.is_new else "Ctrl-C stops waiting"
             console.say(f"Waiting: {clean(why)}. {ctrl_c}.", "cyan")

@@ -83,4 +83,4 @@ def _holder(scheduler: Scheduler, task: Task) -> PeerId | None:
     stage, index = task
     claims = scheduler.claims
     # A new leader's own helper may still be running the task, and then this peer has a claim too.
-    return next((peer for peer in claims.peers() if index in claims.held(peer, stage)), None)
+    return next((peer for peer in claims.holders() if index in claims.held(peer, stage)), None)

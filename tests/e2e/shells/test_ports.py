@@ -7,10 +7,14 @@ import random
 import re
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import psutil
 import pytest
 
+from grid.peer.shells.locating import Locating
+from grid.protocol.messages import Locate, Located
+from grid.scheduler.tasks.claims import ClaimTable
 from tests import PATIENCE_S
 from tests.e2e.grids import Grid, until
 from tests.e2e.shells.desks import Desk, Shell, desk_in, piped, release, running
@@ -98,6 +102,18 @@ def test_a_port_without_a_server_is_told_and_works_later(desk: Desk) -> None:
         shell.press("\x03exit 0\r")
         shell.press("\rexit 0\r")
         assert shell.finish() == 0
+
+
+def test_a_new_leader_finds_the_program_that_it_began_as_a_helper() -> None:
+    """The test below has this order of events only at times."""
+    me = b"m" * 20
+    claims = ClaimTable(me)
+    claims.claim(me, {0: [(0, 1)]}, 0.0)
+    runner = SimpleNamespace(worker_of=lambda task: None)
+    scheduler = SimpleNamespace(me=me, claims=claims, runner=runner, commands=None)
+    run = SimpleNamespace(scheduler=scheduler, place=True, spec=SimpleNamespace(is_batch=True))
+    locating = Locating(SimpleNamespace(running=lambda job: run))
+    assert locating.locate(me, Locate(bytes(32), None)) == Located(me, (0, 0))
 
 
 @pytest.mark.clocks("failures")
