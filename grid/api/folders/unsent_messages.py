@@ -170,9 +170,10 @@ def explain(error: BaseException, setup: wire.Setup) -> None:
         notes = getattr(exception, "__notes__", ())
         file_note = _note(exception, setup)
         sandbox_note = sandbox_messages.note(exception, setup, is_session(setup))
+        remedy = sandbox_note.partition(": ")[2]
         # If the failed `open` has caused a warning with the sandbox's remedy, one note is enough.
         # A task's error keeps that remedy, because the script may show only the error.
-        if file_note and outside_writes.current.has_advised(sandbox_note.partition(": ")[2]):
+        if file_note and remedy and outside_writes.current.has_advised(remedy):
             if setup.role == "worker" or any(each.startswith("the sandbox") for each in notes):
                 file_note = ""
             else:

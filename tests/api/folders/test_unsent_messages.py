@@ -11,7 +11,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from grid.api.folders import unsent_messages
+from grid.api.folders import outside_writes, unsent_messages
 from grid.api.settings.advice import use_setup
 from grid.ipc import advice, wire
 
@@ -19,6 +19,12 @@ DESK = "/jobs/code/desk"
 SETUP = wire.Setup(
     "worker", "ab", "job", "cd", 7, f"{DESK}/job.py", (), DESK, "", name="red", code="/jobs/code"
 )
+
+
+@pytest.fixture(autouse=True)
+def no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Forget the warnings of other tests in this process, because advice is not given twice."""
+    monkeypatch.setattr(outside_writes, "current", outside_writes.Outside())
 
 
 def chained() -> None:
@@ -73,6 +79,15 @@ def test_error_says_how_to_send_the_file(look: Callable[[], object], note: str) 
         *getattr(caught.value.__cause__, "__notes__", ()),
     ]
     assert told == ([note] if note else [])
+
+
+@pytest.mark.parametrize(("role", "ending"), [("worker", OPEN), ("driver", "")])
+@pytest.mark.parametrize("sandbox", [None, wire.SandboxInfo(("/",), (), network=False)])
+def test_unrelated_warning_takes_no_advice_away(role, ending, sandbox) -> None:
+    outside_writes.current.warn("the job looked for b.csv, which was not uploaded")
+    error = FileNotFoundError(2, "No such file or directory", "a.csv")
+    unsent_messages.explain(error, msgspec.structs.replace(SETUP, role=role, sandbox=sandbox))
+    assert error.__notes__ == [f"a.csv {UNSENT} a.csv{ending}"]
 
 
 def test_session_has_no_command_to_type() -> None:
