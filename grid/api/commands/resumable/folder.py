@@ -12,8 +12,9 @@ between them. Only if that doesn't happen soon is the program held for one last 
 
 A scan compares metadata, which misses two kinds of write: those through a memory map, and the rest
 of a long write in place. Files that allow those are always read while the program is held. So is a
-file that has become empty. Opening a checkpoint with the mode "w" empties it before the file counts
-as open, which can take long if it is large. The hold waits for the end of that call.
+changed file that is empty and doesn't seem to be open. Opening a checkpoint with the mode "w"
+empties it before the file counts as open, which can take long if it is large. The hold waits for
+the end of that call.
 
 A *name* is a path relative to the folder. The methods raise GridError or OSError.
 """
@@ -164,8 +165,8 @@ class ProgramFolder:
         emptied = [
             name
             for name, state in found.items()
-            if state and not state.size
-            if (earlier := self.copied.get(name) or self._submitted.get(name)) and earlier.size
+            if state and not state.size and stat.S_ISREG(state.mode)
+            if name not in writers and state != self.copied.get(name)
         ]
         in_place = [
             name

@@ -192,13 +192,14 @@ def test_log_that_grows_for_days_has_few_pieces_and_travels_a_few_times(store, t
     assert store.stored_bytes < 4 * path.stat().st_size
 
 
+@pytest.mark.parametrize("is_in_a_snapshot", [True, False])
 def test_a_checkpoint_that_an_unfinished_open_has_emptied_is_not_copied(
-    store, tmp_path, monkeypatch
+    store, tmp_path, monkeypatch, is_in_a_snapshot
 ):
     folder = folder_at(tmp_path / "first")
     model = tmp_path / "first/model"
     model.write_text("old")
-    first = snapshot_of(folder)
+    first = snapshot_of(folder) if is_in_a_snapshot else None
     model.write_text("")
 
     @contextmanager
@@ -210,6 +211,19 @@ def test_a_checkpoint_that_an_unfinished_open_has_emptied_is_not_copied(
     monkeypatch.setattr("grid.platform.holding.held", held)
     folder_at(tmp_path / "second").restore(snapshot_of(folder, first))
     assert (tmp_path / "second/model").read_text() == "new"
+
+
+def test_an_empty_file_needs_no_hold_if_it_is_open_or_was_copied_before(
+    store, tmp_path, monkeypatch
+):
+    folder = folder_at(tmp_path / "first")
+    (tmp_path / "first/marker").touch()
+    first = snapshot_of(folder)
+    (tmp_path / "first/errors.log").touch()
+    (tmp_path / "first/results").mkdir()
+    monkeypatch.setattr("grid.platform.holding.writers", lambda root: {"errors.log": os.O_WRONLY})
+    monkeypatch.setattr("grid.platform.holding.held", lambda: pytest.fail("the program was held"))
+    assert snapshot_of(folder, first).files == 2
 
 
 def run_imitation(style, root, steps):
@@ -234,8 +248,7 @@ def test_quiet_snapshots_of_a_running_program_can_be_resumed(store, tmp_path, st
         try:
             until((tmp_path / "steps").exists, "the program has saved")
             while len(snapshots) < 4:
-                # With no earlier version to go by, only a hold shows an `open` that is under way.
-                if folder.copy(timing.is_quiet, tries=200 if snapshots else 1):
+                if folder.copy(timing.is_quiet, tries=200):
                     snapshots += filter(None, [folder.snapshot(None, "desk", 1.0, is_quiet=True)])
         finally:
             program.kill()
