@@ -461,12 +461,18 @@ def _charge_install(job: _Job) -> _Charges:
     """Charge the installation of packages with the time in which nothing else went on."""
     if installs := [*job.trace.spans(kinds.INSTALL)]:
         others = job.profile(job.trace.spans(kinds.SCRIPT, kinds.DOWNLOAD))
-        wait_s = job.total(job.profile(installs), unless=map(max, job.working, others))
+        busy = [*map(max, job.working, others)]
+        wait_s = job.total(job.profile(installs), unless=busy)
         if job.matters(wait_s):
-            slowest_lane, _ = max(installs, key=lambda each: each[1].busy_us)
-            peer = slowest_lane.peer
-            text = f"installing the job's packages on {job.name(peer)} took {job.share(wait_s)}"
-            yield wait_s, Advice("install", text, peer)
+            # Name only the machines for which the job has waited. Another may have taken longer
+            # while tasks ran. Rounding drops the overlaps that only the slices' width causes.
+            waits_s = Counter[str]()
+            for lane, span in installs:
+                waits_s[lane.peer] += round(job.total(job.profile([(lane, span)]), unless=busy))
+            peers = [peer for peer, seconds in waits_s.most_common() if seconds] or [*waits_s]
+            machines = listed([*map(job.name, peers)])
+            text = f"installing the job's packages on {machines} took {job.share(wait_s)}"
+            yield wait_s, Advice("install", text, peers[0])
 
 
 def _memory_advice(job: _Job) -> Advice | None:

@@ -116,6 +116,21 @@ def test_long_installation(job):
     assert said(job).text == "installing the job's packages on a took 30s of 40s"
 
 
+def test_longer_installation_that_kept_nobody_waiting_is_not_blamed(job):
+    job.span("a", trace.INSTALL, 0, 30)
+    job.map([1] * 35, "a")
+    job.span("b", trace.INSTALL, 30, 65)
+    assert said(job).text == "installing the job's packages on a took 30s of 1m 05s"
+
+
+def test_job_that_has_moved_has_waited_for_two_installations(job):
+    job.span("a", trace.INSTALL, 0, 20)
+    job.map([1] * 5, "a")
+    job.span("b", trace.INSTALL, 25, 50)
+    job.map([1] * 5, "b")
+    assert said(job).text == "installing the job's packages on b and a took 45s of 55s"
+
+
 # ---- a slow link ----
 
 
