@@ -1,12 +1,12 @@
 """Real programs work in place on three peers, beside a fourth that has only the folder's name."""
 
 import subprocess
-from pathlib import Path
 
 import pytest
 
 from tests.e2e.grids import Grid, Peer, runs, until
 from tests.e2e.lab.labs import lab, with_own_folder
+from tests.peer.watching.test_metrics import values
 
 pytestmark = pytest.mark.full
 
@@ -44,6 +44,7 @@ cksum < data/$SLURM_ARRAY_TASK_ID
 
 @pytest.fixture
 def laptop(grid: Grid) -> Peer:
+    grid.options = ["--metrics", "127.0.0.1:0"]
     first, *_ = lab(grid, 3)
     with_own_folder(grid, first)
     until(lambda: len(first.status()["peers"]) == 4, "the peers see each other")
@@ -52,8 +53,9 @@ def laptop(grid: Grid) -> Peer:
     assert not any((grid.root / "same-name").iterdir())
 
 
-def loopback_bytes() -> int:
-    return int(Path("/sys/class/net/lo/statistics/tx_bytes").read_text())
+def sent_bytes(grid: Grid) -> int:
+    """Ask the peers, because the count of the loopback device includes other tests' traffic."""
+    return int(sum(values(peer)["sent_bytes_total"] for peer in grid.peers))
 
 
 def test_make_builds_only_what_has_changed(laptop: Peer) -> None:
@@ -71,18 +73,17 @@ def test_optuna_study_on_a_journal_file_has_every_trial_once(laptop: Peer) -> No
     runs(laptop.job(STUDY, "--in-place"), "120 True\n")
 
 
-def test_array_over_20_gb_sends_no_data(laptop: Peer) -> None:
-    """The count includes the traffic of other programs, so run this test by itself."""
+def test_array_over_20_gb_sends_no_data(grid: Grid, laptop: Peer) -> None:
     (data := laptop.folder / "data").mkdir()
     for number in range(1, 21):
         with (data / str(number)).open("wb") as file:
             file.seek(10**9)
             file.write(b"%d" % number)
-    before = loopback_bytes()
+    before = sent_bytes(grid)
     assert laptop("submit", "--in-place", laptop.script(ARRAY, "sum.sh")).status == 0
-    sent = loopback_bytes() - before
+    sent = sent_bytes(grid) - before
     print(f"{sent:,} bytes were sent")
-    assert sent < 10**7
+    assert 0 < sent < 10**7
     assert len(laptop.show("last")["peers"]) == 3
     for path in data.iterdir():
         with path.open("rb") as file:
