@@ -68,6 +68,9 @@ def ssh_command(sshd: str, folder: Path) -> Iterator[list[str]]:
         f"ListenAddress=127.0.0.1:{port} AuthorizedKeysFile={key}.pub StrictModes=no PidFile=none"
     )
     options = [f"-o{each}" for each in settings.split()]
+    # Debian's sshd needs this empty folder if root starts it, and only its service creates that.
+    with contextlib.suppress(OSError):
+        os.makedirs("/run/sshd", 0o755, exist_ok=True)
     with subprocess.Popen([sshd, "-D", "-f", os.devnull, "-h", key, *options]) as server:
         try:
             trusting = ["-oStrictHostKeyChecking=no", f"-oUserKnownHostsFile={os.devnull}"]
