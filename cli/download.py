@@ -470,11 +470,9 @@ class _Download:
             )
         self._dead_paths.warn()
         downloads.record(os.path.join(into, name) for name in self.written)
-        # 5. The peer counts a job as fetched once it has sent all blobs through the control socket.
-        # Large blobs bypass the socket, so we must tell it that the download is complete.
-        is_partial = self.lost or self.refused or self.startup or self._staging.is_early
-        if (self._blob_users or self._already_placed) and not is_partial:
-            # A peer of an earlier release lacks this method, and has sent the blobs itself.
+        # 5. A fetched job may expire, so the peer is told only once every file has been written.
+        if not (self.lost or self.refused or self.startup or self._staging.is_early):
+            # If this fails, the job is merely kept for longer.
             with contextlib.suppress(ControlError):
                 self._client.call("downloaded", job=self._job)
 

@@ -10,6 +10,7 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -37,7 +38,7 @@ def offered(files: dict[str, bytes], mode: int, fails_at: str = "") -> tuple[Any
         return [("", {}, files[name])]
 
     entries = [file(name, data, mode=mode) for name, data in files.items()]
-    return SimpleNamespace(stream=stream), JOB, entries
+    return SimpleNamespace(stream=stream, call=mock.Mock()), JOB, entries
 
 
 def warnings(capfd: pytest.CaptureFixture[str]) -> list[str]:

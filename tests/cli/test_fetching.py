@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from blake3 import blake3
@@ -34,7 +35,8 @@ def peer_with(page: bytes) -> tuple[Any, str, list[File]]:
     client = SimpleNamespace(
         stream=lambda _, job, name, blob, start, size, whole: [
             ("", {}, blobs[blob][start : start + size])
-        ]
+        ],
+        call=mock.Mock(),
     )
     entries = [
         OutputFile(listing.PLACEHOLDER, BlobRef(PAGE, len(page)), start=1),
@@ -151,7 +153,9 @@ def test_setgid_folder_and_default_acl_work_as_for_plain_python(tmp_path: Path, 
 def fetch_contents(into: Path, contents: dict[str, bytes], mode: int = 0o666) -> None:
     """Fetch files that each have a blob of their own."""
     blobs = {name: BlobRef(blake3(data).digest(), len(data)) for name, data in contents.items()}
-    client: Any = SimpleNamespace(stream=lambda _, name, **place: [("", {}, contents[name])])
+    client: Any = SimpleNamespace(
+        stream=lambda _, name, **place: [("", {}, contents[name])], call=mock.Mock()
+    )
     files = [OutputFile(name, blob, mode, 0, blob.size) for name, blob in blobs.items()]
     download.fetch(client, "job", [*map(listing.entry_of, files)], into)
 

@@ -9,6 +9,7 @@ import stat
 import subprocess
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -72,7 +73,9 @@ def test_only_a_file_of_exactly_the_same_name_is_replaced(disk):
 def fetch_links(into: Path, names: list[str], links: dict[str, str]) -> dict[str, str]:
     """Download `links` and then files that contain their names. Return what the links lead to."""
     contents = links | {name: name for name in names}
-    client = SimpleNamespace(stream=lambda _, job, name: [("", {}, contents[name].encode())])
+    client = SimpleNamespace(
+        stream=lambda _, job, name: [("", {}, contents[name].encode())], call=mock.Mock()
+    )
     files = [
         File(name=name, size=len(text), mode=stat.S_IFLNK | 0o777 if name in links else 0o666)
         for name, text in contents.items()

@@ -9,6 +9,7 @@ import tarfile
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -126,7 +127,9 @@ def test_archive_with_a_huge_header_is_not_parsed(tmp_path: Path) -> None:
 
 
 def offered(contents: dict[str, tuple[int, str]]) -> tuple[Any, str, list[File]]:
-    client = SimpleNamespace(stream=lambda _, job, name: [("", {}, contents[name][1].encode())])
+    client = SimpleNamespace(
+        stream=lambda _, job, name: [("", {}, contents[name][1].encode())], call=mock.Mock()
+    )
     return (
         client,
         "job",
