@@ -49,7 +49,6 @@ SCRIPT = """# /// script
 from grid.data.sql.command import main
 raise SystemExit(main(*{arguments!a}))
 """
-COPY_BYTES = 1 << 20
 NAME_CHARS = 40
 """The job's name is the start of the query, cut to this many characters."""
 QUERY = "A SELECT, such as \"SELECT count(*) FROM 'sales/*.parquet'\"; a .sql file; or - for stdin."
@@ -182,8 +181,8 @@ def run(
         if layout and output and fs.is_url(output):
             arguments, deliver = (*arguments[:3], output, layout), lambda files: None
         elif layout and output:
-            arguments += ((layout[0], "fail"),)
-            deliver = partial(_deliver_table, f"{result_name}/", output, layout)
+            arguments += ((layout[0], targets.DEFERRED),)
+            deliver = partial(_deliver_table, result_name, output, layout)
         script.write_text(
             SCRIPT.format(
                 requirements=json.dumps(tables.requirements),
@@ -270,14 +269,8 @@ def _run_here(script: Path, env: dict[str, str], deliver: Deliver) -> int:
             status=FAILED,
         )
     if status == 0:
-        paths = filter(Path.is_file, script.parent.rglob("*"))
-        deliver({str(path.relative_to(script.parent)): _chunks(path) for path in paths})
+        deliver({path.name: targets.chunks(path) for path in script.parent.iterdir()})
     return status
-
-
-def _chunks(path: Path) -> Iterator[bytes]:
-    with path.open("rb") as file:
-        yield from iter(lambda: file.read(COPY_BYTES), b"")
 
 
 def _run_on_grid(
@@ -328,16 +321,12 @@ def _run_on_grid(
     return status
 
 
-def _deliver_table(prefix: str, output: str, layout: Layout, files: Files) -> None:
-    """Make the Parquet files whose names begin with `prefix` the local table `output`."""
-    with _failing(), targets.local_table(output, *layout) as folder:
-        for name, bodies in files.items():
-            # The names come from another machine.
-            if name.startswith(prefix) and name.endswith(".parquet") and "/." not in name:
-                path = folder / name.removeprefix(prefix).lstrip("/")
-                path.parent.mkdir(parents=True, exist_ok=True)
-                with path.open("wb") as file:
-                    file.writelines(bodies)
+def _deliver_table(index: str, output: str, layout: Layout, files: Files) -> None:
+    """Write the local table `output`. The file `index` lists the names of its numbered files."""
+    names = json.loads(b"".join(files[index]))
+    parts = [(name, files[f"{index}.{number}"]) for number, name in enumerate(names)]
+    with _failing():
+        targets.publish_locally(output, *layout, parts)
 
 
 def _deliver_file(name: str, output: str | None, files: Files) -> None:

@@ -4,8 +4,11 @@ import datetime
 import decimal
 import importlib
 import json
+import os
 import random
+import unicodedata
 from collections import Counter
+from pathlib import Path
 
 import duckdb
 import pyarrow as pa
@@ -14,7 +17,8 @@ import pytest
 
 import grid
 from grid.data.sql.errors import SqlError
-from grid.data.sql.writing import hive, tables
+from grid.data.sql.writing import hive, tables, targets
+from tests.cli.test_local_names import disk  # noqa: F401 - a fixture
 from tests.data.sql.spark.process import run_with_pyspark
 
 pytestmark = pytest.mark.slow
@@ -105,6 +109,152 @@ def test_a_folder_that_is_no_table_is_never_replaced(here):
         with pytest.raises(SqlError, match=r"no table|can't become a table"):
             numbers(1).write(place, if_exists="replace")
     assert (here / "work/notes.txt").read_text() == "mine"
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "customers.parquet",
+        "k=1/part-0.parquet",
+        "part-00000-3f2a9c1e-7b4d-4e8a-9c1f-2a6b8d0e4f13-c000.snappy.parquet",
+        f"part-00000-00000-{'a' * 32}-{'b' * 8} copy.parquet",
+        f"other/part-00000-00000-{'a' * 32}-{'b' * 8}.parquet",
+        "_metadata",
+        ".notes.crc",
+    ],
+)
+def test_a_file_of_another_origin_is_named_and_kept(here, name):
+    numbers(1).write("out/", partition_by="k")
+    (here / "out" / name).parent.mkdir(exist_ok=True)
+    (here / "out" / name).write_text("mine")
+    before = sorted(here.rglob("*"))
+    for mode in "fail", "replace":
+        with pytest.raises(SqlError) as caught:
+            numbers(2).write("out/", if_exists=mode)
+        assert name in str(caught.value)
+        assert "--replace" not in str(caught.value)
+    assert sorted(here.rglob("*")) == before
+
+
+def test_a_link_to_a_folder_is_kept(here):
+    numbers(1).write("out/", partition_by="k")
+    (here / "out/latest").symlink_to("k=1")
+    with pytest.raises(SqlError, match="it has latest"):
+        numbers(2).write("out/", if_exists="replace")
+    numbers(2).write("out/", partition_by="k", if_exists="append")
+    assert (here / "out/latest").is_symlink()
+
+
+def test_another_programs_table_takes_an_append(here):
+    numbers(1).write("one.parquet")
+    (here / "out").mkdir()
+    (here / "one.parquet").rename("out/part-0.parquet")
+    numbers(2).write("out/", if_exists="append")
+    assert read("out") == [(1,), (2,)]
+
+
+def test_a_stored_table_that_the_finder_has_shown_is_replaced(here):
+    (here / "out/k=1").mkdir(parents=True)
+    stored = "k=1/part-00000-00001-5d0c1f6e8a7b4c2d9e3f0a1b2c3d4e5f-0a1b2c3d.parquet"
+    for name in stored, "_SUCCESS", ".DS_Store":
+        (here / "out" / name).touch()
+    numbers(2).write("out/", if_exists="replace")
+    assert read("out") == [(2,)]
+
+
+@pytest.mark.parametrize("mode", [0o700, 0o2770])
+def test_the_folder_keeps_its_mode_and_group(here, mode):
+    folder = here / "out"
+    folder.mkdir()
+    group = max([os.getgid(), *os.getgroups()]) if os.getuid() else 4321
+    os.chown(folder, -1, group)
+    folder.chmod(mode)
+    for if_exists in targets.MODES:
+        numbers(1).write("out/", if_exists=if_exists)
+        assert (folder.stat().st_mode & 0o7777, folder.stat().st_gid) == (mode, group)
+
+
+@pytest.mark.parametrize("name", ["../x.parquet", "k=1/../../x.parquet", "notes.txt"])
+def test_a_file_with_a_strange_name_is_not_written(tmp_path, name):
+    with pytest.raises(SqlError, match="no file of a table"):
+        targets.publish_locally(f"{tmp_path}/out/", [], "fail", [(name, [b""])])
+    assert not list(tmp_path.iterdir())
+
+
+def genes(*names):
+    count = len(names)
+    return grid.sql("FROM t", t={"n": range(count), "Lab": ["a/b"] * count, "gene": names})
+
+
+def genes_in(place):
+    return sorted(name for (name,) in grid.sql(f"SELECT gene FROM '{place}'"))
+
+
+@pytest.fixture
+def mac_disk(monkeypatch):
+    """Imitate APFS, which keeps a folder's first spelling, and finds it by any other."""
+
+    def folded(name):
+        return unicodedata.normalize("NFD", name).casefold()
+
+    def found(path):
+        real = Path("/")
+        for part in Path(path).absolute().parts[1:]:
+            entries = os.listdir(real) if "=" in part and real.is_dir() else []
+            real /= next((each for each in entries if folded(each) == folded(part)), part)
+        return real
+
+    link, open_path = os.link, Path.open
+    makedirs, copystat = os.makedirs, targets.shutil.copystat
+    monkeypatch.setattr(Path, "mkdir", lambda path, **_: makedirs(found(path), exist_ok=True))
+    monkeypatch.setattr(Path, "open", lambda path, *a, **k: open_path(found(path), *a, **k))
+    monkeypatch.setattr(os, "makedirs", lambda path, *a, **k: makedirs(found(path), *a, **k))
+    monkeypatch.setattr(os, "link", lambda old, new: link(old, found(new)))
+    monkeypatch.setattr(targets.shutil, "copystat", lambda old, new: copystat(old, found(new)))
+
+
+TWINS = [("TP53", "Tp53"), ("É", "é"), ("é", "e\u0301")]
+
+
+@pytest.mark.parametrize("keys", [["gene"], ["Lab", "gene"], ["gene", "Lab"]])
+@pytest.mark.parametrize(("first", "second"), TWINS)
+def test_values_that_the_disk_would_merge_are_refused(here, mac_disk, keys, first, second):
+    with pytest.raises(SqlError, match="differ only in case"):
+        genes(first, second).write("out/", partition_by=keys)
+    assert not list(here.iterdir())
+    for _ in range(2):
+        genes(first).write("out/", partition_by=keys, if_exists="append")
+    with pytest.raises(SqlError, match="differ only in case"):
+        genes(second).write("out/", partition_by=keys, if_exists="append")
+    assert genes_in("out") == [first, first]
+    genes(second).write("out/", partition_by=keys, if_exists="replace")
+    assert genes_in("out") == [second]
+
+
+def test_a_disk_that_lists_in_lower_case_changes_no_value(here, disk):  # noqa: F811
+    options = {"partition_by": ["Lab", "gene"], "if_exists": "append"}
+    for _ in range(2):
+        genes("tp53").write(disk / "out", **options)
+    for names in ["TP53", "Tp53"], ["TP53"], ["BRCA1"]:
+        with pytest.raises(SqlError, match="differ only in case"):
+            genes(*names).write(disk / "out", **options)
+    assert genes_in(disk / "out") == ["tp53", "tp53"]
+
+
+def test_a_disk_that_tells_values_apart_takes_them_all(here):
+    (here / "probe").touch()
+    if (here / "PROBE").exists():
+        pytest.skip("this disk ignores case")
+    for names in zip(*TWINS, strict=True):
+        genes(*names).write("out/", partition_by="gene", if_exists="append")
+    assert genes_in("out") == sorted(name for pair in TWINS for name in pair)
+
+
+def test_the_commands_script_keeps_values_apart_on_any_disk(here, mac_disk):
+    genes("TP53", "Tp53")._write_table("result", ["gene"], targets.DEFERRED)
+    names = json.loads((here / "result").read_text())
+    assert sorted(map(os.path.dirname, names)) == ["gene=TP53", "gene=Tp53"]
+    assert sorted(os.listdir(here)) == ["result", "result.0", "result.1"]
 
 
 def test_a_failed_write_leaves_the_table_as_it_was(here):

@@ -43,6 +43,9 @@ def test_the_command_writes_appends_and_replaces(grid, table):
     runs(peer("sql", f"FROM '{table}' WHERE k = 1", "-o", table, "--replace"), "")
     assert summary(peer, table) == "12,57,1"
     assert "_temporary" not in peer("ls", "grid://deep").out
+    runs(peer("sql", "SELECT 1 AS n", "-o", f"{table}mine.parquet"), "")
+    assert "it has mine.parquet" in peer("sql", "SELECT 2 AS n", "-o", table, "--replace").err
+    assert peer("sql", f"FROM '{table}mine.parquet'").out.split() == ["n", "1"]
 
 
 def test_an_append_happens_once_although_its_machine_dies_before_it_can_report_that(grid, tmp_path):

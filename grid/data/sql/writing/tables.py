@@ -12,11 +12,12 @@ writes the file `_SUCCESS` before step 3, because its changes of `grid://` wait 
 from __future__ import annotations
 
 import contextlib
-import shutil
+import json
 import uuid
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 import grid
@@ -48,12 +49,11 @@ def write(
     results = once.map(progress.Named("write", task), shares, range(len(shares)))
     written = progress.counted(results, "writing the table", len(shares))
     if not staging:
-        with targets.local_table(table, keys, if_exists) as folder:
-            for files in written:
-                for name, file in files.items():
-                    (folder / name).parent.mkdir(parents=True, exist_ok=True)
-                    with file.open("rb") as source, (folder / name).open("wb") as target:
-                        shutil.copyfileobj(source, target)
+        files = ((name, targets.chunks(file)) for each in written for name, file in each.items())
+        if if_exists == targets.DEFERRED:
+            _hand_over(table, files)
+        else:
+            targets.publish_locally(table, keys, if_exists, files)
         return
     try:
         file_count = sum(map(len, written))
@@ -64,6 +64,16 @@ def write(
         with contextlib.suppress(OSError):
             fs.remove(staging, recursive=True)
         raise
+
+
+def _hand_over(path: str, files: Iterable[tuple[str, Iterable[bytes]]]) -> None:
+    """Write `files` as PATH.0, PATH.1 and so on, and the list of their names as PATH."""
+    names = []
+    for number, (name, content) in enumerate(files):
+        names.append(name)
+        with open(f"{path}.{number}", "wb") as file:
+            file.writelines(content)
+    Path(path).write_text(json.dumps(names))
 
 
 def _begin(table: str, if_exists: str, schema: Any) -> str:

@@ -4,6 +4,10 @@ The files wait in a *staging* folder beside the table, which one rename then put
 an append, the staging folder first gets the table's present files too, without their contents
 being copied. Writers of one table take turns for that, or one would drop the other's files.
 
+A replacement deletes only files that we have written. Their names show that, because each contains
+the random id of its write in a form that no other program uses. An append deletes nothing, so it
+also accepts the tables of other programs.
+
 The command line uses this module too, so it doesn't need pyarrow.
 """
 
@@ -18,7 +22,8 @@ import shutil
 import time
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+from urllib.parse import unquote
 
 from grid.api.extension import fs
 from grid.data.sql import formats
@@ -26,12 +31,24 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.files.listing import UNFINISHED
 
 MODES: Final = "fail", "replace", "append"
+DEFERRED: Final = "deferred"
+"""With this mode, the script of `grid sql` only hands the files to the command, which writes the
+local table. The disk on which the script runs then has no say in the partitions' names.
+"""
+OWN_FILE: Final = re.compile(
+    r"([^/]+=[^/]*/)*"
+    r"((\._)?part-\d{5,}-\d{5,}-[0-9a-f]{32}-[0-9a-f]{8}\.parquet|_SUCCESS|\.DS_Store)"
+)
+"""Matches the path of one of our files within its table. It also matches `._*` and `.DS_Store`,
+which macOS adds by itself, and which only describe those files.
+"""
 BYPRODUCT: Final = re.compile(r"_SUCCESS|_(common_)?metadata|\..*\.crc|\.DS_Store")
 SCHEMA_HASH: Final = re.compile(r"-[0-9a-f]{32}-([0-9a-f]{8})\.parquet$")
 """Matches the end of the name of one of our files: its write's id, with a hash of the columns."""
 LOCK_S: Final = 120.0
 """A lock in `grid://` that is older than this belongs to a writer that has died."""
 LOCK_POLL_S: Final = 0.2
+COPY_BYTES: Final = 1 << 20
 
 
 def check(table: str, keys: Collection[str], if_exists: str) -> None:
@@ -41,7 +58,12 @@ def check(table: str, keys: Collection[str], if_exists: str) -> None:
         is_possible = bool(fs.normal(table))
     else:
         path = Path(table).resolve()
-        names = [str(each.relative_to(path)) for each in path.rglob("*") if not each.is_dir()]
+        names = [
+            str(each.relative_to(path))
+            for each in path.rglob("*")
+            # Only an append keeps a link to a folder.
+            if not each.is_dir() or (each.is_symlink() and if_exists != "append")
+        ]
         is_file = path.exists() and not path.is_dir()
         is_possible = not (is_file or Path.cwd().is_relative_to(path))
     if not is_possible or (formats.of_path(table, "") and not (names or table.endswith("/"))):
@@ -49,21 +71,31 @@ def check(table: str, keys: Collection[str], if_exists: str) -> None:
             f"{table} can't become a table: name a folder of its own, such as out/. "
             "To write one file, leave out the options for tables"
         )
-    if names and if_exists == "fail":
+    if if_exists == "append":
+        _check_layout(table, names, keys)
+    elif foreign := [name for name in names if not OWN_FILE.fullmatch(name)]:
+        raise SqlError(
+            f"{table} exists already and can't be replaced: it has {min(foreign) or 'data'}, "
+            "so it is no table that peergrid has written. "
+            "Name another folder, or move such files away first"
+        )
+    elif names and if_exists == "fail":
         raise SqlError(
             f"{table} exists already. To change it, add --replace or --append "
             '(in a script: if_exists="replace" or "append")'
         )
+
+
+def _check_layout(table: str, names: Iterable[str], keys: Collection[str]) -> None:
+    """Raise SqlError unless the files with these names are one table, partitioned by `keys`."""
     for name in names:
         *folders, file = name.split("/")
         if BYPRODUCT.fullmatch(file):
             continue
-        # A replacement must not remove a user's other files, nor a folder of several tables.
         if not file.endswith(".parquet") or not all("=" in folder for folder in folders):
             raise SqlError(f"{table} is no table of Parquet files, since it has {name or 'data'}")
         present_keys = [folder.partition("=")[0] for folder in folders]
-        is_alike = [*map(str.lower, present_keys)] == [*map(str.lower, keys)]
-        if if_exists == "append" and not is_alike:
+        if [*map(str.lower, present_keys)] != [*map(str.lower, keys)]:
             raise SqlError(
                 f"{table} is partitioned by {', '.join(present_keys) or 'no column'}: "
                 "append with the same partition columns"
@@ -145,16 +177,41 @@ def _locked(path: str, write_id: str) -> Iterator[None]:
             fs.remove(path)
 
 
-@contextlib.contextmanager
-def local_table(table: str, keys: Collection[str], if_exists: str) -> Iterator[Path]:
-    """Yield a staging folder, which becomes the local `table` unless the block raises."""
+def chunks(file: Any) -> Iterator[bytes]:
+    """Yield the content of a `Path` or a `grid.File`."""
+    with file.open("rb") as source:
+        yield from iter(lambda: source.read(COPY_BYTES), b"")
+
+
+def publish_locally(
+    table: str, keys: Collection[str], if_exists: str, files: Iterable[tuple[str, Iterable[bytes]]]
+) -> None:
+    """Make `files`, which are pairs of a name and a content, the local `table`.
+
+    The folder keeps its group and its permissions. Raises SqlError or OSError, and then leaves the
+    table as it was.
+    """
     target = Path(table).resolve()
     work = target.with_name(f".{target.name}.{os.urandom(8).hex()}")
     staging, earlier = work / "new", work / "earlier"
     staging.mkdir(parents=True)
     parent = os.open(target.parent, os.O_RDONLY)
     try:
-        yield staging
+        # This comes first, because new files inherit from their folder. There may be no table yet,
+        # and some disks have no groups or modes.
+        with contextlib.suppress(OSError):
+            os.chown(staging, -1, target.stat().st_gid)
+        with contextlib.suppress(OSError):
+            shutil.copystat(target, staging)
+        names = []
+        for name, content in files:
+            # The names come from other machines, and must not lead out of the folder.
+            if not OWN_FILE.fullmatch(name):
+                raise SqlError(f"the query has returned {name!r}, which is no file of a table")
+            names.append(name)
+            (staging / name).parent.mkdir(parents=True, exist_ok=True)
+            with (staging / name).open("wb") as file:
+                file.writelines(content)
         # Some network file systems can't lock a folder.
         with contextlib.suppress(OSError):
             fcntl.flock(parent, fcntl.LOCK_EX)
@@ -163,7 +220,9 @@ def local_table(table: str, keys: Collection[str], if_exists: str) -> Iterator[P
             shutil.copytree(
                 target, staging, symlinks=True, copy_function=os.link, dirs_exist_ok=True
             )
-            _check_columns(table, map(str, staging.rglob("*")))
+            names += _parquet_files(target)
+            _check_columns(table, names)
+        _check_values(table, names, staging)
         with contextlib.suppress(FileNotFoundError):
             target.rename(earlier)
         staging.rename(target)
@@ -172,3 +231,29 @@ def local_table(table: str, keys: Collection[str], if_exists: str) -> Iterator[P
             earlier.rename(target)
         os.close(parent)
         shutil.rmtree(work)
+
+
+def _parquet_files(folder: Path) -> list[str]:
+    return [str(path.relative_to(folder)) for path in folder.rglob("*.parquet")]
+
+
+def _check_values(table: str, names: Iterable[str], staging: Path) -> None:
+    """Raise SqlError unless readers would find each of these files under its own partition values.
+
+    Only the folders' names hold those values. A disk may take `k=TP53` and `k=Tp53` for one folder,
+    or respell a name, and the rules differ from disk to disk. We therefore compare its listing with
+    the names that it was given.
+    """
+
+    def values(name: str) -> str:
+        # The case of a column's name, or of an escape such as %2F, means nothing to readers.
+        return unquote(re.sub(r"[^/=]*=", "", name))
+
+    listed = set(map(values, _parquet_files(staging)))
+    for name in names:
+        if values(name) not in listed:
+            raise SqlError(
+                f"can't write {table}: its disk can't tell {posixpath.dirname(name)} from names "
+                "that differ only in case or spelling, so rows would get another value. "
+                "Write to another disk or to grid://, or partition by a column in lower case"
+            )
