@@ -244,6 +244,8 @@ def _kept_until(job: Description) -> str:
     if not job.kept_until_s:
         return ""
     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(job.kept_until_s))
+    if job.kept_until_fetched:
+        when = f"its files are downloaded, and at least until {when}"
     return f"{when}, unless disk space runs short"
 
 

@@ -101,7 +101,9 @@ class SettingFlags(Flags, frozen=True):
         help="Disk space for grid://, e.g. 500G or 0 (default: 40% of the free space).",
     )
     keep: str | None = _jobs(
-        metavar="TIME", help="How long to keep ended jobs and their files, e.g. 90d (default: 30d)."
+        metavar="TIME",
+        help="How long to keep ended jobs and their files, e.g. 90d "
+        "(default: 30d, and until the files are downloaded).",
     )
     listen: str | None = network(
         metavar="HOST:PORT",

@@ -360,6 +360,8 @@ class JobRegistry:
             description.kept_until_s = self._archived.kept_until_s(
                 job, known_job.life.outcome.ended_s
             )
+            awaits_download = description.files > 0 and not self._archived.is_fetched(job)
+            description.kept_until_fetched = self._archived.spares(awaits_download)
         # A conflict is the outcome of another branch, which contradicts the accepted outcome.
         if board_entry is not None and board_entry.conflict is not None:
             description.conflicts = [

@@ -1108,6 +1108,8 @@ class Parts(Message, tag=161, frozen=True):
     states: bytes
     """Each byte is `ABSENT`, `CACHED` (readable, but may be evicted) or `KEPT`."""
     is_leaving: bool
+    fetched: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=PARTS_ASKED_MAX)] = ()
+    """Those of the jobs whose owners are known to have downloaded their results."""
 
 
 class Adopt(Message, tag=162, frozen=True):

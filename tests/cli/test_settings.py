@@ -29,6 +29,11 @@ def test_changes_are_named(grid):
     assert "Changed" not in grid("set", "--keep", "9d").stderr
 
 
+def test_thirty_days_differ_from_the_default_time_to_keep(grid):
+    assert "Changed: keep\n" in grid("set", "--keep", "30d").stderr
+    assert "until the files are downloaded" in grid("set", "--reset", "keep").stdout
+
+
 def test_settings_that_change_at_once_are_also_reset_at_once(grid, monkeypatch):
     assert grid("set", "--memory", "1G", "--tag", "a").returncode == 0
     ask = mock.Mock(return_value=plain(describe(JoinOptions(), ())))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 import pytest
 
@@ -28,6 +29,16 @@ def is_called_removed(peer: Peer, job: str) -> None:
             True,
             False,
         ), done.err
+
+
+def test_only_a_complete_download_lets_a_job_expire(one: Peer, tmp_path: Path) -> None:
+    job = one.detached("open('model.pt', 'w').write('weights')\n")
+    assert one("result", job).status == 0
+    (tmp_path / "blocked/model.pt/inside").mkdir(parents=True)
+    assert one("result", job, "-o", str(tmp_path / "blocked")).status != 0
+    assert "its files are downloaded" in one("show", job).out
+    assert one("result", job, "-o", str(tmp_path / "free")).status == 0
+    until(lambda: not one.show(job)["kept_until_fetched"], "the job counts as fetched")
 
 
 def test_owner_forgets_a_job_on_every_machine(grid: Grid) -> None:

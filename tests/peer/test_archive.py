@@ -101,7 +101,7 @@ async def machine(tmp_path, monkeypatch):
 
 
 async def test_job_does_not_expire_while_another_waits_for_it(machine):
-    job = await machine.ends(content=b"result")
+    job = await machine.ends()
     waiting = SimpleNamespace(
         life=SimpleNamespace(state="pending"),
         spec=SimpleNamespace(after=[Step(job, "", must_succeed=True, folder="")]),
@@ -114,6 +114,7 @@ async def test_job_does_not_expire_while_another_waits_for_it(machine):
 
 async def test_job_stays_for_thirty_days_and_is_then_called_removed(machine):
     job = await machine.ends(content=b"result")
+    machine.archive.mark_fetched(job, is_recent=True)
     (blob,) = machine.archive.entries[job].blobs
     assert machine.jobs.describe(job).kept_until_s == machine.now_s + 30 * DAY_S
     assert machine.after(30 * DAY_S - 1) == [job]
@@ -129,6 +130,36 @@ async def test_job_stays_for_thirty_days_and_is_then_called_removed(machine):
         "job1.py",
         machine.now_s,
     )
+
+
+async def test_files_stay_until_a_day_after_their_download(machine):
+    job = await machine.ends(content=b"result")
+    await machine.ends()
+    machine.start()
+    assert machine.after(400 * DAY_S) == [job]
+    shown = machine.jobs.describe(job)
+    assert (shown.kept_until_fetched, shown.kept_until_s) == (True, machine.now_s + DAY_S)
+    machine.archive.mark_fetched(job, is_recent=True)
+    machine.start()
+    assert machine.after(DAY_S - 1) == [job]
+    shown = machine.jobs.describe(job)
+    assert (shown.kept_until_fetched, shown.kept_until_s) == (False, machine.now_s + 1)
+    machine.archive.mark_fetched(job, is_recent=True)
+    assert machine.after(1) == []
+
+
+async def test_thirty_days_that_the_owner_has_set_apply_to_unfetched_files(machine):
+    machine.archive.keep_s = 30 * DAY_S
+    job = await machine.ends(content=b"result")
+    assert not machine.jobs.describe(job).kept_until_fetched
+    assert machine.after(30 * DAY_S - 1) == [job]
+    assert machine.after(1) == []
+
+
+async def test_too_many_jobs_cost_no_unfetched_files(machine, monkeypatch):
+    monkeypatch.setattr(retention, "KEPT_JOBS_MAX", 3)
+    jobs = [await machine.ends(content=content) for content in (b"result", b"", b"")]
+    assert machine.after(FRESH_S) == [jobs[0], jobs[2]]
 
 
 async def test_time_of_an_earlier_releases_job_counts_from_when_it_is_first_seen(machine):

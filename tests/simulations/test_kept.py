@@ -8,6 +8,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from grid.ipc.control_client import ControlError
+from grid.peer.archive import archive
 from grid.peer.archive.archive import pins_of
 from grid.peer.jobs.queries import JobQueries
 from grid.peer.kept.removals import ORDER_DOMAIN
@@ -250,6 +251,58 @@ def test_expiry_stops_a_replica_but_deletes_no_other_machines_results(play):
         await story.checks.results(story.job)
 
     play(plot, 3)
+
+
+@pytest.fixture
+def short_default(monkeypatch):
+    monkeypatch.setattr(archive, "KEEP_S", 60.0)
+    monkeypatch.setattr(archive, "AFTER_DOWNLOAD_S", 30.0)
+
+
+def test_unfetched_files_outlive_the_default_time_and_their_machines(play, short_default):
+    async def plot(story, *hosts):
+        await story.finish(hosts[0], replicas=2)
+        await trio.sleep(100)
+        for host in story.keepers():
+            await host.kill()
+            await trio.sleep(30)
+        assert len(story.keepers()) == 2
+        await story.checks.results(story.job)
+
+    play(plot, 7)
+
+
+def test_holder_that_was_off_learns_of_the_download_from_a_tombstone(play, short_default):
+    async def plot(story, laptop, desk, away):
+        await story.finish(laptop)
+        await away.kill()
+        await trio.sleep(100)
+        await story.ask(desk, "downloaded")
+        await trio.sleep(15)
+        assert laptop.peer.jobs.is_archived(story.id)
+        await trio.sleep(30)
+        assert laptop.peer.jobs.was_removed(story.id)
+        await story.restart(laptop)
+        await story.restart(desk)
+        away.start(story.nursery)
+        await trio.sleep(30)
+        assert away.peer.jobs.was_removed(story.id)
+
+    play(plot, 3)
+
+
+def test_stranger_to_a_job_cannot_call_it_fetched(play, short_default):
+    async def plot(story, *hosts):
+        await story.finish(hosts[0], replicas=2)
+        holders = [host for host in hosts if host.peer.jobs.is_archived(story.id)]
+        entry = replace(holders[0].peer.archive.entries[story.id], fetched=True)
+        stranger = next(host for host in hosts if host not in holders)
+        stranger.peer.archive.entry_of = lambda job: entry
+        await story.restart(holders[0])
+        await trio.sleep(100)
+        assert all(host.peer.jobs.is_archived(story.id) for host in holders)
+
+    play(plot, 7, one_owner=False)
 
 
 def test_only_the_owners_signed_order_removes_a_job(play):

@@ -88,7 +88,7 @@ SETTINGS = {
     "cache-size": Setting("cache_bytes", "50G", format_size),
     "scratch": Setting("scratch_bytes", "90% of the free space", format_size),
     "storage": Setting("storage_bytes", "40% of the free space", format_size),
-    "keep": Setting("keep_s", "30d", _as_typed),
+    "keep": Setting("keep_s", "30d, and until the files are downloaded", _as_typed),
     "listen": Setting("listen", ""),
     "advertise": Setting("advertised", "none", " ".join),
     "discovery": Setting("discovery", "yes", _yes),

@@ -199,9 +199,11 @@ class Description(Struct):
     paused: str | UnsetType = UNSET
     """Why a running job is paused, if its machines have no room for more output files."""
     kept_until_s: Time | UnsetType = UNSET
-    """The time until which an ended job is kept, if there is room. This is the date of this machine
-    if it keeps the job, and otherwise of one that does.
+    """The time until which an ended job is kept at least, if there is room. This is the date of
+    this machine if it keeps the job, and otherwise of one that does.
     """
+    kept_until_fetched: bool | UnsetType = UNSET
+    """True if that machine keeps the job beyond that time, until its files have been downloaded."""
     failed_alone: bool | UnsetType = UNSET
     """True if the job has failed without most of its replicas. It may still run on those. The key
     is absent if the only missing replica is the machine that detached the job.
@@ -303,7 +305,7 @@ class JobRow(Struct, kw_only=True):
     phase: Name | UnsetType = UNSET
     """The phase of a job that has not ended, as in `grid show`."""
     kept_until_s: Time | UnsetType = UNSET
-    """The time until which an ended job is kept, if there is room."""
+    """The time until which an ended job is kept at least, if there is room."""
     removed_s: Time | UnsetType = UNSET
     """The time of the job's removal."""
     ended_as: str | UnsetType = UNSET

@@ -47,7 +47,15 @@ from grid.replication import aside
 from grid.scheduler.summary import describe, summary
 
 KEEP_S: Final = 30 * 86_400.0
-"""The time for which an ended job is kept, unless `grid join --keep` sets another."""
+"""The time for which an ended job is kept, unless `grid join --keep` sets another.
+
+Nobody has chosen this default, so it doesn't apply while the grid has the only copy of a job's
+files. A time that the machine's owner has set applies to all jobs, even if it is the same.
+"""
+AFTER_DOWNLOAD_S: Final = 86_400.0
+"""A job that has outlived `KEEP_S` stays for this long after its download. It would otherwise
+vanish while the user still reads its logs, or downloads it into a better folder.
+"""
 JUST_ENDED_S: Final = 60.0
 """If a job is archived within this many seconds after it ended, its retention period is counted
 from the job's end time. All peers that keep the job then report the same expiry time.
@@ -116,12 +124,12 @@ class Archive(Mapping[JobId, ArchivedJob]):
         me: PeerId,
         pin: Callable[[str, Any], None],
         unpin: Callable[[str], None],
-        keep_s: float = KEEP_S,
+        keep_s: float | None = None,
     ) -> None:
         """Create the archive of the job folders below `folder`. Call `load` before using it.
 
         `pin(owner, blob)` protects a blob from eviction by the blob store, and `unpin(owner)`
-        releases all blobs of that owner.
+        releases all blobs of that owner. `keep_s` is the value of `--keep`, if that was given.
         """
         self.keep_s = keep_s
         self._folder = folder
@@ -230,19 +238,45 @@ class Archive(Mapping[JobId, ArchivedJob]):
             self._pin_files(job)
             self._index.compact()
 
-    def mark_fetched(self, job: JobId) -> None:
-        """Record that a job's owner has downloaded its results, even if it isn't archived yet."""
-        mark = self._folder / job.hex() / folders.FETCHED
+    def mark_fetched(self, job: JobId, *, is_recent: bool = False) -> None:
+        """Record that a job's owner has downloaded its results, even if it isn't archived yet.
+
+        If the download `is_recent`, a job that has waited for it stays for `AFTER_DOWNLOAD_S`.
+        """
+        folder = self._folder / job.hex()
+        entry = self.entries.get(job)
         with contextlib.suppress(OSError):
-            mark.touch(exist_ok=False)
+            if is_recent and entry is not None and self.spares(entry.awaits_download):
+                since_s = self.kept_until_s(job) - KEEP_S
+                (folder / folders.KEPT).write_bytes(codec.encode(since_s))
+            (folder / folders.FETCHED).touch(exist_ok=False)
             self.refresh(job)
 
+    def spares(self, awaits_download: bool) -> bool:
+        """Return True if a job can't expire yet, because its files wait to be downloaded."""
+        return awaits_download and self.keep_s is None
+
+    @property
+    def _period_s(self) -> float:
+        return KEEP_S if self.keep_s is None else self.keep_s
+
+    def is_expired(self, age_s: float, awaits_download: bool) -> bool:
+        """Return True if this machine keeps no job whose retention period began `age_s` ago."""
+        return age_s >= self._period_s and not self.spares(awaits_download)
+
     def kept_until_s(self, job: JobId, ended_s: float = 0.0) -> float:
-        """Return the Unix time at which a job expires.
+        """Return the earliest Unix time at which a job may expire.
 
         `ended_s` is the job's end time. It is used only if the job has not been archived yet.
         """
-        return self._since_s(job, ended_s) + self.keep_s
+        until_s = self._since_s(job, ended_s) + self._period_s
+        if job in self and self.spares(self.entries[job].awaits_download):
+            return max(until_s, time.time() + AFTER_DOWNLOAD_S)
+        return until_s
+
+    def is_fetched(self, job: JobId) -> bool:
+        """Return True if a job's owner has downloaded its results, even if it isn't archived."""
+        return os.access(f"{self._path(job)}/{folders.FETCHED}", os.F_OK)
 
     def _since_s(self, job: JobId, ended_s: float) -> float:
         """Return the Unix time from which a job's retention period counts.
@@ -281,7 +315,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
             stamp=folders.stamp(path),
             folder_bytes=folders.disk_bytes(path),
             blob_bytes=min(sum(blobs.values()), 1 << 62),
-            fetched=os.access(f"{path}/{folders.FETCHED}", os.F_OK),
+            fetched=self.is_fetched(job),
             blobs=tuple(blobs),
             is_reusable=reusable_sizes is not None,
             is_spread=held_sizes is not None,
@@ -335,9 +369,10 @@ class Archive(Mapping[JobId, ArchivedJob]):
             if (ended := self.get(job)) is not None:
                 entry = self.entries[job]
                 details = _tombstone(ended.describe(), why, order or self.notice_of_end(job))
-                records.append(
-                    (Entry(job, entry.owner, entry.name_hash, entry.submitted_s, now_s), details)
-                )
+                removed = Entry(job, entry.owner, entry.name_hash, entry.submitted_s, now_s)
+                # A holder that was off during the download may have yet to learn of it.
+                removed.fetched = entry.fetched
+                records.append((removed, details))
         self._tombstones.put(records, durable=True)
         for entry, _ in records:
             self.delete(JobId(entry.job))

@@ -63,6 +63,11 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     inputs: tuple[bytes, ...] = ()
     """The blobs with the job's code and with the manifest of its input files, if it has any."""
 
+    @property
+    def awaits_download(self) -> bool:
+        """True if the job has output files, and its owner has not downloaded them."""
+        return self.output_blobs > 0 and not self.fetched
+
 
 def name_hash(name: str) -> int:
     """Return the number by which a job's name is looked up."""

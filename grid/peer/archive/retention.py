@@ -1,5 +1,7 @@
 """Removes ended jobs when they expire, or when together they exceed their share of the disk.
 
+By default, a job with output files expires only after they were downloaded (see `archive.KEEP_S`).
+
 A job's owner is the user who submitted it. When the share is exceeded, we evict jobs of the owner
 who uses the most space. One owner therefore can't push out the results of another owner who uses
 less space. Among the chosen owner's jobs, those whose results were already fetched (downloaded) are
@@ -112,7 +114,9 @@ class Retention:
 
         # 1. Remove a batch of expired jobs. `since_s` is the time at which a job was archived.
         expired = (
-            job for job, entry in archive.entries.items() if entry.since_s + archive.keep_s <= now_s
+            job
+            for job, entry in archive.entries.items()
+            if archive.is_expired(now_s - entry.since_s, entry.awaits_download)
         )
         if expired_batch := list(islice(filter(may_go, expired), REMOVALS_MAX)):
             archive.remove(expired_batch, EXPIRED)
@@ -169,9 +173,15 @@ class Retention:
         # The newest job is kept until it has been fetched. Otherwise a result that is larger than
         # the whole share could never be downloaded.
         latest = max(entries, key=lambda entry: entry.since_s)
-        for entry in sorted(
-            entries, key=lambda entry: (not entry.fetched, entry.since_s, entry.submitted_s)
-        ):
+        # If the jobs are merely too many, the removal of any one helps as much. The only copies of
+        # files then go last.
+        has_room = sum(each.folder_bytes + each.blob_bytes for each in entries) <= self.share_bytes
+
+        def rank(entry: Entry) -> tuple[bool, bool, float, float]:
+            goes_last = has_room and entry.awaits_download
+            return goes_last, not entry.fetched, entry.since_s, entry.submitted_s
+
+        for entry in sorted(entries, key=rank):
             total.count(entry, 1)
             by_owner[entry.owner].count(entry, 1)
             if (entry.fetched or entry is not latest) and is_removable(JobId(entry.job)):

@@ -15,7 +15,7 @@ from typing import Final
 
 from dht.core.membership import Membership
 from dht.network import Network
-from grid.peer.archive.archive import KEEP_S, Archive
+from grid.peer.archive.archive import Archive
 from grid.peer.archive.retention import Retention, delete_pinned
 from grid.peer.home import Home, JoinOptions
 from grid.peer.job_registry import JobRegistry
@@ -81,7 +81,7 @@ class Local:
             self.slots.pool.offer_bytes = options.memory_bytes
         self.board = board
         unpin = functools.partial(delete_pinned, self.store)
-        self.archive = Archive(home.jobs, me, self.store.pin, unpin, options.keep_s or KEEP_S)
+        self.archive = Archive(home.jobs, me, self.store.pin, unpin, options.keep_s)
         self.jobs = JobRegistry(
             home.jobs, me, board, self.archive, self.names.series, Owners(home.owners)
         )

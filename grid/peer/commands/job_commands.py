@@ -338,8 +338,9 @@ class Commands:
             call, self.queries, job, stdout=0 if call.params.get("stdout") else -1
         ).to_end()
         files = await self._files(job, has_ended=True)
-        # The job counts as fetched once the command has also downloaded these files.
-        self.owner_requests.result_sent(job, files)
+        # A job with files counts as fetched only once the command has written them (`downloaded`).
+        if not files:
+            self.owner_requests.report_fetched(job)
         # The command is about to empty its staging folder, so nothing more may be put there.
         # Cancelling `listing` keeps an early download from beginning further files.
         for download, download_job in self._early.items():
@@ -430,9 +431,6 @@ class Commands:
             raise ControlError("disk", text, hint) from None
         finally:
             store.unpin(pin_owner)
-        # Several files may share a blob, which counts as sent once its last bytes are.
-        if start + size == entry.whole:
-            self.owner_requests.blob_sent(job, blob.hex())
 
     async def download_early(self, call: Call) -> None:
         """Download a running job's large files into "folder" as its tasks finish them."""
@@ -449,7 +447,7 @@ class Commands:
 
     async def downloaded(self, call: Call) -> None:
         """Record that the user has all of a job's files, so that the job counts as fetched."""
-        self.owner_requests.result_sent(job_in(call.params), ())
+        self.owner_requests.report_fetched(job_in(call.params))
 
     def _download(self, params: dict[str, Any]) -> Download:
         assert self.services.fetcher is not None

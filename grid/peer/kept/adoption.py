@@ -154,7 +154,8 @@ class Adoption:
         await self._closed(job)
         kept_parts = []
         try:
-            if self._should_adopt(job, spec, request.age_s):
+            # Only the job's outcome will tell whether it has files.
+            if self._should_adopt(job, spec, request, has_files=True):
                 await self._archive(job, spec, peer, request)
             for name, size in request.parts:
                 # The job was not adopted, or has been removed during an earlier download.
@@ -179,27 +180,28 @@ class Adoption:
             while self._jobs.hosts(job) and not self._jobs.is_archived(job):
                 await self._jobs.closed.park()
 
-    def _should_adopt(self, job: JobId, spec: JobSpec, age_s: float) -> bool:
+    def _should_adopt(self, job: JobId, spec: JobSpec, request: Adopt, has_files: bool) -> bool:
         """Return True if this machine is willing to keep a job, and doesn't have it yet."""
         jobs = self._jobs
         if jobs.is_archived(job):
             return False
         # The `board` has the latest announcement of each job in the grid.
         is_running = jobs.hosts(job) or recently_live(jobs.announced(job))
-        is_removed_or_expired = jobs.was_removed(job) or age_s >= self.holdings.archive.keep_s
+        awaits_download = has_files and not request.is_fetched
+        is_expired = self.holdings.archive.is_expired(request.age_s, awaits_download)
         can_store = has_room(self._store) and not self.holdings.is_leaving
         return (
             can_store
             # Only a machine that may run the job may keep its results.
             and self.access.runs(jobs.me, spec)
-            and not (is_running or is_removed_or_expired)
+            and not (is_running or is_expired or jobs.was_removed(job))
         )
 
     async def _archive(self, job: JobId, spec: JobSpec, sender: PeerId, request: Adopt) -> None:
         """Archive a job without its output and files. Raises ControlError, CodecError, OSError."""
         description, outcome = await self.hosted.held_files.outcome(job, sender)
         # Check again, because the job may have been archived or removed during the download.
-        if self._should_adopt(job, spec, request.age_s):
+        if self._should_adopt(job, spec, request, has_files=bool(outcome.files)):
             since_s = time.time() - request.age_s
             self._jobs.adopt(job, request.spec, spec, outcome, description, since_s)
             if request.is_fetched:

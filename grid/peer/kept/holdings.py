@@ -7,6 +7,9 @@ with one output blob B thus has the parts (J, J) and (J, B).
 
 No list of holders is stored, because it would be outdated whenever a machine is lost. A caller such
 as `repair.py` takes a *census* instead: it asks the machines which of some parts they have now.
+
+The answers also say which of the jobs were downloaded. A holder that was off or unconnected during
+a download learns of it in this way, and lets the job expire like the other holders.
 """
 
 from __future__ import annotations
@@ -86,7 +89,20 @@ class Holdings:
 
     async def _answer(self, wanted: PartsWanted) -> Parts:
         states = [await self.state_of((JobId(job), name)) for job, name in wanted.parts]
-        return Parts(bytes(states), self.is_leaving)
+        entries = (self.archive.entry_of(JobId(job)) for job in dict(wanted.parts))
+        fetched = tuple(entry.job for entry in entries if entry is not None and entry.fetched)
+        return Parts(bytes(states), self.is_leaving, fetched)
+
+    def _hear_of_download(self, job: JobId, peer: PeerId) -> None:
+        """Mark a job as fetched if `peer`, which says that it was, may speak for the job.
+
+        The mark lets the job expire, so only its replicas and its owner's machines are believed.
+        """
+        entry = self.archive.entries.get(job)
+        if entry is None or entry.fetched or (ended := self.archive.get(job)) is None:
+            return
+        if peer.hex() in ended.shown.replicas or self.mesh.owner_of(peer) == entry.owner:
+            self.archive.mark_fetched(job)
 
     async def state_of(self, part: Part) -> int:
         """Return the state of a part on this machine."""
@@ -149,6 +165,8 @@ class Holdings:
                 if answer is None:
                     return
                 is_staying &= not answer.is_leaving
+                for job in answer.fetched:
+                    self._hear_of_download(JobId(job), peer)
                 for (job, name), state in zip(wanted.parts, answer.states, strict=False):
                     if state != ABSENT:
                         census.states[JobId(job), name][peer] = state

@@ -3,8 +3,8 @@
 The owner is the user who submitted the job. There are two requests, both about ended jobs:
 
 - "forget" removes the job. `grid forget` sends it.
-- "fetched" reports that the owner has downloaded the job's results. When disk space is short, such
-  a job can be evicted before other jobs.
+- "fetched" reports that the owner has downloaded the job's results. The job may then expire, and is
+  evicted before other jobs when disk space is short.
 
 Each request is an `Ask` message with that method name, and is sent only to peers that announce the
 feature `FORGET`. Each receiver checks for itself that the sender's certificate names the job's
@@ -15,16 +15,13 @@ owner. "forget" comes with a signed order, which later reaches the machines that
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId, peer_from_hex, short_id
 from dht.core.membership import Membership, Role
-from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import IS_UNREACHABLE, Forgotten, Holder
 from grid.ipc.answers.values import Named
 from grid.ipc.control_client import ControlError
@@ -47,8 +44,6 @@ MACHINES_ASKED_MAX: Final = 64
 that store its log) are chosen first, and then other connected peers.
 """
 IS_REVOKED: Final = "it is revoked, so only its owner can delete that copy"
-DOWNLOADS_MAX: Final = 32
-"""The number of jobs whose unfinished downloads this peer tracks at once."""
 
 
 @dataclass
@@ -61,10 +56,6 @@ class OwnerRequests:
     removals: Removals
     nursery: Nursery
     revoked: Callable[[], Container[PeerId]]
-    _missing: dict[JobId, set[str]] = field(
-        default_factory=lambda: BoundedTable(DOWNLOADS_MAX), init=False
-    )
-    """Maps each job to the ids of its blobs that a user's command has yet to download."""
 
     # ---- asking ----
 
@@ -152,31 +143,15 @@ class OwnerRequests:
     def _supports_forget(self, peer: PeerId) -> bool:
         return self.queries.mesh.supports(peer, features.FORGET)
 
-    def result_sent(self, job: JobId, files: Iterable[File]) -> None:
-        """Record that a user's `grid` command has received a job's outcome, which lists `files`.
-
-        The job counts as fetched once the command has also downloaded those files.
-        """
-        # `whole` is the size of the file's blob. An empty blob needs no download.
-        self._missing[job] = {file.blob for file in files if file.whole}
-        # No blob has this id. The call sends "fetched" at once if there is nothing to download.
-        self.blob_sent(job, "")
-
-    def blob_sent(self, job: JobId, blob: str) -> None:
-        """Record that a command has downloaded a blob. After the last one, send "fetched"."""
-        missing = self._missing.get(job)
-        if missing is None:
-            return
-        missing.discard(blob)
-        if not missing:
-            del self._missing[job]
-            # Large output files are also kept by machines that are not replicas.
-            holders = self.queries.holders(job)[:MACHINES_ASKED_MAX]
-            for peer in (self.jobs.me, *filter(self._supports_forget, holders)):
-                self.nursery.start_soon(self._send_fetched, peer, job)
+    def report_fetched(self, job: JobId) -> None:
+        """Tell the job's holders, in the background, that the user has all of its results."""
+        # Large output files are also kept by machines that are not replicas.
+        holders = self.queries.holders(job)[:MACHINES_ASKED_MAX]
+        for peer in (self.jobs.me, *filter(self._supports_forget, holders)):
+            self.nursery.start_soon(self._send_fetched, peer, job)
 
     async def _send_fetched(self, peer: PeerId, job: JobId) -> None:
-        # A machine that misses this request merely keeps the job for longer.
+        # A machine that misses this request learns of the download later (see `holdings.py`).
         with contextlib.suppress(ControlError):
             await self.queries.ask_peer(peer, job, "fetched", {})
 
@@ -200,7 +175,10 @@ class OwnerRequests:
         assert known_job is not None
         self._check_owner(asker, job, known_job.spec.owner.hex(), known_job.spec.owner_name)
         if method == "fetched":
-            self.removals.holdings.archive.mark_fetched(job)
+            # A minority failure may yet give way to the job's real outcome, which nobody has.
+            outcome = known_job.life.outcome
+            if outcome is None or not outcome.is_minority_failure:
+                self.removals.holdings.archive.mark_fetched(job, is_recent=True)
         elif known_job.life.outcome is None and (board_entry is None or board_entry.live):
             raise _still_running_error(job)
         else:
