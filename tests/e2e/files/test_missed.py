@@ -243,12 +243,13 @@ list(grid.map(add, range(3)))
 @sees_programs
 @pytest.mark.parametrize("header", ["run value", "run", "run|value"])
 def test_a_header_is_recognized_by_how_it_was_written(peer, header):
-    table = f"h=; [ -f table ] || h='{header}\\n'; printf \"$h%s\\n\" $0 >> table"
-    log = "echo start >> log; echo $0 >> log"
+    table = f"h=; [ -f t.csv ] || h='{header}\\n'; printf \"$h%s\\n\" $0 >> t.csv"
+    log = "echo start >> log; echo $0 >> log; printf 'begin\\n%s\\n' $0 >> records"
     done = peer("submit", "--array", "1-3", "--", "sh", "-c", f"{table}; {log}", "{}")
-    assert (peer.folder / "table").read_text() == f"{header}\n1\n2\n3\n"
+    assert (peer.folder / "t.csv").read_text() == f"{header}\n1\n2\n3\n"
+    assert (peer.folder / "records").read_text() == "begin\n1\nbegin\n2\nbegin\n3\n"
     assert (peer.folder / "log").read_text() == "start\n1\nstart\n2\nstart\n3\n"
-    assert "several tasks began 'table' with the same line" in done.err
+    assert "several tasks began 't.csv' with the same line" in done.err
 
 
 @sees_programs

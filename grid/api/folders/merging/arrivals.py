@@ -6,7 +6,9 @@ another. These are the rules:
 
 - If two tasks overwrite the same file, the task that was called later wins.
 - If several tasks append to a file, their bytes appear in the order of the calls. If each of them
-  found the file missing and began it with the same header, the header is kept once.
+  found the file missing and began it with the same header, the header is kept once. Records may
+  begin with equal lines too, so a mere first line counts as a header only if the task was seen to
+  look for the file, or if it names the columns of a CSV or TSV table.
 - If a task might have appended to a file that it did not see, the later task wins, and the other
   version is kept in the folder `VERSIONS` beside the file.
 - If two tasks change the same file in place, their changes can't be merged. This raises an error,
@@ -61,6 +63,8 @@ TOLD_FILES_MAX: Final = 5
 """The number of files that are named in each kind of warning."""
 _DOUBTFUL: Final = Basis.UNSURE, Basis.LOOKED
 """With these bases, a task that wrote a whole file might have kept an existing file's contents."""
+_FIRST_LINES: Final = Basis.FIRST_LINE, Basis.ASSUMED_FIRST_LINE
+"""With these bases, the possible header is merely the first of the appended lines."""
 
 
 class _Piece(NamedTuple):
@@ -214,11 +218,11 @@ class Arrivals:
         later_pieces = pieces[index:]
         kind = change.kind
         piece_bytes = 0
-        # A stored change's `data` is (blob, size), and `header_bytes` is the length of an append's
-        # possible header. `kind <= EDIT` holds for the three kinds with contents: `WHOLE`,
-        # `APPENDED` and `EDIT`.
+        # A stored change's `data` is (blob, size). A separately written header belongs to no piece.
+        # `kind <= EDIT` holds for the three kinds with contents: `WHOLE`, `APPENDED` and `EDIT`.
         if change.is_stored:
-            piece_bytes = change.data[1] - change.header_bytes
+            pinned_bytes = 0 if change.basis in _FIRST_LINES else change.header_bytes
+            piece_bytes = change.data[1] - pinned_bytes
         elif kind <= EDIT:
             piece_bytes = memoryview(change.data).nbytes
         is_superseded = any(piece.kind != APPENDED for piece in later_pieces)
@@ -281,7 +285,7 @@ class Arrivals:
         """Handle the possible header of an append, and return the change that remains to be merged.
 
         - If the file is absent or empty, the header is written at once, so that it stays before the
-          rows of all tasks. An `ASSUMED_FIRST_LINE` counts as data until another task repeats it.
+          rows of all tasks. A mere first line counts as data until another task repeats it.
         - If the file already begins with the same header, the header is dropped.
         - If the file begins differently, a mere first line is kept as data. A separately written
           header turns the change into an `UNSURE` overwrite, so that both versions are kept.
@@ -293,25 +297,22 @@ class Arrivals:
         data = memoryview(change.data)
         is_assumed = change.basis is Basis.ASSUMED_FIRST_LINE
         header = bytes(data[:header_bytes]) or kinds.first_line(data)
+        is_first_line = change.basis in _FIRST_LINES
         # This is the first change to give the file any contents.
         if not os.path.isfile(path) or not os.path.getsize(path):
-            if is_assumed or not header_bytes:
+            if is_first_line or not header_bytes:
                 return change
             kind = WHOLE if change.basis is Basis.ASSUMED_HEADER else APPENDED
             changes.make(self.root, change._replace(kind=kind, data=header))
             return change._replace(data=data[header_bytes:])
         # The file has contents, so the question is whether they begin with the same header.
         is_repeated = header.endswith(b"\n") and _beginning(path, len(header)) == header
-        if is_repeated and header_bytes and is_assumed:
-            # Two programs began with the same line. It is probably a header, but might be data.
-            self._keep_every_line(change, path)
-        elif is_repeated and header_bytes:
-            self._warn(
-                "several tasks began {} with the same header, so it is kept once, with the rows of "
-                "all tasks: to avoid this message, write the header before the tasks start",
-                change.name,
-            )
-        elif is_assumed or change.basis is Basis.FIRST_LINE:
+        resembles_row = is_first_line and kinds.has_number(header)
+        is_table = change.name.lower().endswith(kinds.TABLE_SUFFIXES)
+        may_be_header = not is_assumed or (is_table and not resembles_row)
+        if is_repeated and header_bytes and may_be_header:
+            self._drop_header(change, path, is_doubtful=is_assumed or resembles_row)
+        elif is_first_line:
             self._warn(
                 "several tasks found {} missing and appended to it: all their lines are kept, but "
                 "no task saw those of the others; to avoid this message, create the file first",
@@ -333,14 +334,25 @@ class Arrivals:
         """Return True if all of a file's bytes belong to the pieces of tasks."""
         return sum(piece.size for piece in self._pieces.get(name, ())) == os.path.getsize(path)
 
-    def _keep_every_line(self, change: FileChange, path: str) -> None:
-        """Keep a version in `VERSIONS` with all repeated first lines, in case they are data."""
-        name = _version_name(change.name, "every-line")
+    def _drop_header(self, change: FileChange, path: str, is_doubtful: bool) -> None:
+        """Prepare to merge a change without its repeated header, and tell the user.
+
+        `is_doubtful` means that the line may be data. A version with every line is then kept in
+        `VERSIONS`.
+        """
         if self._is_all_appended(change.name, path):
             # The file's first line has so far counted as part of the first piece. Take it out, so
             # that the rows of an earlier task that arrives late are inserted below it.
             first = self._pieces[change.name][0]
             self._pieces[change.name][0] = first._replace(size=first.size - change.header_bytes)
+        if not is_doubtful:
+            self._warn(
+                "several tasks began {} with the same header, so it is kept once, with the rows of "
+                "all tasks: to avoid this message, write the header before the tasks start",
+                change.name,
+            )
+            return
+        name = _version_name(change.name, "every-line")
         if name not in self.made:
             self._make_version(FileChange(name, WHOLE, change.mode, changes.read(path)))
         self._make_version(change._replace(name=name))

@@ -34,6 +34,7 @@ from __future__ import annotations
 
 import os
 import pickle
+import re
 from collections.abc import Container
 from typing import Any, Final
 
@@ -45,6 +46,9 @@ COMPARED_BYTES: Final = 1 << 20
 """The size of the pieces in which two versions of a file are compared."""
 LINE_BYTES_MAX: Final = 64 << 10
 """The length of the longest line that is recognized as a table's header."""
+TABLE_SUFFIXES: Final = ".csv", ".tsv"
+_NUMBER_FIELD: Final = rb'(^|[,;\t])[-+." ]*\d[-+\d.:/eET" ]*([,;\t\r]|$)'
+"""Matches a field of a table that is a number, a date or a time."""
 _SQLITE: Final = b"SQLite format 3\0", *sqlite_wal.LOG_STARTS
 _DATABASES: Final = *_SQLITE, b"\x89HDF\r\n\x1a\n", b"\xce\x9a\x57\x13", b"\xcf\x9a\x57\x13"
 """The first bytes of files that change in place: SQLite, its write-ahead log, HDF5 and GDBM."""
@@ -185,6 +189,11 @@ def first_line(data: Any) -> bytes:
     text, end, rest = bytes(memoryview(data)[:LINE_BYTES_MAX]).partition(b"\n")
     line = text + end
     return line if text and rest and not rest.startswith(line) else b""
+
+
+def has_number(line: bytes) -> bool:
+    """Return True if a table's line has a number in a field, which suggests a row of data."""
+    return bool(re.search(_NUMBER_FIELD, line))
 
 
 def _is_unsure(path: str, is_moved: bool) -> bool:

@@ -22,10 +22,8 @@ def arrivals(tmp_path, monkeypatch):
     return Arrivals(str(tmp_path))
 
 
-def headed(header, row, basis=Basis.HEADER):
-    return FileChange(
-        "all.csv", APPENDED, FILE, header + row, basis=basis, header_bytes=len(header)
-    )
+def headed(header, row, basis=Basis.HEADER, name="all.csv"):
+    return FileChange(name, APPENDED, FILE, header + row, basis=basis, header_bytes=len(header))
 
 
 def versions(folder):
@@ -98,9 +96,38 @@ def test_a_line_that_is_taken_for_a_header_is_also_kept_with_every_task(
 
 
 @pytest.mark.parametrize("order", ORDERS)
-def test_first_lines_that_differ_are_rows(arrivals, tmp_path, capsys, order):
+@pytest.mark.parametrize(
+    ("name", "line"),
+    [
+        ("all.xyz", b"2\n"),
+        ("all.txt", b"id,value\n"),
+        ("all", b"BEGIN\n"),
+        ("all.csv", b"start,0.5\r\n"),
+        ("all.csv", b'"2024-01-31";ok\n'),
+        ("all.tsv", b"a\t-1e-3\tb\n"),
+    ],
+)
+def test_records_of_programs_keep_their_equal_first_lines(arrivals, tmp_path, name, line, order):
     for index in order:
-        arrivals.make([headed(b"%d\n" % index, b"end\n", Basis.ASSUMED_FIRST_LINE)], (0, index))
+        arrivals.make([headed(line, b"%d\n" % index, Basis.ASSUMED_FIRST_LINE, name)], (0, index))
+    assert (tmp_path / name).read_bytes() == b"".join(line + b"%d\n" % n for n in range(3))
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_numbers_that_follow_a_look_for_the_file_are_a_header_with_a_copy(
+    arrivals, tmp_path, order
+):
+    for index in order:
+        arrivals.make([headed(b"id,2020\n", b"%d,1\n" % index, Basis.FIRST_LINE)], (0, index))
+    assert (tmp_path / "all.csv").read_text() == "id,2020\n0,1\n1,1\n2,1\n"
+    assert versions(tmp_path) == [b"".join(b"id,2020\n%d,1\n" % index for index in order)]
+
+
+@pytest.mark.parametrize("order", ORDERS)
+@pytest.mark.parametrize("basis", [Basis.FIRST_LINE, Basis.ASSUMED_FIRST_LINE])
+def test_first_lines_that_differ_are_rows(arrivals, tmp_path, capsys, basis, order):
+    for index in order:
+        arrivals.make([headed(b"%d\n" % index, b"end\n", basis)], (0, index))
     assert (tmp_path / "all.csv").read_text() == "0\nend\n1\nend\n2\nend\n"
     assert capsys.readouterr().err.count("found 'all.csv' missing") == 1
 
