@@ -54,7 +54,7 @@ from typing import Any, Final, TypeAlias
 from grid.api.errors import GridError, tell
 from grid.api.folders import changes
 from grid.api.folders.changes import open_inodes
-from grid.api.folders.private import Leftover, Version
+from grid.api.folders.private import DATASETS, Leftover, Version
 from grid.api.patches import exists
 from grid.ipc.phrases import first_few
 from grid.ipc.ranges import Range, RangeSet
@@ -66,6 +66,8 @@ BYTES_MAX: Final = 1 << 30
 """The limit on the total size of the delivered files."""
 SHOWN_MAX: Final = 3
 """The number of files that a message lists by name."""
+OMITTED_SHOWN_MAX: Final = 20
+"""The same for paths that are left behind. It is higher, since the user can't look them up."""
 REMOVALS_MAX: Final = 10_000
 """The maximum number of removals that are remembered.
 
@@ -401,10 +403,12 @@ class Leftovers:
             # the task ran again on another machine, so nothing is lost.
             elif copy.version.size not in map(os.path.getsize, paths):
                 lost_names.add(name)
-        # Keep the smallest files that fit into the limit together.
+        # Keep the smallest files that fit into the limit together. Data sets come last.
+        datasets = {name for name in (*paths_by_name, *lost_names) if re.match(DATASETS, name)}
         room_bytes = BYTES_MAX
-        for size, name in sorted(
-            (sum(map(os.path.getsize, paths)), name) for name, paths in paths_by_name.items()
+        for _, size, name in sorted(
+            (name in datasets, sum(map(os.path.getsize, paths)), name)
+            for name, paths in paths_by_name.items()
         ):
             room_bytes -= size
             if room_bytes < 0:
@@ -428,7 +432,9 @@ class Leftovers:
                 "because tasks that appended to the file ran again, or the script resumed: "
                 "check the contents, and use a relative path next time"
             )
-        if lost_names:
+        if lost_names & datasets:
+            tell(left_behind(lost_names & datasets))
+        if lost_names := lost_names - datasets:
             remedy = (
                 "Write results to a relative path. Remove temporary files before the task ends, "
                 "or create them with the tempfile module"
@@ -466,10 +472,18 @@ def _copy_out(paths_by_name: dict[str, list[str]], workdir: str) -> None:
             shutil.copy2(path, target)
 
 
-def listed(names: Iterable[str]) -> str:
+def listed(names: Iterable[str], most: int = SHOWN_MAX) -> str:
     """Format the first few of these names for a message, as paths such as /tmp/a or ~/a."""
     paths = sorted(f"~{name[4:]}" if name.startswith("home/") else f"/{name}" for name in names)
-    return first_few(paths, SHOWN_MAX)
+    return first_few(paths, most)
+
+
+def left_behind(names: Iterable[str]) -> str:
+    """Return the warning about paths that are not returned because they seem to be a library's."""
+    return (
+        f"not returned from the sandbox: {listed(names, OMITTED_SHOWN_MAX)}. "
+        "If you need any of that, write it to a relative path"
+    )
 
 
 def _close(paths: Iterable[str]) -> None:

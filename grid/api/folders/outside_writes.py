@@ -252,13 +252,22 @@ class Outside:
         folder. The caller must therefore have polled the job's folder first.
         """
         leftovers = [] if self._journal is None else self._journal.take()
-        if self._private is not None:
-            self._private.check_cache()
+        self._name_omitted()
         effects = self.new or TaskEffects()
         self.new = None
         effects.leftovers += leftovers
         self.has_left_files |= bool(effects.leftovers)
         return effects
+
+    def _name_omitted(self) -> None:
+        """Warn of the contents of this sandbox's home that are not returned."""
+        if self._private is None:
+            return
+        self._private.check_cache()
+        if names := self._private.take_omitted():
+            from grid.api.folders.leftovers import left_behind
+
+            self.warn(left_behind(names))
 
     def elsewhere(self, path: str) -> bool:
         """Return True if a task has left a file at or below `path` that this machine lacks.
@@ -287,9 +296,8 @@ class Outside:
 
         Raises GridError if a file is lost or can't be written.
         """
-        if self._private is not None:
-            self._private.check_cache()
-        local_files = self.own()
+        local_files = self.own(is_final=True)
+        self._name_omitted()
         if local_files or self._leftovers is not None:
             leftovers = self.leftovers()
             self._leftovers = None
@@ -299,19 +307,19 @@ class Outside:
         if self._lost_write_error and self._setup is not None:
             raise GridError(self._lost_write_error)
 
-    def own(self) -> dict[str, str]:
-        """Return the files to deliver from this process's own sandbox, as a map of name to path."""
+    def own(self, is_final: bool = False) -> dict[str, str]:
+        """Return the files to deliver from this process's own sandbox, as a map of name to path.
+
+        `is_final` is as in `Private.all_files`.
+        """
         private = self._private
         leftovers = self._leftovers
         if private is None:
             return {}
-        paths_by_name = {
-            private.name(path): path for root in private.roots for path in private.files(root)
-        }
         # `is_scratch` is true for a file that is gone, or that a task has removed since.
         return {
             name: path
-            for name, path in paths_by_name.items()
+            for name, path in private.all_files(is_final).items()
             if leftovers is None or not leftovers.is_scratch(name, path)
         }
 

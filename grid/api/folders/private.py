@@ -34,9 +34,9 @@ Further rules:
   that the script knows what is missing.
 - A task reports the files that it has removed. An interrupted run of the same task may have left
   those files behind in another sandbox, and the script needs to know that they are obsolete.
-- Libraries' own files are not returned. These include the well-known caches. They also include
-  hidden folders (names that start with a dot), unless the job's own code has mentioned them in a
-  path.
+- Libraries' own files are not returned. These are the well-known caches, installed packages, and
+  hidden folders (names that start with a dot) that the job's own code has not mentioned in a path.
+  That is a guess, so the job names what it leaves in the home, except for caches and histories.
 """
 
 from __future__ import annotations
@@ -76,19 +76,32 @@ HELD_MAX: Final = 1000
 """The maximum number of paths that one task can hold. The kernel keeps locks in a list, so locking
 becomes slow when there are many.
 """
-CACHES: Final = (
-    r"\.cache|\.git|__pycache__|site-packages|conda-meta|pyvenv\.cfg"
-    r"|(hsperfdata|torchinductor)_.*|(ompi|pmix)\..*"
-    r"|(scikit_learn|nltk|nilearn|mne|seaborn|gensim)[-_]data"
-    r"|tensorflow_datasets|tfhub_modules"
+CACHES: Final = r"__pycache__|\.(cache|ccache|npm|nv|triton|cupy|(mypy|pytest|ruff)_cache)"
+"""A pattern for the names of well-known caches, which are neither returned nor named."""
+_RUNTIME_FILES: Final = r"(hsperfdata|torchinductor)_.*|(ompi|pmix)\..*"
+"""A pattern for the names under which libraries keep their working files in /tmp."""
+_INSTALLED: Final = ".git", "site-packages", "conda-meta", "pyvenv.cfg"
+"""The parts of clones and environments that are never returned."""
+DATASETS: Final = (
+    r".*?/((scikit_learn|nltk|nilearn|mne|seaborn|gensim)[-_]data"
+    r"|tensorflow_datasets|tfhub_modules)/"
 )
-"""A pattern for the names of libraries' caches and environments, which are never returned."""
+"""A pattern for the start of a file's name in a folder to which a library downloads data sets.
+
+Users keep results there too, so the files are returned. But downloads are often huge, so those that
+don't fit are only named, and fail no job.
+"""
+DATASET_BYTES_MAX: Final = 128 << 20
+"""The number of bytes that one sandbox returns from `DATASETS`. The rest is for other files."""
 HISTORIES: Final = (
-    r"\.((bash|z?sh|python|node_repl|psql|mysql|sqlite|gdb|pdb|duckdb)_hist|R?hist|viminf|lesshs).*"
+    r"\.((bash|z?sh|ash|yash|python|node_repl|psql|mysql|sqlite|gdb|pdb|duckdb)_history"
+    r"|R?history|histfile|viminf[a-z]|lesshs[tQ])((-\d+)?\.tmp|\.new|\.LOCK)?"
 )
 """A pattern for the files in which programs record what a user of `grid shell` has typed, and for
-their temporary copies. They are never returned either.
+their temporary copies. They are neither returned nor named.
 """
+OMITTED_MAX: Final = 1000
+"""The maximum number of paths that a process remembers in order to name them as left behind."""
 CACHE_HINT_BYTES: Final = 200_000_000
 """A job that leaves more than this in its private ~/.cache is told of `--cache`."""
 PAUSE_PER_MEASUREMENT: Final = 100
@@ -162,6 +175,8 @@ class Private:
         """The hidden names that this process has marked with `claim`. A claim is not a hold."""
         self.warn: Callable[[str], None] = lambda text: None
         self._cache_due_s = 0.0
+        self._omitted: dict[str, bool] = {}
+        """The paths that `files` has passed over, each with True once it has been named."""
 
     def name(self, path: str) -> str:
         """Return the portable name for an absolute path, or "" if it isn't in a private folder."""
@@ -177,17 +192,56 @@ class Private:
 
         `enter` is called with each folder before that folder is listed. The default has no effect.
         """
-        pending_paths = [path] if path in self.roots or self._is_returned(path) else []
-        while pending_paths:
-            with changes.skipping_unreadable():
-                mode = os.lstat(path := pending_paths.pop()).st_mode
-                if stat.S_ISREG(mode):
-                    yield path
-                elif stat.S_ISDIR(mode):
-                    enter(path)
-                    pending_paths += filter(
-                        self._is_returned, (f"{path}/{name}" for name in os.listdir(path))
-                    )
+        for found, mode in _walk(path, self._is_returned, enter):
+            if stat.S_ISREG(mode):
+                yield found
+            # The sandbox itself puts links into the home, but those lead out of it.
+            elif stat.S_ISLNK(mode) and self.name(os.path.realpath(found)):
+                self._omit(found)
+
+    def all_files(self, is_final: bool) -> dict[str, str]:
+        """Return the path of each file that this sandbox returns, by the file's name.
+
+        If the files of `DATASETS` exceed their limit, only the smallest are included. Unless the
+        list `is_final`, none are, since a library would take a restored part for the whole.
+        """
+        paths = {self.name(path): path for root in self.roots for path in self.files(root)}
+        datasets = [
+            (state.size, name, folder[1])
+            for name, path in paths.items()
+            if (folder := re.match(DATASETS, name)) and (state := changes.state_of(path))
+        ]
+        are_too_large = sum(size for size, _, _ in datasets) > DATASET_BYTES_MAX
+        room_bytes = -1 if are_too_large and not is_final else DATASET_BYTES_MAX
+        for size, name, folder_name in sorted(datasets):
+            room_bytes -= size
+            if room_bytes < 0:
+                del paths[name]
+                self.warn(
+                    f"the larger files in {folder_name}/ are not returned from the sandbox. "
+                    "If you need them, write them to a relative path"
+                )
+        return paths
+
+    def _omit(self, path: str) -> None:
+        """Remember a path that is not returned, if it is in the home."""
+        if self.name(path).startswith("home/") and len(self._omitted) < OMITTED_MAX:
+            self._omitted.setdefault(path, False)
+
+    def take_omitted(self) -> list[str]:
+        """Return the names of the links and folders in the home that are left behind, each once.
+
+        A folder counts only when it holds a file. It is not watched, so each call looks again.
+        """
+        names = []
+        for path, is_named in list(self._omitted.items()):
+            # The job may have claimed the folder since it was passed over.
+            if is_named or (not os.path.islink(path) and self._is_returned(path)):
+                continue
+            if any(_walk(path, self._may_hold_results)):
+                self._omitted[path] = True
+                names.append(self.name(path))
+        return names
 
     def has_files(self) -> bool:
         """Return True if the job has a file in a private folder, in `TMPDIR` or in shared memory.
@@ -217,23 +271,38 @@ class Private:
             )
         self._cache_due_s = began_s + PAUSE_PER_MEASUREMENT * (time.monotonic() - began_s)
 
-    def _is_returned(self, path: str) -> bool:
-        """Return False for a mount, a known cache, a history, known credentials, or a hidden folder
-        that the job's own code has never named (see `claim`).
-        """
+    def _may_hold_results(self, path: str) -> bool:
+        """Return False for a mount, a known cache or a history."""
         name = os.path.basename(path)
         if path in self.sandbox.mounted or re.fullmatch(CACHES, name):
             return False
-        # Programs keep histories and logins in hidden places of the home. Members can read output.
-        portable = self.name(path)
-        if portable.startswith("home/") and re.fullmatch(HISTORIES, name):
+        if self.name(path).startswith("home/"):
+            return not re.fullmatch(HISTORIES, name) or os.path.isdir(path)
+        return not re.fullmatch(_RUNTIME_FILES, name)
+
+    def _is_returned(self, path: str) -> bool:
+        """Return False for a path without results, known credentials, installed packages, or a
+        hidden folder that the job's own code has never named (see `claim`).
+        """
+        if path in self.roots:
+            return True
+        if not self._may_hold_results(path):
             return False
-        # Other files that are named like a history, such as .loss_history.csv, hold results.
+        # Programs keep logins in hidden places of the home, and members can read a job's output.
+        portable = self.name(path)
+        # Files that are only named like a history, such as .loss_history.csv, hold results.
         is_secret = patterns.SECRET_PATH.search(portable.replace("history", ""))
         if is_secret and portable.startswith(("home/.", "home/_")):
             self.warn(f"~{portable[4:]} is not returned, because such a name holds credentials")
             return False
-        return not name.startswith(".") or not os.path.isdir(path) or exists(self._marker(name))
+        name = os.path.basename(path)
+        is_unclaimed = (
+            name.startswith(".") and os.path.isdir(path) and not exists(self._marker(name))
+        )
+        if is_unclaimed or name in _INSTALLED:
+            self._omit(path)
+            return False
+        return True
 
     def claim(self, path: str) -> Iterator[str]:
         """Mark the hidden names in `path` as the job's own, so that their files are returned.
@@ -257,6 +326,24 @@ class Private:
         return os.path.join(
             self.setup.spool, f"claimed-{self.sandbox.id}-{zlib.crc32(os.fsencode(name))}"
         )
+
+
+def _walk(
+    path: str, accepts: Callable[[str], bool], enter: Callable[[str], object] = id
+) -> Iterator[tuple[str, int]]:
+    """Yield the path and mode of everything but folders at or below `path`, following no links.
+
+    A path that `accepts` rejects is skipped with its contents. `enter` is as in `Private.files`.
+    """
+    pending_paths = [path] if accepts(path) else []
+    while pending_paths:
+        with changes.skipping_unreadable():
+            mode = os.lstat(path := pending_paths.pop()).st_mode
+            if stat.S_ISDIR(mode):
+                enter(path)
+                pending_paths += filter(accepts, (f"{path}/{name}" for name in os.listdir(path)))
+            else:
+                yield path, mode
 
 
 class Journal:
@@ -534,7 +621,10 @@ class Journal:
         ):
             return recorded, b""
         # One file may take a quarter of the remaining allowance (see `SENT_BYTES_MAX`).
-        bytes_max = max(SMALL_BYTES, self._new_bytes_left // 4)
+        allowance = self._new_bytes_left
+        if re.match(DATASETS, current.name):
+            allowance -= SENT_BYTES_MAX - DATASET_BYTES_MAX
+        bytes_max = max(SMALL_BYTES, allowance // 4)
         if state.size - start > bytes_max:
             return current, b""
         try:

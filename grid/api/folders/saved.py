@@ -31,6 +31,7 @@ import fcntl
 import gc
 import io
 import os
+import re
 import stat
 import weakref
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -51,6 +52,7 @@ from grid.api.folders.folder import Folder
 from grid.api.folders.large_files import Blob
 from grid.api.folders.leftovers import BYTES_MAX, listed
 from grid.api.folders.local_copy import removals
+from grid.api.folders.private import DATASETS
 from grid.platform import open_log
 
 CHUNK_BYTES: Final = 1 << 20
@@ -99,8 +101,13 @@ class SavedFiles:
         """The job's folder on this machine. Its `first` has the states of the submitted files."""
         self._layer_builder = folder.layer_builder
         """Tracks the script's changes to the job's folder (`_copy`), to send them to workers."""
-        self._private_names_before_loop = list(outside_writes.current.own())
-        """The names of the files that the sandbox's /tmp and home had before the loop."""
+        self._private_names_before_loop = [
+            name for name in outside_writes.current.own() if not re.match(DATASETS, name)
+        ]
+        """The names of the files that the sandbox's /tmp and home had before the loop.
+
+        Data sets are left out. A checkpoint may lack them, and `restore` must not remove them then.
+        """
         self._chunk_cache: dict[tuple[State, int], list[Chunk]] = {}
         """The chunks of each file in the last checkpoint, so unchanged files aren't reread.
 

@@ -35,7 +35,8 @@ class Worker:
         sandbox_info = wire.SandboxInfo(
             (), (str(home),), network=False, mounted=(f"{home}/shared",), id=home.name
         )
-        self.journal = private.Journal(private.Private(setup, sandbox_info), self.watch)
+        self.private = private.Private(setup, sandbox_info)
+        self.journal = private.Journal(self.private, self.watch)
 
     def task(self, *names: str, data: bytes = LINE) -> list[Leftover]:
         """Append to these files, and return the changes that are sent with the task's result."""
@@ -126,10 +127,46 @@ def test_what_a_neighbour_saw_and_its_task_then_removed_stays_away(
 
 
 def test_caches_and_shared_folders_stay(workers: list[Worker], tmp_path: Path) -> None:
-    found = workers[0].task(
-        ".cache/a", ".keras/b", "nltk_data/c", "repo/.git/d", "shared/e", ".mine"
-    )
+    found = workers[0].task(".cache/a", ".keras/b", "repo/.git/d", "shared/e", ".mine")
     assert delivered(found, tmp_path) == {"_.mine": LINE}
+
+
+def test_results_that_resemble_histories_or_caches_come_home(
+    workers: list[Worker], tmp_path: Path
+) -> None:
+    results = ".histogram.csv", ".Rhist.pdf", "mne_data/a", "ompi.runs/b", "torchinductor_runs/c"
+    found = workers[0].task(*results, ".bash_history", ".python_history-01234.tmp")
+    assert set(delivered(found, tmp_path)) == {"_.histogram.csv", "_.Rhist.pdf", "a", "b", "c"}
+
+
+def test_all_that_stays_is_named_once_except_for_caches(workers: list[Worker]) -> None:
+    worker = workers[0]
+    (worker.home / ".later").mkdir()
+    (worker.home / "latest").symlink_to("repo")
+    (worker.home / "system").symlink_to("/usr")
+    worker.task(".cache/a", ".nv/a", "repo/.git/a", "shared/a", ".runs/a/b", ".bash_history")
+    assert sorted(worker.private.take_omitted()) == ["home/.runs", "home/latest", "home/repo/.git"]
+    worker.task(".later/a", ".runs/c")
+    assert worker.private.take_omitted() == ["home/.later"]
+
+
+def test_a_large_data_set_is_named_and_displaces_no_result(
+    workers: list[Worker],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setattr(private, "DATASET_BYTES_MAX", 5 * len(LINE))
+    worker = workers[0]
+    found = worker.task("mne_data/mine") + worker.task("mne_data/set", "large", data=LINE * 5)
+    assert set(delivered(found, tmp_path)) == {"mine", "large"}
+    assert "not returned from the sandbox: ~/mne_data/set." in capsys.readouterr().err
+
+    warnings: list[str] = []
+    worker.private.warn = warnings.append
+    assert set(worker.private.all_files(is_final=True)) == {"home/mne_data/mine", "home/large"}
+    assert "larger files in mne_data/" in warnings[0]
+    assert set(worker.private.all_files(is_final=False)) == {"home/large"}
 
 
 def test_file_that_went_with_a_lost_result_is_repeated_or_missed(

@@ -61,6 +61,25 @@ def test_a_history_of_results_is_output_and_a_withheld_login_is_named(grid: Grid
     assert returned == ["_.loss_history.csv"]
 
 
+@pytest.mark.parametrize(
+    "how",
+    [
+        ("submit", "job.py"),
+        ("submit", "--resumable", "job.py"),
+        ("shell", "--", "python", "job.py"),
+    ],
+)
+def test_a_hidden_folder_that_stays_behind_is_named(grid: Grid, how: tuple[str, ...]) -> None:
+    station = grid.found()
+    line = "cd; mkdir .runs .empty mne_data; echo 1 | tee .runs/a mne_data/b .histogram"
+    station.script(f"import os; os.system({line!r})")
+    done = station(*how, VIRTUAL_ENV="")
+    assert done.status == 0
+    assert "not returned from the sandbox: ~/.runs. " in station("logs", "last").err
+    returned = {path.name for path in station.folder.glob("grid-outside/home/**/*")}
+    assert returned == {"mne_data", "b", "_.histogram"}
+
+
 FILLS = """
 import os
 os.makedirs(cache := os.path.expanduser("~/.cache"), exist_ok=True)
