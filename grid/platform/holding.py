@@ -12,8 +12,9 @@ from __future__ import annotations
 import os
 import re
 import signal
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import contextmanager, suppress
 from os import listdir
 from typing import Final
@@ -27,6 +28,10 @@ STOP_S: Final = 2.0
 POLL_S: Final = 0.001
 _AT_REST: Final = re.compile(rb"\nState:\s*[TtZX]|\A\Z")
 """Matches the status of a thread that is stopped or gone."""
+_FILE_CALLS: Final = tuple(b"%d " % number for number in (ABI.calls if ABI else ()))
+"""A thread's file `syscall` begins like this during `open` and the other calls that are paused."""
+_lock: Final = threading.Lock()
+"""One thread holds the programs for a snapshot, and another in order to signal them."""
 
 
 def _entries(folder: str) -> list[str]:
@@ -74,34 +79,63 @@ def mapped(root: str) -> list[str]:
 
 
 @contextmanager
-def held() -> Iterator[None]:
-    """Stop all programs of this process for the `with` block.
+def held(to_signal: Container[int] | None = None) -> Iterator[None]:
+    """Stop all programs of this process for the `with` block, or only the processes `to_signal`.
 
     A parent stops before its children and continues after them, so it never finds one stopped. A
     process that was stopped already stays so.
 
     The stop withdraws a call that waits for the seccomp filter, which would count as an
     interruption (see `open_filter.py`). The kernel repeats that call, though, unless the process
-    first runs a signal handler. The interruption is therefore excused if none is due.
+    first runs a signal handler. The interruption is therefore excused if none is due. The processes
+    `to_signal` are held between two such calls, so that a signal from the block can't fail one.
     """
-    was_undisturbed = not open_filter.was_interrupted()
-    stopped: list[int] = []
-    open_filter.is_holding = True
-    try:
-        # The second pass finds the orphans that this process has adopted during the first.
-        for _ in range(2):
-            for pid in _descendants(os.getpid()):
-                if not _is_at_rest(pid):
-                    stopped.append(pid)
-                    _stop(pid)
-        yield
-    finally:
-        if was_undisturbed and not any(map(_would_fail_call, stopped)):
-            open_filter.excuse_interruptions()
-        open_filter.is_holding = False
-        for pid in reversed(stopped):
-            with suppress(OSError):
-                os.kill(pid, signal.SIGCONT)
+    with _lock:
+        may_excuse = not open_filter.has_interruptions()
+        stopped: list[int] = []
+        open_filter.is_holding = True
+        try:
+            # The second pass finds the orphans that this process has adopted during the first.
+            for _ in range(2):
+                for pid in _descendants(os.getpid()):
+                    if (to_signal is None or pid in to_signal) and not _is_at_rest(pid):
+                        stopped.append(pid)
+                        _stop(pid)
+                        if to_signal and may_excuse:
+                            may_excuse = _complete_call(pid)
+            yield
+        finally:
+            if may_excuse and not any(map(_would_fail_call, stopped)):
+                open_filter.excuse_interruptions()
+            open_filter.is_holding = False
+            for pid in reversed(stopped):
+                with suppress(OSError):
+                    os.kill(pid, signal.SIGCONT)
+
+
+def _complete_call(pid: int) -> bool:
+    """Continue and stop a stopped process until its stop withdraws no call. Return False if that
+    can't be reached.
+    """
+    deadline_s = time.monotonic() + STOP_S
+    while open_filter.has_interruptions():
+        if _would_fail_call(pid) or time.monotonic() > deadline_s:
+            return False
+        open_filter.excuse_interruptions()
+        # On a busy machine, the next stop could come before the process has repeated its call, and
+        # would then withdraw nothing. The process shows the repetition by waiting for the answer.
+        waits = _count_waits(pid)
+        with suppress(OSError):
+            os.kill(pid, signal.SIGCONT)
+        while _count_waits(pid) == waits and time.monotonic() < deadline_s:
+            time.sleep(POLL_S)
+        _stop(pid)
+    return True
+
+
+def _count_waits(pid: int) -> list[bytes]:
+    """Return a value that changes at each wait of the main thread, which gets the signals."""
+    return re.findall(rb"\nvoluntary_ctxt_switches:.*", read_kernel_file(f"/proc/{pid}/status"))
 
 
 def _is_at_rest(pid: int) -> bool:
@@ -123,7 +157,6 @@ def _would_fail_call(pid: int) -> bool:
     status = read_kernel_file(f"/proc/{pid}/status")
     masks = {name: int(mask, 16) for name, mask in re.findall(rb"(ShdPnd|SigCgt):\s*(\w+)", status)}
     due = masks.get(b"ShdPnd", 0) | 1 << signal.SIGCONT - 1
-    if ABI is None or not due & masks.get(b"SigCgt", 0):
+    if not due & masks.get(b"SigCgt", 0):
         return False
-    paused_calls = tuple(b"%d " % number for number in ABI.calls)
-    return any(call.startswith(paused_calls) for call in _of_threads(pid, "syscall"))
+    return any(call.startswith(_FILE_CALLS) for call in _of_threads(pid, "syscall"))

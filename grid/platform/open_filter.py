@@ -222,12 +222,12 @@ def was_interrupted() -> bool:
     that the fork server has refused because it needs a plain copy of the folder counts too.
     """
     global _was_interrupted
-    _was_interrupted |= _ask_server() and not (is_holding or _tolerates)
+    _was_interrupted |= has_interruptions() and not (is_holding or _tolerates)
     return _was_interrupted
 
 
-def _ask_server(more_flags: int = 0) -> bool:
-    """Return True if the fork server knows of an interruption."""
+def has_interruptions(more_flags: int = 0) -> bool:
+    """Return True if the fork server knows of an interruption, which may yet be excused."""
     if signals.has_filter:
         with signals.delayed():
             try:
@@ -239,8 +239,7 @@ def _ask_server(more_flags: int = 0) -> bool:
 
 def excuse_interruptions() -> None:
     """Have the fork server forget the interruptions so far, which have done no harm."""
-    if not _tolerates:
-        _ask_server(EXCUSE_FLAG)
+    has_interruptions(EXCUSE_FLAG)
 
 
 def tolerate_interruptions() -> None:
@@ -252,9 +251,9 @@ def tolerate_interruptions() -> None:
 def end_tolerance(*, excuses: bool) -> bool:
     """Return True if interruptions were tolerated. Unless it `excuses` them, they count again."""
     global _tolerates
-    has_tolerated = _tolerates and _ask_server()
+    has_tolerated = _tolerates and has_interruptions()
     if has_tolerated and excuses:
-        _ask_server(EXCUSE_FLAG)
+        excuse_interruptions()
     _tolerates = False
     return has_tolerated
 

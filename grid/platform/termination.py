@@ -20,6 +20,10 @@ every other process, except these *helpers* of a saver, with their descendants:
 
 A process with a saver among its descendants is no helper. Without /proc, there are no helpers.
 
+A signal with a handler fails a call that the seccomp filter has paused (see `open_filter.py`). In
+Python, `os.remove` would then raise InterruptedError, and end the program before its save. Under a
+filter, a process with a handler is therefore signalled while it is held between two such calls.
+
 For example, in `sh -c 'python train.py | tee log'`, the shell and Python get the signal at once.
 Python's pool of workers and tee follow when Python has exited.
 """
@@ -53,6 +57,7 @@ SPAWNED: Final = re.compile(rb"multiprocessing\.(spawn|forkserver)|\.popen_loky_
 class _Process(NamedTuple):
     children: list[int]
     is_saver: bool
+    has_handler: bool
     is_service: bool
     is_shell: bool
     command_line: bytes
@@ -84,13 +89,21 @@ class Termination:
                 self._hold_input(pid)
         groups = {pid: _group_of(pid) for pid in found}
         mixed_groups = {groups[pid] for pid in self._spared}
-        # Unlike a list of processes, a group includes the one that is being forked at this moment.
-        for group in dict.fromkeys([*processes.groups_of(roots), *groups.values()]):
-            if group and group not in mixed_groups:
-                _terminate(-group)
-        for pid, group in groups.items():
-            if group in mixed_groups and pid not in self._spared:
-                _terminate(pid)
+        # A parent is held too, so that it doesn't find its child stopped.
+        at_risk = [
+            pid
+            for pid in found
+            if signals.has_filter and any(found[each].has_handler for each in _tree(pid, found))
+            if pid not in self._spared
+        ]
+        with holding.held(at_risk):
+            # Unlike a list of processes, a group includes one that is being forked at this moment.
+            for group in dict.fromkeys([*processes.groups_of(roots), *groups.values()]):
+                if group and group not in mixed_groups:
+                    _terminate(-group)
+            for pid, group in groups.items():
+                if group in mixed_groups and pid not in self._spared:
+                    _terminate(pid)
 
     def advance(self) -> None:
         """Signal the helpers that are no longer needed."""
@@ -165,16 +178,17 @@ def _read_trees(roots: Iterable[int]) -> dict[int, _Process]:
     pending = [*roots]
     for pid in (each for each in pending if each not in found):
         status = read_kernel_file(f"/proc/{pid}/status")
-        # A process that blocks the signal may be going to wait for it.
-        masks = re.findall(rb"Sig(?:Cgt|Blk):\s*(\w+)", status)
+        masks = re.findall(rb"Sig(?:Blk|Cgt):\s*(\w+)", status)
         if not masks or b"State:\tZ" in status:
             continue
-        handles = any(int(mask, 16) & 1 << signal.SIGTERM - 1 for mask in masks)
+        # A process that blocks the signal may be going to wait for it.
+        blocks, has_handler = (bool(int(mask, 16) & 1 << signal.SIGTERM - 1) for mask in masks)
         is_service = bool(SERVICES.match(status))
         pending += (children := holding.children(pid))
         found[pid] = _Process(
             children,
-            handles and not is_service,
+            (blocks or has_handler) and not is_service,
+            has_handler,
             is_service,
             os.path.basename(_target(pid, "exe")) in SHELLS,
             read_kernel_file(f"/proc/{pid}/cmdline"),
