@@ -9,6 +9,7 @@ programs only if nothing else will do.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import signal
@@ -26,6 +27,10 @@ from grid.platform.paused_call import ABI
 STOP_S: Final = 2.0
 """The longest wait for one process to stop. It may be stuck in the kernel, as on a file server."""
 POLL_S: Final = 0.001
+OPEN_S: Final = 2.0
+"""The longest wait for the calls of `open` that may be under way."""
+USER_TICKS: Final = 2
+"""A thread has run its own code once its user time has grown by this much. One may be rounding."""
 _AT_REST: Final = re.compile(rb"\nState:\s*[TtZX]|\A\Z")
 """Matches the status of a thread that is stopped or gone."""
 _FILE_CALLS: Final = tuple(b"%d " % number for number in (ABI.calls if ABI else ()))
@@ -76,6 +81,35 @@ def mapped(root: str) -> list[str]:
     """Return the names of the files below `root` that a program can write through memory."""
     maps = b"".join(read_kernel_file(f"/proc/{pid}/maps") for pid in _descendants(os.getpid()))
     return re.findall(rf" rw.s .* {re.escape(root)}/(.*)", os.fsdecode(maps))
+
+
+def await_opens() -> bool:
+    """Wait until each `open` that a program has begun is over. Return False if that is in doubt.
+
+    The programs notice nothing of this. A thread is past such a call once it has been seen waiting
+    for something else, or has run its own code.
+    """
+    deadline_s = time.monotonic() + OPEN_S
+    ticks_by_thread = {
+        f"/proc/{pid}/task/{thread}": _ticks_if_busy(f"/proc/{pid}/task/{thread}")
+        for pid in _descendants(os.getpid())
+        for thread in _entries(f"/proc/{pid}/task")
+    }
+    for thread, ticks in ticks_by_thread.items():
+        while ticks < math.inf and _ticks_if_busy(thread) < ticks + USER_TICKS:
+            if time.monotonic() > deadline_s:
+                return False
+            time.sleep(POLL_S)
+    return True
+
+
+def _ticks_if_busy(thread: str) -> float:
+    """Return the user time of a thread that may be inside `open`, and infinity for any other."""
+    # The fields begin with the state. R is running, and D is waiting for a disk or a lock.
+    fields = read_kernel_file(f"{thread}/stat").rpartition(b")")[2].split()
+    call = read_kernel_file(f"{thread}/syscall")
+    is_other_call = call[:1].isdigit() and not call.startswith(_FILE_CALLS)
+    return int(fields[11]) if fields[:1] in ([b"R"], [b"D"]) and not is_other_call else math.inf
 
 
 @contextmanager

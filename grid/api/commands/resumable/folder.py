@@ -11,10 +11,11 @@ that has grown meanwhile. If the two scans of a round agree, the copy is the fol
 between them. Only if that doesn't happen soon is the program held for one last round.
 
 A scan compares metadata, which misses two kinds of write: those through a memory map, and the rest
-of a long write in place. Files that allow those are always read while the program is held. So is a
-changed file that is empty and doesn't seem to be open. Opening a checkpoint with the mode "w"
-empties it before the file counts as open, which can take long if it is large. The hold waits for
-the end of that call.
+of a long write in place. Files that allow those are always read while the program is held.
+
+Opening a checkpoint with the mode "w" empties it before the file counts as open, which can take
+long if it is large. Until then it looks just like an empty marker file. A newly empty file
+therefore counts as complete only if it is unchanged and closed after all such calls have ended.
 
 A *name* is a path relative to the folder. The methods raise GridError or OSError.
 """
@@ -156,25 +157,43 @@ class ProgramFolder:
                 is_copied = is_wanted and self._copy_round(found, unobservable if must_hold else ())
             cpu_s = CPU_FACTOR * (time.thread_time() - began_cpu_s)
             self.spent_s += time.monotonic() - began_s if must_hold else cpu_s
-            if is_copied and (must_hold or found.keys().isdisjoint(unobservable)):
+            if is_copied and must_hold:
                 return was_quiet
+            if is_copied and found.keys().isdisjoint(unobservable):
+                doubtful = self._perhaps_opening(found, writers)
+                # A file that has got its content was in a save, whose end the next round can copy.
+                if not any(state and state.size for state in doubtful.values()):
+                    self.open_files = sorted([*self.open_files, *doubtful])
+                    return was_quiet and not doubtful
         raise OSError("the program's files keep changing, and it can't be held still")
 
-    def _unobservable(self, found: Changes, writers: Mapping[str, int]) -> list[str]:
-        """Return the names of the files that may be in mid-write although two scans agree."""
+    def _perhaps_opening(self, found: Changes, writers: Container[str]) -> Changes:
+        """Return the present states of the files that `open` may have been emptying in a scan."""
         emptied = [
             name
             for name, state in found.items()
-            if state and not state.size and stat.S_ISREG(state.mode)
-            if name not in writers and state != self.copied.get(name)
+            if state and not state.size and stat.S_ISREG(state.mode) and name not in writers
+            if state != self.copied.get(name) or name in self._latest.open_files
         ]
+        if not emptied:
+            return {}
+        have_ended = holding.await_opens()
+        writers, states = holding.writers(self.root), self.changes()
+        return {
+            name: states.get(name)
+            for name in emptied
+            if not have_ended or name in writers or states.get(name) != found[name]
+        }
+
+    def _unobservable(self, found: Changes, writers: Mapping[str, int]) -> list[str]:
+        """Return the names of the files whose content may change while their metadata doesn't."""
         in_place = [
             name
             for name, flags in writers.items()
             if flags & (os.O_RDWR | os.O_APPEND) == os.O_RDWR
             if found.get(name) != self.copied.get(name)
         ]
-        return emptied + in_place + holding.mapped(self.root)
+        return in_place + holding.mapped(self.root)
 
     def _copy_round(self, found: Changes, unobservable: Container[str]) -> bool:
         """Read the files of a scan, and return True if the folder has not changed meanwhile."""

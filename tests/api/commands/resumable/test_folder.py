@@ -7,7 +7,6 @@ import stat
 import subprocess
 import sys
 import time
-from contextlib import contextmanager
 from itertools import pairwise
 
 import pytest
@@ -17,6 +16,7 @@ from grid.api.commands.resumable.folder import ProgramFolder
 from grid.api.commands.resumable.pieces import Pieces
 from grid.api.commands.resumable.timing import Timing
 from grid.platform.features import HAS_PROC
+from tests import PATIENCE_S
 from tests.e2e.grids import until
 from tests.e2e.resuming.interruptions import PROGRAMS
 from tests.e2e.resuming.test_programs import STYLES
@@ -202,28 +202,58 @@ def test_a_checkpoint_that_an_unfinished_open_has_emptied_is_not_copied(
     first = snapshot_of(folder) if is_in_a_snapshot else None
     model.write_text("")
 
-    @contextmanager
-    def held():
-        """The program leaves the kernel only now, and completes its save."""
-        model.write_text("new")
-        yield
-
-    monkeypatch.setattr("grid.platform.holding.held", held)
+    # The program leaves the kernel only during the wait, and completes its save.
+    monkeypatch.setattr("grid.platform.holding.await_opens", lambda: bool(model.write_text("new")))
     folder_at(tmp_path / "second").restore(snapshot_of(folder, first))
     assert (tmp_path / "second/model").read_text() == "new"
 
 
-def test_an_empty_file_needs_no_hold_if_it_is_open_or_was_copied_before(
-    store, tmp_path, monkeypatch
+@pytest.mark.parametrize("outcome", ["still in the kernel", "open", "emptied again"])
+def test_an_emptied_file_counts_as_open_until_it_is_known_to_be_closed(
+    store, tmp_path, monkeypatch, outcome
 ):
-    folder = folder_at(tmp_path / "first")
-    (tmp_path / "first/marker").touch()
+    folder, writers = folder_at(tmp_path), {}
+    (model := tmp_path / "model").write_text("old")
     first = snapshot_of(folder)
-    (tmp_path / "first/errors.log").touch()
-    (tmp_path / "first/results").mkdir()
-    monkeypatch.setattr("grid.platform.holding.writers", lambda root: {"errors.log": os.O_WRONLY})
+    model.write_text("")
+
+    def await_opens():
+        if outcome == "open":
+            writers["model"] = os.O_WRONLY
+        elif outcome == "emptied again":
+            os.utime(model, (7, 7))
+        return outcome != "still in the kernel"
+
     monkeypatch.setattr("grid.platform.holding.held", lambda: pytest.fail("the program was held"))
-    assert snapshot_of(folder, first).files == 2
+    monkeypatch.setattr("grid.platform.holding.writers", lambda root: dict(writers))
+    monkeypatch.setattr("grid.platform.holding.await_opens", await_opens)
+    torn = snapshot_of(folder, first)
+    assert (torn.is_quiet, torn.open_files, torn.intact_key) == (False, ["model"], first.worked_s)
+    if outcome == "still in the kernel":
+        assert snapshot_of(folder, torn) is None
+    writers.clear()
+    monkeypatch.setattr("grid.platform.holding.await_opens", lambda: True)
+    closed = snapshot_of(folder, torn)
+    assert (closed.is_quiet, closed.open_files, closed.intact_key) == (True, [], None)
+
+
+@pytest.mark.skipif(not HAS_PROC, reason="only /proc shows what a program does")
+@pytest.mark.parametrize("work", ["input()", "while True: pass"])
+def test_empty_files_of_a_running_program_need_no_hold(store, tmp_path, monkeypatch, work):
+    monkeypatch.setattr("grid.platform.holding._descendants", lambda pid: [program.pid])
+    monkeypatch.setattr("grid.platform.holding.held", lambda: pytest.fail("the program was held"))
+    monkeypatch.setattr("grid.platform.holding.OPEN_S", PATIENCE_S)
+    folder = folder_at(tmp_path)
+    (tmp_path / "queue").write_text("work")
+    with subprocess.Popen([sys.executable, "-c", work], stdin=subprocess.PIPE) as program:
+        try:
+            last = snapshot_of(folder)
+            for name in ("started", "started", "step-1", "queue"):
+                (tmp_path / name).write_text("")
+                last = snapshot_of(folder, last)
+                assert (last.is_quiet, last.open_files) == (True, [])
+        finally:
+            program.kill()
 
 
 def run_imitation(style, root, steps):

@@ -255,6 +255,7 @@ class _Job:
             ),
             patch.object(os, "getcwd", lambda: str(self._root)),
             patch.multiple(holding, writers=self._writers, mapped=lambda _: [], held=self._held),
+            patch.object(holding, "await_opens", lambda: True, create=True),
             patch.object(requests, "_current", self._leader),
             patch.object(sys.modules["grid.api.session.current"], "_session", self._session),
             patch.object(sys.modules["grid.api.folders.folder"], "current", object()),
