@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import importlib
 import os
 import stat
 from collections.abc import Callable, Iterator
@@ -121,7 +120,7 @@ def subscribe(action: Action, before: Handler | None = None, after: Handler | No
     if action not in _handlers:
         _handlers[action] = [], []
         for name in action.value:
-            importlib.import_module(name.partition(".")[0])
+            __import__(name.partition(".")[0])
             patches.observe(name, before=partial(_publish, action, name, *_handlers[action]))
     for handlers, handler in zip(_handlers[action], (before, after), strict=True):
         if handler is not None:

@@ -173,6 +173,7 @@ def test_results_and_warnings_follow_the_table(peer: Peer, case: str, way: str):
 
 MIRROR = """\
 import os, sys
+at_start = sorted(sys.modules)
 import cli, numbers, string
 import importlib.util, multiprocessing, signal, subprocess, threading, traceback
 
@@ -181,6 +182,7 @@ def environment():
             or "GUARD" in name]
 
 if __name__ == "__main__":
+    print(at_start)
     print(sys.argv, sys.orig_argv[1:], sorted(globals()), type(__loader__), __spec__)
     print(sys.path[0] == os.getcwd(), sys.path[1:], len(traceback.extract_stack()))
     print(cli.OWN, numbers.OWN, string.OWN, importlib.import_module("gr" + "id").OWN)
@@ -218,6 +220,39 @@ def test_a_guarded_program_sees_what_an_item_of_a_batch_sees(peer: Peer, options
     # Each job and each worker has its own folder.
     folder = re.compile(r"/workspaces/\d+/work/worker-\d+")
     assert folder.sub("", guarded.out) == folder.sub("", unguarded.out)
+
+
+OWN_NAMES = "resource", "platform", "token", "select", "signal", "socket", "ctypes", "msgspec"
+OWN_MODULES = f"""\
+import os, sys
+sys.path.insert(0, "l+ib".replace("+", ""))
+at_start = set(sys.modules)
+os.path.exists("la+bels.c+sv".replace("+", ""))
+os.makedirs(os.path.expanduser("~/.notes/old"), exist_ok=True)
+os.path.exists(os.path.expanduser("~/.cache/lib/a.pt"))
+for path, mode in ("/lab/data/a.csv", "r"), ("/usr/share/a", "w"), (os.devnull, "w"):
+    try:
+        open(path, mode).close()
+    except OSError:
+        pass
+print(set(sys.modules) - at_start)
+print([name for name in {OWN_NAMES} if not hasattr(__import__(name), "OWN")])
+import glob
+print(glob.glob("ima+ges/+*.j+pg".replace("+", "")), "fnmatch" in sys.modules, glob.__spec__.loader)
+"""
+
+
+@pytest.mark.parametrize("way", PROGRAM_WAYS)
+def test_a_program_gets_its_own_modules_from_a_folder_that_it_adds(peer: Peer, way: str):
+    for folder in ("lib", "images"):
+        (peer.folder / folder).mkdir()
+    for name in ("labels.csv", "images/1.jpg", *(f"lib/{name}.py" for name in OWN_NAMES)):
+        (peer.folder / name).write_text("OWN = 1")
+    done = peer("submit", "--file", "lib", *WAYS[way], peer.script(OWN_MODULES))
+    assert re.fullmatch(r"set\(\)\n\[]\n\[] True <\S+SourceFileLoader .*\n", done.out), done.err
+    assert "add --file labels.csv" in done.err
+    assert "add --file images" in done.err
+    assert ("--share /lab/data" in done.err) == (not probe().why)
 
 
 @pytest.mark.full  # It needs a package index.

@@ -3,7 +3,8 @@
 The program may end at any moment, as by `os._exit` or SIGKILL, so each warning goes to the worker
 at once. Only a lookup that the program may follow by creating the file waits for a review.
 
-Once `install` has returned, the package `grid` can't be imported. No hook may import a part of it.
+No hook may import anything once `install` has returned. The package `grid` is then gone, and any
+other name may belong to a module of the program.
 """
 
 from __future__ import annotations
