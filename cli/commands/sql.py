@@ -33,7 +33,7 @@ from grid.data.sql import PARTITIONS_VARIABLE, formats, text
 from grid.data.sql.errors import SqlError
 from grid.data.sql.writing import targets
 from grid.ipc.answers.following import Result
-from grid.ipc.control_client import Client, NoPeer
+from grid.ipc.control_client import Client, ControlError, NoPeer
 from grid.ipc.errors import PackError
 from grid.ipc.temporary import TemporaryFolder
 from grid.packing.terms import OptionValues
@@ -310,6 +310,9 @@ def _run_on_grid(
             # `bodies` fetches the file's content from the peer, chunk by chunk.
             packs = Packs(output_stream.client, output_stream.job)
             deliver({file.name: packs.bodies(file) for file in output_files})
+            # If this fails, the job is merely kept for longer.
+            with contextlib.suppress(ControlError):
+                output_stream.client.call("downloaded", job=output_stream.job)
         # If the status is `FAILED`, the script has already printed its own error, so only other
         # kinds of failure need a report.
         elif status != FAILED:
