@@ -18,11 +18,13 @@ daemon that `grid join` runs on each machine, and they print the answer.
 - `follow.py` shows a submitted job until it ends.
 - `download.py` fetches a job's output files, and `destination.py` writes them safely.
   `project_files.py` recognizes those that would choose a later submission's packages.
-  `aside.py` keeps both versions of a file that the job's must not simply replace.
+  `comparison.py` decides between the user's version of a file and the job's, by the record of
+  transfers in `history.py`. `aside.py` keeps the version that loses its place, and `removals.py`
+  takes away the files that the job has removed.
   `local_names.py` changes the names that the disk refuses or confuses, also for `grid get`.
   `dead_paths.py` warns of files that contain paths into the job's workspace.
   `staging.py` keeps large files hidden while they arrive, so that a download can resume.
-  `download_now.py` fetches a running job's files, and `early_files.py` remembers those.
+  `download_now.py` fetches a running job's files.
 """
 
 import sys

@@ -1,22 +1,11 @@
-"""Keeps both versions of a file when a job's output must not simply replace the user's.
+"""Keeps the version of a file that can't have its place, and tells the user where it is.
 
-A job has only the files that were sent with it. Suppose that the user has `results.csv`, doesn't
-send it, and the job appends a row to that name. The job's file then holds only the new row, and
-downloading it over the user's file would destroy all earlier rows.
+Such a version is put *aside*, into the folder `grid-JOBID` in the download's destination. The job's
+versions lie directly in it, and the user's in its subfolder `previous`. `cli.comparison` decides
+which version goes there, and `cli.project_files` and `cli.removals` add further files.
 
-In four cases, one version is therefore put *aside*, into the folder `grid-JOBID` in the download's
-destination:
-
-- The job appended to a file that was not sent (`APPENDED_UNSEEN`). The job's version goes aside.
-- The job created a file with a call that would have kept existing content, as sqlite3 does, or in
-  an unknown way (`MAYBE_UNSEEN`). The user's version goes aside, into the subfolder `previous`.
-- The user's version has changed since the job was submitted, by an edit or by the download of
-  another job. It goes into `previous` too.
-- The job wrote a project file such as `pyproject.toml`, which would choose the packages of the next
-  submission (see `cli.project_files`). The job's version goes aside.
-
-Nothing in that folder is ever replaced by other content. A repeated download uses the folder again
-if it can, and otherwise takes the next of `grid-JOBID-2`, `grid-JOBID-3` and so on.
+Nothing in that folder is ever replaced by other content. A file whose name is taken goes into the
+next of `grid-JOBID-2`, `grid-JOBID-3` and so on.
 """
 
 from __future__ import annotations
@@ -27,194 +16,126 @@ import os
 import shlex
 import shutil
 import stat
-from collections.abc import Callable, Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Callable
+from enum import StrEnum
 from functools import partial
 from typing import Final
 
-from cli.destination import Destination, has_content, is_as_old, written_whole
+from cli.comparison import has_data
+from cli.destination import Destination, written_whole
 from cli.display.console import console
 from cli.display.text import clean, listed
 from cli.staging import is_ours
 from grid.ipc.answers.following import File
 from grid.ipc.sweeps import names_inside
 from grid.packing import credentials, databases
-from grid.protocol.job import APPENDED_UNSEEN, MAYBE_UNSEEN
+from grid.packing.versions import Version, is_at
 
 PREVIOUS: Final = "previous"
 OPTIONS_SHOWN_MAX: Final = 3
 """The number of `--file` options that a warning spells out."""
 
-_Files = Mapping[str, File]
-"""A job's files, by the absolute paths of their usual places."""
+
+class Reason(StrEnum):
+    """The reasons to put a file aside. Each is the line that tells the user."""
+
+    PROJECT = (
+        "{names} went into the new folder {folder}, because a job must not choose the packages of "
+        "your next submission. Copy from there only what you have checked"
+    )
+    REMOVED = "the job has removed {names}. What you had is kept in {folder}"
+    PART = (
+        "the job appended to an empty file instead of {names}, which you did not send. What you "
+        "had is unchanged, and the job's part is in {folder}"
+    )
+    EDIT = (
+        "{names} changed both here and in the shell. Your version stays, and the shell's is in "
+        "{folder}"
+    )
+    ROWS = "another job has added to {names} too. That version stays, and this job's is in {folder}"
+    UNSENT = (
+        "the job's output replaces {names}, which you did not send. What you had is kept in "
+        "{folder}"
+    )
+    CHANGED = (
+        "the job's output replaces {names}, which had changed here since the job was submitted. "
+        "What you had is kept in {folder}. To keep the files of several jobs apart, download each "
+        "into a folder of its own"
+    )
 
 
-def unseen_flag(file: File) -> int:
-    """Return `APPENDED_UNSEEN`, `MAYBE_UNSEEN` or 0. Only a regular file has such a flag."""
-    mode = file.mode or 0
-    if stat.S_ISDIR(mode) or stat.S_ISLNK(mode):
-        return 0
-    return mode & APPENDED_UNSEEN or mode & MAYBE_UNSEEN
-
-
-def is_at_risk(path: str, file: File, submitted_s: float) -> bool:
-    """Return True if `path` may hold data that the job has not seen, and `file` would replace."""
-    if flag := unseen_flag(file):
-        return flag == MAYBE_UNSEEN
-    # A folder replaces nothing, and no data is lost if one link replaces another.
-    mode = file.mode or 0
-    if stat.S_ISDIR(mode) or (stat.S_ISLNK(mode) and os.path.islink(path)):
-        return False
-    return _has_changed(path, submitted_s)
-
-
-def _has_changed(path: str, since_s: float) -> bool:
-    """Return True if a file exists, and has changed since this Unix time.
-
-    The inode's change time tells that. The modification time doesn't, because a download sets it to
-    what it was in its job, which may be before the submission of a later job.
-    """
-    try:
-        # A SQLite database changes only its write-ahead log at first.
-        log = f"{path}-wal"
-        return os.lstat(path).st_ctime > since_s or (
-            _has_data(log) and os.stat(log).st_ctime > since_s
-        )
-    except (OSError, ValueError):
-        return False
+PURPOSES: Final = {
+    Reason.PART: "To append in place",
+    Reason.UNSENT: "If the job should build on it",
+}
+"""The reasons that sending the files would remove, each with the beginning of that advice."""
 
 
 class Aside:
     """Puts files aside for a download of `job` into the folder `into`.
 
-    `bodies` returns the content of one of the job's files, and `place` writes one or returns False.
-    The methods take files by the absolute paths of their usual places, and raise OSError.
+    `place` writes one of the job's files, or returns False. The methods take the absolute path of a
+    file's usual place, and raise OSError.
     """
 
     def __init__(
-        self,
-        job: str,
-        into: str,
-        bodies: Callable[[File], Iterable[bytes]],
-        place: Callable[[Destination, str, File], bool],
+        self, job: str, into: str, place: Callable[[Destination, str, File], bool]
     ) -> None:
         self._into = into
         self._first_folder = os.path.join(into, f"grid-{job[:8]}")
-        self._bodies = bodies
         self._place = place
+        self._files: dict[tuple[Reason, str], dict[str, str]] = defaultdict(dict)
+        """By reason and folder, the path of each file, and its name in the job."""
 
-    def would_lose_rows(self, path: str, file: File) -> bool:
-        """Return whether `file` is only the appended part of what the user has at `path`."""
-        if unseen_flag(file) != APPENDED_UNSEEN or not _has_data(path):
-            return False
-        # Nothing is lost if `path` is an earlier download of this very file. Equal content alone
-        # doesn't prove that, because each run may append the same line. The modification times must
-        # match too (`is_as_old`).
-        return not (is_as_old(os.stat(path), file.time_ns or 0) and self._is_same(file, path))
-
-    def write_project_files(self, files: _Files) -> list[str]:
-        """Write project files aside, say so, and return the names that were refused."""
-        folder, refused = self._write(files)
-        if written := [name for name in self._shown(files) if name not in refused]:
-            console.alert(
-                f"{listed(written)} went into the new folder {clean(folder)}, "
-                "because a job must not choose the packages of your next submission. "
-                "Copy from there only what you have checked"
-            )
-        return refused
-
-    def write_appended(self, files: _Files) -> list[str]:
-        """Write the job's parts of files aside, warn, and return the names that were refused."""
-        folder, refused = self._write(files)
-        console.warn(
-            f"the job appended to an empty file instead of {listed(self._shown(files))}, "
-            "which you did not send. What you had is unchanged, and the job's part is in "
-            f"{clean(folder)}{_advice('To append in place', files)}"
-        )
-        return refused
-
-    def keep_previous(self, files: _Files, submitted_s: float) -> None:
-        """Save the user's versions that `files` are about to replace, and warn about them.
-
-        They stay in their places too, so an interrupted download leaves no file missing.
-        """
-        # This comes first, because saving a file counts as a change of it.
-        changed_paths = {path for path in files if _has_changed(path, submitted_s)}
-        identical_paths = {path for path, file in files.items() if self._is_same(file, path)}
-        # A SQLite database's latest rows may be only in its write-ahead log, the "-wal" file.
-        differing = [
-            path
-            for path in files
-            if path not in identical_paths
-            or (_has_data(f"{path}-wal") and f"{path}-wal" not in identical_paths)
-        ]
-        for path in differing:
-            databases.merge_log(os.path.realpath(path))
-        files_to_save = {path: files[path] for path in differing if _has_data(path)}
-        if not files_to_save:
-            return
-        # A log that could not be merged must stay with its database.
-        logs = [path + suffix for path in files_to_save for suffix in databases.LOGS]
-        paths = dict.fromkeys([*files_to_save, *filter(_has_data, logs)])
-        sources = dict(zip(self._names(paths, PREVIOUS), paths, strict=True))
-        folder = self._folder({name: partial(_are_equal, path) for name, path in sources.items()})
-        for name, path in sources.items():
-            _save(path, os.path.join(folder, name))
-        kept = f"What you had is kept in {clean(os.path.join(folder, PREVIOUS))}"
-        unsent = {path: file for path, file in files_to_save.items() if path not in changed_paths}
-        if unsent:
-            console.warn(
-                f"the job's output replaces {listed(self._shown(unsent))}, which you did not "
-                f"send. {kept}{_advice('If the job should build on it', unsent)}"
-            )
-        if changed := [path for path in files_to_save if path in changed_paths]:
-            console.warn(
-                f"the job's output replaces {listed(self._shown(changed))}, which had changed here "
-                f"since the job was submitted. {kept}. To keep the files of several jobs apart, "
-                "download each into a folder of its own"
-            )
-
-    def _write(self, files: _Files) -> tuple[str, list[str]]:
-        """Write the job's `files` aside. Return the folder, and the names that were refused."""
-        files_by_name = dict(zip(self._names(files), files.values(), strict=True))
-        folder = self._folder(
-            {name: partial(self._is_same, file) for name, file in files_by_name.items()}
-        )
+    def write(self, path: str, file: File, version: Version, reason: Reason) -> bool:
+        """Write the job's version of a file aside, or return False if it is refused."""
+        name = self._name(path)
+        folder = self._folder(name, partial(is_at, version))
         # The second argument returns the folder that a file must not leave.
         destination = Destination(folder, lambda name: folder)
-        refused = []
-        for display_name, (name, file) in zip(
-            self._shown(files), files_by_name.items(), strict=True
-        ):
-            path = destination.path_of(name, file.mode or 0)
-            if path is None or not self._place(destination, path, file):
-                refused.append(display_name)
-        return folder, refused
-
-    def _shown(self, paths: Iterable[str]) -> list[str]:
-        """Return the paths as messages show them, relative to the destination."""
-        return [clean(os.path.relpath(path, self._into)) for path in paths]
-
-    def _names(self, paths: Iterable[str], subfolder: str = "") -> list[str]:
-        """Return the names that the paths get within the folder `grid-JOBID`."""
-        names = names_inside([os.path.relpath(path, self._into) for path in paths])
-        return [os.path.join(subfolder, name) for name in names]
-
-    def _is_same(self, file: File, path: str) -> bool:
-        # The sizes spare reading a large file. They are certain only for an entry with a blob.
-        if not os.path.isfile(path) or (file.blob and os.path.getsize(path) != file.size):
+        target = destination.path_of(name, file.mode or 0)
+        if target is None or not self._place(destination, target, file):
             return False
-        return has_content(path, self._bodies(file))
+        self._files[reason, folder][path] = file.name
+        return True
 
-    def _folder(self, wanted: Mapping[str, Callable[[str], bool]]) -> str:
-        """Return the first folder that can take the names in `wanted`, and create it if need be.
+    def keep_previous(self, path: str, name_in_job: str, reason: Reason) -> None:
+        """Save the user's version. It stays in its place too, so an interruption loses nothing."""
+        # A SQLite database's latest rows may be only in its log, which must be merged or kept too.
+        databases.merge_log(os.path.realpath(path))
+        if not os.path.exists(path):
+            return
+        name = os.path.join(PREVIOUS, self._name(path))
+        folder = self._folder(name, partial(_are_equal, path))
+        for suffix in ("", *(each for each in databases.LOGS if has_data(path + each))):
+            _save(path + suffix, os.path.join(folder, name + suffix))
+        self._files[reason, os.path.join(folder, PREVIOUS)][path] = name_in_job
 
-        `wanted` has a test for each name, which says whether a file there has the right content.
+    def report(self) -> None:
+        """Print one line for each reason and folder."""
+        for (reason, folder), files in self._files.items():
+            names = listed([clean(os.path.relpath(path, self._into)) for path in files])
+            line = reason.format(names=names, folder=clean(folder))
+            if purpose := PURPOSES.get(reason):
+                line += _advice(purpose, files)
+            say = {Reason.PROJECT: console.alert, Reason.REMOVED: console.note}
+            say.get(reason, console.warn)(line)
+
+    def _name(self, path: str) -> str:
+        """Return the name that a path gets within the folder `grid-JOBID`."""
+        return names_inside([os.path.relpath(path, self._into)])[0]
+
+    def _folder(self, name: str, is_same: Callable[[str], bool]) -> str:
+        """Return the first folder that can take `name`, and create it if need be.
+
+        `is_same` says whether a file that is already there has the right content.
         """
         folder = self._first_folder
         numbers = itertools.count(2)
         while os.path.lexists(folder):
             # `is_ours` rejects a link or another user's folder, which anyone could plant in /tmp.
-            if is_ours(folder) and all(_can_take(folder, *each) for each in wanted.items()):
+            if is_ours(folder) and _can_take(folder, name, is_same):
                 return folder
             folder = f"{self._first_folder}-{next(numbers)}"
         os.mkdir(folder)
@@ -230,10 +151,6 @@ def _can_take(folder: str, name: str, is_same: Callable[[str], bool]) -> bool:
         return stat.S_ISREG(os.lstat(path).st_mode) and is_same(path)
     except OSError as error:
         return isinstance(error, FileNotFoundError)
-
-
-def _has_data(path: str) -> bool:
-    return os.path.isfile(path) and os.path.getsize(path) > 0
 
 
 def _are_equal(path: str, other: str) -> bool:
@@ -254,11 +171,11 @@ def _save(path: str, target: str) -> None:
         shutil.copystat(path, target)
 
 
-def _advice(purpose: str, files: _Files) -> str:
+def _advice(purpose: str, files: dict[str, str]) -> str:
     """Return a further sentence with the options that send these files, except any with secrets."""
-    harmless = (file for path, file in files.items() if not credentials.objection(path))
+    harmless = (name for path, name in files.items() if not credentials.objection(path))
     shown = itertools.islice(harmless, OPTIONS_SHOWN_MAX + 1)
-    options = [f"--file {clean(shlex.quote(file.name))}" for file in shown]
+    options = [f"--file {clean(shlex.quote(name))}" for name in shown]
     if len(options) > OPTIONS_SHOWN_MAX:
         options[OPTIONS_SHOWN_MAX:] = ["and so on"]
     return f". {purpose}, add {' '.join(options)}" if options else ""

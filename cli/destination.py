@@ -74,16 +74,6 @@ def home_folder() -> str:
     return os.path.realpath(os.path.expanduser("~"))
 
 
-def has_content(path: str, bodies: Iterable[bytes]) -> bool:
-    """Return whether `path` is a readable regular file that consists of exactly these chunks."""
-    if not os.path.isfile(path) or not os.access(path, os.R_OK):
-        return False
-    with open(path, "rb") as file:
-        # All chunks are consumed even after a difference, which ends the peer's stream cleanly.
-        differences = sum(file.read(len(body)) != body for body in bodies)
-        return not differences and not file.read(1)
-
-
 def is_as_old(status: os.stat_result, time_ns: int) -> bool:
     """Return whether a file has this time, apart from rounding. A `time_ns` of 0 is unknown."""
     # The file system's resolution is unknown, so infer it from how round the stored time is.
@@ -210,7 +200,7 @@ class Destination:
                         return False
                     file.write(body[len(known) :])
         except BaseException:
-            # Any other size or time would make the file count as the user's own.
+            # With any other content, the file would count as the user's own.
             os.truncate(path, old.st_size)
             os.utime(path, ns=(old.st_atime_ns, old.st_mtime_ns))
             raise

@@ -14,18 +14,16 @@ Other machines choose the file names, and a download must not destroy the user's
 `_Download.run` therefore sorts the files as follows. The last three cases make the command fail,
 but only after all other files have been written.
 
-- An ordinary file, such as `plot.png`, is written to its place.
+- An ordinary file, such as `plot.png`, is compared with the user's (see `cli.comparison`). It is
+  then written to its place, or one of the two versions is put *aside* (see `cli.aside`).
 - A *project file*, such as `pyproject.toml`, would choose the packages of the next submission. In
-  an existing folder it is put *aside*, into a subfolder named after the job (see `cli.aside`).
-- An *unseen* file is one that the user has, but that the job wrote without having been sent it. For
-  example, the job appended to `results.csv`, so its version lacks the user's rows. Both versions
-  are kept, one of them aside.
-- A *changed* file is one whose place holds a version from after the job's submission, such as the
-  download of another job. That version is kept aside, and the job's takes its place.
+  an existing folder it is put aside.
 - A *startup* file, such as `.bashrc`, would be run by other programs. It is not written, unless the
   download creates a new folder.
 - A file is *refused* if it would leave the permitted folder, its *bounds* (see `cli.destination`).
 - A file is *lost* if no reachable machine has its blob.
+
+Once all files have arrived, those that the job has removed leave their places (`cli.removals`).
 
 *Early* files are those that `grid result --now` has fetched while the job was still running.
 """
@@ -34,12 +32,12 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import math
+import fcntl
 import os
 import posixpath
 import stat
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -47,30 +45,31 @@ from typing import Any
 from blake3 import blake3
 from msgspec.structs import replace
 
-from cli.aside import Aside, is_at_risk
+from cli import removals
+from cli.aside import Aside, Reason
+from cli.comparison import Action, Comparison, version_of
 from cli.dead_paths import DeadPaths
 from cli.destination import (
     Bounds,
     Destination,
-    has_content,
     home_folder,
     is_as_old,
     lies_within,
 )
 from cli.display.console import console
 from cli.display.text import clean, files_line, listed
-from cli.early_files import EarlyFiles
 from cli.errors import DETACHED, GRID_FAILED, Failure
+from cli.history import History, Kind, Transfer
 from cli.local_names import LocalNames
 from cli.project_files import ProjectFiles
 from cli.staging import Staging
 from grid.ipc.answers.following import File
-from grid.ipc.answers.jobs import Description
-from grid.ipc.control_client import Client, ControlError
+from grid.ipc.control_client import Client, ControlError, typed
 from grid.ipc.patterns import unfinished_folder
 from grid.ipc.phrases import bar, plural
 from grid.ipc.sweeps import names_inside
 from grid.packing import downloads
+from grid.packing.versions import Version, chunks_of, is_at
 from grid.protocol import limits, listing
 
 OUTPUT_PREFIX = "output/"
@@ -85,6 +84,12 @@ LINK_DEPTH_MAX = 40
 """Linux follows at most this many symbolic links in one path."""
 FILES_BETWEEN_UPDATES = 5_000
 """The number of files between redraws of the progress line, or about half a second's work."""
+SET_ASIDE = {
+    Action.SET_ASIDE_PART: Reason.PART,
+    Action.SET_ASIDE_EDIT: Reason.EDIT,
+    Action.SET_ASIDE_ROWS: Reason.ROWS,
+}
+DISPLACED = {Action.DISPLACE_CHANGED: Reason.CHANGED, Action.DISPLACE_UNSENT: Reason.UNSENT}
 
 
 class FileList:
@@ -147,11 +152,13 @@ def damaged(why: object) -> Failure:
     )
 
 
-def submission_time(client: Client, job: str) -> float:
-    """Return a job's `submitted_s`. If that is unknown, return 0, so that no file is lost."""
-    with contextlib.suppress(ControlError):
-        return client.ask(Description, "show", job=job).submitted_s
-    return 0.0
+def history_of(home: Path, client: Client, job: str) -> History:
+    """Return the history of an ended job, with its receipts and removals. Raises ControlError."""
+    history = History.of(home, client, job)
+    stream = client.stream("removals", job=job)
+    history.removed = listing.unpack_removed(b"".join(body for *_, body in stream))
+    history.receipts = typed(dict[str, int], stream.result)
+    return history
 
 
 def fetch_in_place(
@@ -161,13 +168,12 @@ def fetch_in_place(
     script: Path,
     arguments: Sequence[str],
     *,
-    submitted_s: float = math.inf,
+    history: History,
 ) -> None:
     """Download each file to where `script` would have written it if it had run here.
 
     `entries` is the list of files in the peer's reply to `result`, and `arguments` are the script's
-    arguments. `submitted_s` is as for `fetch`. Raises Failure if a file is refused or can't be
-    written.
+    arguments. Raises Failure if a file is refused or can't be written.
     """
     working_folder = os.getcwd()
     script_folder = str(script.resolve().parent)
@@ -210,7 +216,7 @@ def fetch_in_place(
 
     files = FileList(client, job, entries)
     project_folders = [working_folder, script_folder]
-    _fetch(client, job, files, files.names, working_folder, bounds, project_folders, submitted_s)
+    _fetch(client, job, files, files.names, working_folder, bounds, project_folders, history)
 
 
 def fetch(
@@ -222,30 +228,19 @@ def fetch(
     script: Path | None = None,
     is_early: bool = False,
     *,
-    submitted_s: float = math.inf,
+    history: History,
 ) -> None:
     """Download all files into the folder `into`. Raises Failure if one can't be written.
 
     Leading `../` components and `prefix` are removed from the names, unless removing them would
     give two files the same name. `script` is the job's script, if its path here is known.
-    `is_early` is true if the job is still running. A file that has changed here since the Unix time
-    `submitted_s` is saved before it is replaced.
+    `is_early` is true if the job is still running.
     """
     files = FileList(client, job, entries)
-    folder = os.path.abspath(into)
+    folder = os.path.realpath(into)
     names = names_inside(files.names, prefix)
     project_folders = [os.curdir, *([str(script.resolve().parent)] if script else [])]
-    _fetch(
-        client,
-        job,
-        files,
-        names,
-        folder,
-        lambda name: folder,
-        project_folders,
-        submitted_s,
-        is_early,
-    )
+    _fetch(client, job, files, names, folder, lambda _: folder, project_folders, history, is_early)
 
 
 def _fetch(
@@ -256,7 +251,7 @@ def _fetch(
     into: str,
     bounds: Bounds,
     project_folders: Sequence[str],
-    submitted_s: float,
+    history: History,
     is_early: bool = False,
 ) -> None:
     """Download `files` under `names`, which are relative to the folder `into`.
@@ -271,13 +266,12 @@ def _fetch(
     """
     is_working_folder = into == os.getcwd()
     staging = Staging(job, Path(os.curdir if is_working_folder else into), is_early=is_early)
-    early_files = EarlyFiles(job, into)
     # `local_names` renames the files whose names this file system can't take as they are.
     local_names = LocalNames(into)
-    download = _Download(client, job, staging, early_files, local_names)
+    download = _Download(client, job, into, staging, history, local_names)
     try:
         names = local_names.choose(names)
-        download.run(files, names, into, bounds, project_folders, submitted_s)
+        download.run(files, names, bounds, project_folders)
     except KeyboardInterrupt:
         message, hint = "the download was interrupted", f"to continue it: {staging.resume}"
         raise Failure("interrupted", message, hint, status=DETACHED) from None
@@ -297,6 +291,7 @@ def _fetch(
     finally:
         console.live([])
         local_names.finish()
+        download.aside.report()
     startup = download.startup
     refused = download.refused
     if download.written:
@@ -311,17 +306,10 @@ def _fetch(
         )
         raise Failure("file-unavailable", message, hint, status=GRID_FAILED)
     staging.remove()
-    # `versions` lists the files that `grid result --now` has copied while the job ran. Some may not
-    # be in its final output. `version(name)` is true if such a copy is still there, unchanged.
-    if early_files.versions and not is_early:
-        if obsolete_names := sorted(
-            filter(early_files.version, early_files.versions.keys() - names)
-        ):
-            console.warn(
-                f"the job's output lacks {listed(list(map(clean, obsolete_names)))}. "
-                "The copies from --now are still there: delete them if you don't need them"
-            )
-        early_files.remove()
+    if download.unmerged:
+        message = f"the rows of two jobs in {listed(download.unmerged)} can't be combined"
+        hint = "combine the two versions yourself. Next time, give each job a file of its own"
+        raise Failure("output", message, hint, status=GRID_FAILED)
     if startup and not refused:
         message = (
             f"not written: {listed(startup)}, which other programs would run or read as settings"
@@ -347,7 +335,13 @@ class _Download:
     """Writes the files of one job, and lists the names by what became of them."""
 
     def __init__(
-        self, client: Client, job: str, staging: Staging, early: EarlyFiles, local: LocalNames
+        self,
+        client: Client,
+        job: str,
+        into: str,
+        staging: Staging,
+        history: History,
+        local: LocalNames,
     ) -> None:
         self.written: list[str] = []
         self.refused: list[str] = []
@@ -358,12 +352,18 @@ class _Download:
         """The files that were not written because other programs would load them, like .bashrc."""
         self.lost: list[str] = []
         """The files whose blobs no reachable machine has."""
+        self.unmerged: list[str] = []
+        """The files that went aside, because they can't be combined with another job's rows."""
         self.size = 0
+        self.aside = Aside(job, into, self._place)
         self._client = client
         self._job = job
+        self._into = into
+        self._is_new_folder = not os.path.exists(into)
         self._staging = staging
-        self._early = early
-        """The record of the files that `grid result --now` has copied."""
+        self._history = history
+        self._left: list[str] = []
+        """The files that only the user has changed."""
         self._local = local
         """The new names of the files whose own names this file system can't take."""
         self._packs = Packs(client, job, staging)
@@ -375,88 +375,167 @@ class _Download:
         """The files in large blobs that an earlier download has put in their places."""
 
     def run(
-        self,
-        files: FileList,
-        names: list[str],
-        into: str,
-        bounds: Bounds,
-        project_folders: Sequence[str],
-        submitted_s: float,
+        self, files: FileList, names: list[str], bounds: Bounds, project_folders: Sequence[str]
     ) -> None:
-        """Write all files that are allowed and available. The arguments are those of `_fetch`.
-
-        The large blobs are fetched into the staging folder first. Each file is then written, put
-        aside (see `cli.aside`), or listed as `refused`, `startup` or `lost`.
-        """
+        """Write all files that are allowed and available. The arguments are those of `_fetch`."""
+        into = self._into
         # `destination` checks paths and writes files. Its `path_of` is None for a refused file, and
         # `is_run_automatically` is true for a startup file.
         destination = Destination(into, bounds)
-        is_new_folder = not os.path.exists(into)
-        project_rules = ProjectFiles(into, () if is_new_folder else names, project_folders)
-        # 1. Fetch the large blobs.
-        lost_blobs = self._stage(zip(names, files, strict=True), into, files.size)
-        aside = Aside(self._job, into, self._packs.bodies, self._place)
+        project_rules = ProjectFiles(into, () if self._is_new_folder else names, project_folders)
 
         def is_project_file(path: str) -> bool:
-            return not is_new_folder and any(
+            return not self._is_new_folder and any(
                 map(project_rules.includes, {path, destination.real_path(path)})
             )
 
-        # 2. Save the user's versions that the job can't have seen, or may not have. This precedes
-        # all writes, because a database and its log must be saved together.
-        at_risk = (
-            (name, file)
-            for name, file in zip(names, files, strict=True)
-            if is_at_risk(os.path.join(into, name), file, submitted_s)
-        )
-        replacing = self._replacing(at_risk, destination, lost_blobs)
-        to_keep = {path: file for path, file in replacing if not is_project_file(path)}
-        aside.keep_previous(to_keep, submitted_s)
-        # 3. Decide on each file. These two dicts collect, by path, the files that go aside.
-        project_files: dict[str, File] = {}
-        appended_unseen: dict[str, File] = {}
-        for file_number, (name, file) in enumerate(zip(names, files, strict=True), 1):
-            path = destination.path_of(name, _mode(file))
-            if path is None:
+        # 1. Fetch the large blobs. To a shell, a file that was sent into it is output.
+        uploads = self._history.latest(Kind.UPLOAD)
+        as_uploaded = {
+            name
+            for name, file in (zip(names, files, strict=True) if uploads else ())
+            if (upload := uploads.get(self._path(name)))
+            and upload.version == version_of(file, self._packs.bodies)
+        }
+
+        def wanted() -> Iterator[tuple[str, File]]:
+            return (each for each in zip(names, files, strict=True) if each[0] not in as_uploaded)
+
+        lost_blobs = self._stage(wanted(), sum(file.size for _, file in wanted()))
+        # 2. Decide on each file. Another download must not come between a decision and its record.
+        if names:
+            os.makedirs(into, exist_ok=True)
+        with _locked(into), contextlib.closing(self._history):
+            for file_number, (name, file) in enumerate(_logs_last(wanted()), 1):
+                path = destination.path_of(name, _mode(file))
+                if path is None:
+                    self.refused.append(clean(name))
+                elif file.size and file.blob in lost_blobs and name not in self._already_placed:
+                    self.lost.append(clean(name))
+                else:
+                    self._deliver(destination, name, path, file, is_project_file(path))
+                if file_number % FILES_BETWEEN_UPDATES == 0:
+                    count = f"{file_number:,} of {plural(len(names), 'file')}"
+                    console.live([[(f"{bar(file_number, len(names), 20)} {count} fetched", "")]])
+            # 3. Correct the links, now that their targets exist, and carry out the removals.
+            if self._local.renamed:
+                self._redirect_links(destination, into)
+            is_complete = not (
+                self.lost or self.refused or self.startup or self.unmerged or self._staging.is_early
+            )
+            if is_complete:
+                self._remove(
+                    names,
+                    lambda path: is_project_file(path) or destination.is_run_automatically(path),
+                )
+        self._report(names)
+        downloads.record(os.path.join(into, name) for name in self.written)
+        # 4. A fetched job may expire, so the peer is told only once every file has been written.
+        if is_complete:
+            # If this fails, the job is merely kept for longer.
+            with contextlib.suppress(ControlError):
+                self._client.call("downloaded", job=self._job)
+
+    def _path(self, name: str) -> str:
+        """Return the absolute path of a file."""
+        return os.path.normpath(os.path.join(self._into, name))
+
+    def _deliver(
+        self, destination: Destination, name: str, path: str, file: File, is_project_file: bool
+    ) -> None:
+        """Bring one available file to its place, or aside, or note why that is not done."""
+        is_startup = not self._is_new_folder and destination.is_run_automatically(path)
+
+        def bodies(file: File) -> Iterable[bytes]:
+            return chunks_of(path) if name in self._already_placed else self._packs.bodies(file)
+
+        comparison = Comparison(path, file, bodies, self._history)
+        version = comparison.version
+        # If the user has the same content, there is nothing to put aside or to report.
+        if is_project_file or is_startup:
+            if is_at(version, path):
+                return
+            if not is_project_file:
+                self.startup.append(clean(name))
+            elif not self.aside.write(path, file, version, Reason.PROJECT):
                 self.refused.append(clean(name))
-            elif name in self._already_placed:
-                # The job may have changed only the mode of one of its inputs.
-                if is_new_folder or not destination.is_run_automatically(path):
-                    destination.update_mode(path, _mode(file))
-                self.written.append(name)
-                self.size += file.size
-            elif file.size and file.blob in lost_blobs:
-                self.lost.append(clean(name))
-            # Project files and startup files are not written here. If the user already has the same
-            # content, there is nothing to put aside or to report.
-            elif is_project_file(path):
-                if not has_content(path, self._packs.bodies(file)):
-                    project_files[path] = file
-            elif not is_new_folder and destination.is_run_automatically(path):
-                if not has_content(path, self._packs.bodies(file)):
-                    self.startup.append(clean(name))
-            # The job appended to a file that was not sent, so its version lacks the user's rows. An
-            # unchanged copy from `grid result --now` (`_early.version`) has none of the user's
-            # rows, and may be replaced.
-            elif not self._early.version(name) and aside.would_lose_rows(path, file):
-                appended_unseen[path] = file
-            elif self._extend(destination, name, path, file) or self._place(
-                destination, path, file
-            ):
-                self.written.append(name)
-                self.size += file.size
-            else:
-                self.unsafe_links.append(clean(name))
-            if file_number % FILES_BETWEEN_UPDATES == 0:
-                count = f"{file_number:,} of {plural(len(names), 'file')}"
-                console.live([[(f"{bar(file_number, len(names), 20)} {count} fetched", "")]])
-        # 4. Correct the links, now that their targets exist, and write the files that go aside.
-        if self._local.renamed:
-            self._redirect_links(destination, into)
-        if project_files:
-            self.refused += aside.write_project_files(project_files)
-        if appended_unseen:
-            self.refused += aside.write_appended(appended_unseen)
+            return
+        action = comparison.action()
+        if action is Action.LEAVE:
+            self._left.append(clean(name))
+            return
+        if action in SET_ASIDE:
+            if not self.aside.write(path, file, version, SET_ASIDE[action]):
+                self.refused.append(clean(name))
+            elif action is Action.SET_ASIDE_ROWS:
+                self.unmerged.append(clean(name))
+            return
+        if action in DISPLACED:
+            self.aside.keep_previous(path, file.name, DISPLACED[action])
+        result = version
+        if action is Action.APPEND:
+            destination.place(path, _mode(file), 0, comparison.merged())
+            result = Version.of(chunks_of(path))
+        elif name in self._already_placed:
+            # The job may have changed only the mode of one of its inputs.
+            destination.update_mode(path, _mode(file))
+        elif not (
+            self._extend(destination, path, file, comparison.shared)
+            or self._place(destination, path, file)
+        ):
+            self.unsafe_links.append(clean(name))
+            return
+        if self._staging.is_early:
+            self._history.add(path, Kind.EARLY_COPY, version, number=file.time_ns or 0)
+        else:
+            self._history.add(path, Kind.DOWNLOAD, version, result)
+        # Rows that are not on record would be added again by the next download.
+        if action is Action.APPEND:
+            self._history.record.save()
+        self.written.append(name)
+        self.size += file.size
+
+    def _remove(self, names: list[str], is_protected: Callable[[str], bool]) -> None:
+        """Carry out the removals of a job that has succeeded, in the folder of its submission."""
+        history = self._history
+        if not history.has_succeeded or history.originals.folder != self._into:
+            return
+        if history.removed is None:
+            raise Failure(
+                "output",
+                "the job has removed too many input files to list, so they are still here",
+                f"get only its output with: grid result {self._job[:8]} -o NEW_FOLDER",
+                status=GRID_FAILED,
+            )
+        outputs = map(self._path, names)
+        if staying := removals.carry_out(
+            history.removed, outputs, history, self.aside, is_protected
+        ):
+            shown = listed([clean(os.path.relpath(path, self._into)) for path in staying])
+            console.warn(
+                f"the job has removed {shown}, but your version stays, because it may have changed "
+                "since the submission, or holds settings"
+            )
+
+    def _report(self, names: list[str]) -> None:
+        """Tell the user of the files that have not simply been written."""
+        into = self._into
+        if self._left:
+            console.note(
+                f"{listed(self._left)} changed only here, and stayed. To get the job's version: "
+                f"grid result {self._job[:8]} -o NEW_FOLDER"
+            )
+        # `grid result --now` may have copied files that are not in the final output.
+        early_paths = () if self._staging.is_early else self._history.latest(Kind.EARLY_COPY)
+        if obsolete := [
+            clean(os.path.relpath(path, self._into))
+            for path in sorted({*early_paths}.difference(map(self._path, names)))
+            if lies_within(path, self._into) and self._history.is_unchanged(path)
+        ]:
+            console.warn(
+                f"the job's output lacks {listed(obsolete)}. "
+                "The copies from --now are still there: delete them if you don't need them"
+            )
         folder = unfinished_folder(self._job)
         if cut_off := sum(folder in name for name in self.written):
             console.warn(
@@ -469,12 +548,6 @@ class _Download:
                 "only to the job's own files"
             )
         self._dead_paths.warn()
-        downloads.record(os.path.join(into, name) for name in self.written)
-        # 5. A fetched job may expire, so the peer is told only once every file has been written.
-        if not (self.lost or self.refused or self.startup or self._staging.is_early):
-            # If this fails, the job is merely kept for longer.
-            with contextlib.suppress(ControlError):
-                self._client.call("downloaded", job=self._job)
 
     def _redirect_links(self, destination: Destination, into: str) -> None:
         """Make the job's symbolic links follow the files and folders that were renamed."""
@@ -497,21 +570,7 @@ class _Download:
             if is_settled:
                 return
 
-    def _replacing(
-        self, files: Iterable[tuple[str, File]], destination: Destination, lost_blobs: set[str]
-    ) -> Iterator[tuple[str, File]]:
-        """Yield the path and entry of each of `files` that will replace a file of the user's."""
-        for name, file in files:
-            if name in self._already_placed or self._early.version(name):
-                continue
-            path = destination.path_of(name, _mode(file))
-            is_lost = file.size and file.blob in lost_blobs
-            if path is None or is_lost or not os.path.isfile(path):
-                continue
-            if not destination.is_run_automatically(path):
-                yield path, file
-
-    def _stage(self, files: Iterable[tuple[str, File]], into: str, size: int) -> set[str]:
+    def _stage(self, files: Iterable[tuple[str, File]], size: int) -> set[str]:
         """Get the large blobs that are needed, and return those that no machine could provide.
 
         `files` pairs each local name with its entry, and `size` is their total size. The `whole` of
@@ -522,7 +581,7 @@ class _Download:
         for _, grouped in groupby(large, _group_key):
             group = dict(grouped)
             file = next(iter(group.values()))
-            if _are_in_place(group, into, file.blob):
+            if _are_in_place(group, self._into, file.blob):
                 self._already_placed.update(group)
                 size -= sum(each.size for each in group.values())
             else:
@@ -531,13 +590,16 @@ class _Download:
         # `complete` downloads the missing blobs. It first checks that `size` bytes fit on the disk.
         return self._staging.complete(self._client, blob_sizes, size)
 
-    def _extend(self, destination: Destination, name: str, path: str, file: File) -> bool:
+    def _extend(
+        self, destination: Destination, path: str, file: File, shared: Transfer | None
+    ) -> bool:
         """Append to our own earlier copy of a file that has only grown, and return True if so.
 
         A program such as TensorBoard keeps the file open, and would never see a replacement.
         """
-        version = self._early.version(name)
-        if version is None or version[0] >= file.size or stat.S_ISLNK(_mode(file)):
+        if shared is None or shared.kind != Kind.EARLY_COPY or stat.S_ISLNK(_mode(file)):
+            return False
+        if not os.path.isfile(path) or os.path.getsize(path) >= file.size:
             return False
         return destination.extend(path, file.time_ns or 0, self._packs.bodies(file))
 
@@ -555,6 +617,28 @@ class _Download:
         if is_last:
             self._staging.drop(file.blob)
         return is_placed
+
+
+@contextlib.contextmanager
+def _locked(folder: str) -> Iterator[None]:
+    """Wait until no other download writes into `folder`, if it exists and its disk has locks."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):
+            descriptor = os.open(folder, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+
+
+def _logs_last(files: Iterable[tuple[str, File]]) -> Iterator[tuple[str, File]]:
+    """Yield SQLite's write-ahead logs last. The user's database must never meet the job's log."""
+    logs = []
+    for name, file in files:
+        if name.endswith("-wal"):
+            logs.append((name, file))
+        else:
+            yield name, file
+    yield from logs
 
 
 def _group_key(named_file: tuple[str, File]) -> str:

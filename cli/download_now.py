@@ -2,7 +2,7 @@
 
 The peer sends lists of the files that the job has written so far on each machine. The command can
 be repeated, for example to follow a training log. It then fetches only the files whose size or time
-has changed. `cli.early_files` records which local files came from such a download. Any other local
+has changed. `cli.history` records which local files came from such a download. Any other local
 file is the user's, and is not replaced while the job runs.
 """
 
@@ -17,8 +17,8 @@ from cli.display.console import console
 from cli.display.progress import Progress
 from cli.display.text import clean, listed, short
 from cli.download import damaged, fetch
-from cli.early_files import EarlyFiles
-from cli.errors import GRID_FAILED, WRONG_USE, Failure
+from cli.errors import WRONG_USE, Failure
+from cli.history import History, Kind
 from cli.local_names import LocalNames
 from grid.ipc.answers.following import File, FolderPage
 from grid.ipc.control_client import Client, typed
@@ -27,7 +27,7 @@ from grid.ipc.sweeps import names_inside
 from grid.protocol import listing
 
 
-def fetch_now(client: Client, job: str, into: Path) -> list[File]:
+def fetch_now(client: Client, job: str, into: Path, history: History) -> list[File]:
     """Download the files that have changed since the last call, and return them.
 
     A file that is not from an earlier call is never replaced. Raises Failure or ControlError.
@@ -39,24 +39,25 @@ def fetch_now(client: Client, job: str, into: Path) -> list[File]:
             "choose one with -o DIR",
             status=WRONG_USE,
         )
-    early_files = EarlyFiles(job, os.path.abspath(into))
+    folder = os.path.realpath(into)
+    copies = history.latest(Kind.EARLY_COPY)
     local_names = LocalNames(into)
     files = _current_files(client, job, local_names)
     changed = []
     user_files = []
     for file in files:
-        version = early_files.version(file.name)
-        if version is None and os.path.lexists(into / file.name):
-            user_files.append(clean(file.name))
-        elif version != (file.size, file.time_ns):
+        path = os.path.normpath(os.path.join(folder, file.name))
+        copy = copies.get(path)
+        if not os.path.lexists(path):
             changed.append(file)
+        elif copy and (copy.size, copy.number) == (file.size, file.time_ns):
+            continue
+        elif copy and history.is_unchanged(path):
+            changed.append(file)
+        else:
+            user_files.append(clean(file.name))
     if changed:
-        try:
-            early_files.expect(changed)
-        except OSError as error:
-            message = f"can't write to {clean(str(into))}: {error.strerror}"
-            raise Failure("output", message, "choose another folder", status=GRID_FAILED) from None
-        fetch(client, job, changed, into, is_early=True)
+        fetch(client, job, changed, into, is_early=True, history=history)
         local_names.finish()
     elif not user_files:
         console.note("No file has changed." if files else "The job has no files to fetch yet.")

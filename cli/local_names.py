@@ -122,6 +122,11 @@ class LocalNames:
                 new_paths = self._try_names(folder, entries, trial)
         for entry, subpaths in subfolders.items():
             local_entry = new_paths.get(entry, entry)
+            # The name of a table's partition, such as gene=TP53, is part of its data.
+            is_partition = "=" in entry and any(each.endswith(".parquet") for each in subpaths)
+            if is_partition and local_entry != entry:
+                why = "this disk refuses that partition, or ignores its case. Use another disk"
+                raise OSError(errno.EINVAL, why, os.path.relpath(f"{folder}/{entry}", self._into))
             new_subpaths = self._choose_below(os.path.join(folder, local_entry), subpaths, host)
             # If the subfolder itself was renamed, every path below it changes.
             for subpath in new_subpaths if local_entry == entry else subpaths:

@@ -237,7 +237,7 @@ def _result(selection: Selection, into: Path | None, now: bool, json: bool, job_
         if into:
             into /= folder_name(client.ask(Description, "show", job=job_id).name, job_id)
             folder = str(into)
-    if now and into and _download_if_running(client, job_id, into, folder):
+    if now and into and _download_if_running(selection, job_id, into, folder):
         return 0
     # Wait for the job and show its output. Meanwhile the peer downloads finished files into the
     # staging folder, for as long as the connection lasts. `ask` renews that after a reconnect.
@@ -268,7 +268,7 @@ def _result(selection: Selection, into: Path | None, now: bool, json: bool, job_
     status = status_of_outcome(outcome)
     if files or json or into:
         # Imported here because it would take half the time of a job without files.
-        from cli.download import FileList, fetch, submission_time
+        from cli.download import FileList, fetch, history_of
     if collected is not None:
         named_files = [NamedFile(file.name, file.size) for file in FileList(client, job_id, files)]
         stdout = collected.decode("utf-8", "surrogateescape")
@@ -290,7 +290,7 @@ def _result(selection: Selection, into: Path | None, now: bool, json: bool, job_
                 )
             )
     if into is not None:
-        fetch(client, job_id, files, into, submitted_s=submission_time(client, job_id))
+        fetch(client, job_id, files, into, history=history_of(selection.home.path, client, job_id))
         if not files:
             console.note("The job left no files.")
     if not json:
@@ -299,10 +299,14 @@ def _result(selection: Selection, into: Path | None, now: bool, json: bool, job_
     return status
 
 
-def _download_if_running(client: Client, job: str, into: Path, folder: str | UnsetType) -> bool:
+def _download_if_running(
+    selection: Selection, job: str, into: Path, folder: str | UnsetType
+) -> bool:
     """Download a job's files as they are now. Return False instead if the job has ended."""
     from cli.download_now import fetch_now
+    from cli.history import History
 
+    client = selection.client
     description = client.ask(Description, "show", job=job)
     if description.state not in ("pending", "running"):
         return False
@@ -310,7 +314,8 @@ def _download_if_running(client: Client, job: str, into: Path, folder: str | Uns
     if description.in_place:
         text = f"job {short(job)} works in place, so its files are in {clean(description.in_place)}"
         raise UsageError(text, "open them there")
-    named_files = [NamedFile(file.name, file.size) for file in fetch_now(client, job, into)]
+    files = fetch_now(client, job, into, History.of(selection.home.path, client, job))
+    named_files = [NamedFile(file.name, file.size) for file in files]
     if console.json:
         # The record has its usual fields, but there is no exit code, signal or error yet.
         console.record(

@@ -44,6 +44,7 @@ from cli.display.progress import Transfer
 from cli.display.text import download_command, listed, short
 from cli.errors import DETACHED, GRID_FAILED, Exit, Failure, UsageError, status_of_outcome
 from cli.follow import Detached, OnAccepted, OutputStream
+from cli.history import Originals, Record
 from cli.interrupts import termination_raises
 from cli.options import connect, resolve_job
 from cli.parameters import options_of
@@ -155,6 +156,14 @@ class Job:
     """True for `grid shell`, whose stdin goes to the running job, and is not packed."""
     has_sent_stdin: bool = False
     """True if this command's stdin was sent with the job, although `--stdin` is absent."""
+    originals: Originals = field(default_factory=Originals)
+    """The user's files, once the job is packed."""
+
+    def remember_files(self, home: Home, id_: str) -> None:
+        """Save the versions of the user's files, with which the download compares them."""
+        # A retry is not packed, and has the files of the job that it repeats.
+        if self.originals.folder:
+            Record(home.path).add_submission(id_, self.originals)
 
     def remember(self, home: Home, id_: str) -> None:
         """Save the command line, so that it can be offered again if the job fails."""
@@ -391,6 +400,7 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
                 home.remember_job(job_id)
                 # Save the folder and the command line from which the job was submitted.
                 folders.remember(home, job_id)
+                job.remember_files(home, job_id)
                 job.remember(home, job_id)
             elif name == "copying":
                 remaining = transfer.text(typed(Copying, data).missing)
@@ -524,6 +534,7 @@ def _follow(
         else:
             console.say(f"job {id_}")
         job.print_notes()
+        job.remember_files(home or Home.open(), id_)
         if home is not None:
             home.remember_job(id_)
             folders.remember(home, id_)
@@ -538,7 +549,6 @@ def _follow(
         if job.command
         else OutputStream(peer_folder, client, is_local_grid=is_local_grid)
     )
-    submitted_s = time.time()
     try:
         stream = client.stream("submit", submission=submission, detach=False)
         outcome = output_stream.run(stream, accepted)
@@ -546,7 +556,7 @@ def _follow(
         # After a job in place, refresh this machine's NFS cache so that the job's files show.
         see_files(output_stream.client, output_stream.job)
         report_end(output_stream.client, output_stream.job, outcome)
-        _download_files(output_stream, job, output, status, submitted_s)
+        _download_files(output_stream, job, output, status)
         if status and home is not None:
             job.remember(home, output_stream.job)
             reruns.offer(home, output_stream.client, output_stream.job)
@@ -563,18 +573,19 @@ def _follow(
 
 
 def _download_files(
-    output_stream: OutputStream, job: Job, output: Path | None, status: int, submitted_s: float
+    output_stream: OutputStream, job: Job, output: Path | None, status: int
 ) -> None:
-    """Download the job's files. `submitted_s` is as for `cli.download.fetch`.
+    """Download the job's files.
 
     If the job itself failed, a download error is only printed, so that the command still exits with
     the job's status.
     """
-    from cli.download import OUTPUT_PREFIX, fetch, fetch_in_place
+    from cli.download import OUTPUT_PREFIX, fetch, fetch_in_place, history_of
 
     client, id_ = output_stream.client, output_stream.job
     try:
         files = client.ask(Result, "result", job=id_, stdout=False).files
+        history = history_of(Home.open().path, client, id_)
         # The script's folder limits where files may be written. A program that is not sent, such as
         # gzip, gets a made-up path in the working folder.
         script = Path(job.command.program.file or "program") if job.command else job.script
@@ -582,9 +593,9 @@ def _download_files(
             # Each file goes where a local run would have put it. That may be above the working
             # folder if the user's arguments name such a path.
             arguments = job.command.mentioned if job.command else job.arguments
-            fetch_in_place(client, id_, files, script, arguments, submitted_s=submitted_s)
+            fetch_in_place(client, id_, files, script, arguments, history=history)
         else:
-            fetch(client, id_, files, output, OUTPUT_PREFIX, script, submitted_s=submitted_s)
+            fetch(client, id_, files, output, OUTPUT_PREFIX, script, history=history)
     except ControlError as error:
         if status == 0:
             raise
@@ -612,6 +623,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
             partial(_peers_index, client),
             partial(_shared_folders, client),
         )
+    job.originals.folder, job.originals.taken_s = os.getcwd(), time.time()
     options = dict(job.options)
     # 1. Choose the job's stdin. The option "stdin" names a file whose content is sent now.
     # `_send_replaceable` may set "stdin-path" instead, which is read only when the job starts.
@@ -671,7 +683,9 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
         submission.needs.append(features.AS_IS)
         variables[wire.AS_IS] = "1"
     job.notes.extend(submission.notes)
-    return plain(submission) | {"locale": variables}
+    # The versions of the user's files stay on this machine.
+    job.originals.sent, job.originals.unsent = submission.versions, submission.unsent_stamps
+    return plain(replace(submission, versions={}, unsent_stamps={})) | {"locale": variables}
 
 
 def _send_replaceable(job: Job, options: OptionValues) -> None:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 from contextlib import suppress
@@ -25,7 +26,9 @@ def remember(home: Home, job: str, folder: str = os.curdir) -> None:
     """Save `folder` as that of `job`, where "" means that it is unknown. Errors of the disk are
     ignored.
     """
-    with suppress(OSError):
+    with suppress(OSError), open(home.path / f"{FOLDERS}.lock", "wb") as lock:
+        # Commands that run at once would otherwise lose each other's entries.
+        fcntl.flock(lock, fcntl.LOCK_EX)
         # Keep the newest entries, with room for this one.
         folders = dict(list(_folders(home).items())[1 - FOLDERS_MAX :])
         folders[job] = folder and os.path.abspath(folder)

@@ -59,7 +59,9 @@ SECRET_PATH = re.compile(
 ZARR_METADATA = frozenset({".zarray", ".zattrs", ".zgroup", ".zmetadata"})
 """The only dotfiles that are sent without being named. A Zarr store is unreadable without them."""
 REMOVED_INPUTS = ".grid/removed-inputs"
-"""In this file of a job's folder, its only command lists the own files that it has removed."""
+"""This file of a batch job's folder lists the own files that its commands have removed."""
+RECEIPTS = ".grid/receipts"
+"""This file of a shell's folder counts the transfers that it has had (see `cli.history`)."""
 MARKER_PREFIX = ".grid-"
 """A job with `--in-place` has a hidden subfolder, its *marker*, whose name begins like this."""
 RECORDS = "commands"

@@ -70,6 +70,14 @@ class File(Message, tag=4, frozen=True):
     mode: int
 
 
+class ReadBackup(Message, tag=5, frozen=True):
+    """Asks for the content of the last file's backup. It comes as `Output`, up to an empty one."""
+
+
+class DropBackup(Message, tag=6, frozen=True):
+    """Deletes the last file's backup, which has no edit. The answer is `Exit`."""
+
+
 class Attached(Message, tag=10, frozen=True):
     """The answer to `Attach`. Output follows."""
 
@@ -96,9 +104,13 @@ class Exit(Message, tag=13, frozen=True):
     """The command has ended, and all its output was sent. A signal gives 128 plus its number."""
 
     status: int
+    backup_bytes: int = -1
+    """In the answer to a `File`, the size of its backup, if it has one."""
+    receipts: dict[str, int] = {}
+    """In that answer, the number of transfers that the shell has had, by the id of each attempt."""
 
 
-ToServer: TypeAlias = Attach | Input | Resize | File
+ToServer: TypeAlias = Attach | Input | Resize | File | ReadBackup | DropBackup
 FromServer: TypeAlias = Attached | Replaced | Output | Exit
 to_server_decoder: msgpack.Decoder[ToServer] = msgpack.Decoder(ToServer)
 from_server_decoder: msgpack.Decoder[FromServer] = msgpack.Decoder(FromServer)

@@ -24,6 +24,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `databases.py` makes consistent copies of the SQLite databases among a job's files.
 - `staging.py` copies the input files into packs, whose borders `borders.py` chooses.
 - `hash_cache.py` remembers the hashes of files, so that unchanged ones are not read again.
+- `versions.py` identifies the contents of the user's files, for the comparison at the download.
 - `models/` downloads the models that the user named with `--file hf://ORG/MODEL`.
 - `unsent.py` lists the names of the files that stay on the user's machine.
 - `shared_links.py` keeps the links that lead into folders which members share.

@@ -151,6 +151,8 @@ class FileCollector:
     """
     is_encrypted: Callable[[str], bool] = lambda path: False
     """Says whether Git encrypts a file, which then stays here even if its own path is mentioned."""
+    is_command: bool = False
+    """True if the code runs as a command, and not as the job's script."""
     show: Show = lambda text: None
     """Tells the user which step is under way."""
     _match_cache: dict[tuple[str, str], Sizes | None] = field(default_factory=dict)
@@ -261,6 +263,16 @@ class FileCollector:
         ):
             self.absolute_folders[fixed_prefix(text)] = None
         return self._take_folder(text, near)
+
+    def take_removed(self, text: str, near: Path) -> bool:
+        """Record a folder that the job removes with all its contents, as `take_folder` does.
+
+        The grid sees a script remove even the files that it lacks, but not a command. So that the
+        download removes them too, a command is sent them.
+        """
+        if self.is_command and not text.startswith(UNKNOWN):
+            self.take(text, near)
+        return self.take_folder(text, near)
 
     def _take_folder(self, text: str, near: Path) -> bool:
         for path in self._candidate_paths(fixed_prefix(text), near):

@@ -24,6 +24,7 @@ from grid.ipc.errors import PackError
 from grid.ipc.patterns import PACK_BYTES
 from grid.packing.tarball import BYTES_MAX, FolderSnapshot, first_bytes
 from grid.packing.terms import InputPaths, Sizes
+from grid.packing.versions import Versions, stamps
 
 FOLDER: Final = "databases"
 """The subfolder of the staging folder that holds the copies."""
@@ -45,6 +46,8 @@ class Copies:
         self._copies: dict[str, str] = {}
         self.superseded: set[str] = set()
         """The absolute paths of the auxiliary files of the copied databases."""
+        self.stamps: Versions = {}
+        """The stamps of the originals and their auxiliary files, which no copy's digest fits."""
         candidates_in = functools.cache(_names_with_possible_log)
         for path in dict.fromkeys(paths):
             folder, name = os.path.split(path)
@@ -52,6 +55,7 @@ class Copies:
             # SQLite keeps the log beside the target of a symbolic link.
             if (names is None or name in names) and _has_log(real_path := os.path.realpath(path)):
                 copy = staging / FOLDER / str(len(self._copies))
+                self.stamps |= stamps(path + suffix for suffix in ("", *AUXILIARY))
                 _copy(real_path, copy)
                 self._copies[path] = str(copy)
                 self.superseded.update(path + suffix for suffix in AUXILIARY)

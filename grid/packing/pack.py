@@ -54,6 +54,7 @@ from grid.packing import (
     sent_line,
     tarball,
     unsent,
+    versions,
     whole_project,
 )
 from grid.packing.auto_files import FileCollector, Group
@@ -152,6 +153,7 @@ def pack(
     # An unedited program may search all folders above its own for its settings.
     sought = collector.words if "as-is" in submission.options else ()
     submission.unsent = scan.write(staging, collector.withheld, sought)
+    submission.unsent_stamps = versions.stamps(scan.missing)
     notes += sent_line.describe(sent_descriptions, scan, collector, submission)
     # 5. Complete and write the tarball. It gets files that recreate the user's import path. URLs in
     # the script's header are blanked, because all members could read a password in them.
@@ -160,7 +162,7 @@ def pack(
     script_name = (
         add_launcher(tarball_contents, launcher) if launcher else tarball_contents.name(script_path)
     )
-    tarball_contents.write(staging / TARBALL)
+    submission.versions = tarball_contents.write(staging / TARBALL) | database_copies.stamps
     submission = dataclasses.replace(
         submission,
         script=script_name,

@@ -132,6 +132,9 @@ class Finder(Protocol):
         `is_input` is true if the module reads them through `grid.files` or `grid.sql`.
         """
 
+    def take_removed(self, text: str, near: Path) -> bool:
+        """Record a folder that the code removes with all its contents."""
+
     def take_folder(self, text: str, near: Path) -> bool:
         """Arrange for the folder `text` to be created on every machine.
 
@@ -554,8 +557,10 @@ class _Reader:
         # An output needs only its folder to exist. Its expression is not visited, or the result of
         # an earlier run would be sent as an input.
         for text in self._values(output_path):
-            is_folder = name in ("makedirs", "mkdir", "rmtree")
-            self._ask("take_folder", text if is_folder else _parent(text))
+            if name == "rmtree":
+                self._ask("take_removed", text)
+            else:
+                self._ask("take_folder", text if name in ("makedirs", "mkdir") else _parent(text))
         parts: list[ast.AST | None] = [receiver, *call.args, *call.keywords]
         return [part for part in parts if part is not None and part is not output_path]
 

@@ -38,6 +38,7 @@ from grid.packing.hash_cache import FileState, HashCache
 from grid.packing.submission import Submission
 from grid.packing.tarball import refuse_key
 from grid.packing.terms import InputPaths, PeersIndex, Show
+from grid.packing.versions import Version
 from grid.platform.files import copy_some
 from grid.storage.blobs.blob import BLOB_ID_BYTES
 from grid.storage.blobs.manifest import DIGEST_BYTES, names_in
@@ -141,6 +142,11 @@ def stage(
             f"the job's input files can't be packed: {error.filename or folder}: {error.strerror}",
             "check that the file is readable, and that the disk has free space",
         ) from None
+    for pack in packs:
+        # A file that is alone in its pack has the pack's hash.
+        digests = names_in(pack.hashes[BLOB_ID_BYTES:] or pack.blob, DIGEST_BYTES)
+        for file, digest in zip(pack.files, digests, strict=False):
+            submission.versions[file.path] = Version(file.state.size, digest)
     submission.manifest = str(staging / "manifest.json")
     submission.packs = str(hash_list)
 

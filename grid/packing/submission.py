@@ -11,6 +11,7 @@ from grid.ipc.script_header import Header
 from grid.ipc.units import STOP_S
 from grid.packing.packages.shipment import Shipment
 from grid.packing.terms import FileSpec, JobOptions, Notes, OptionValues
+from grid.packing.versions import Versions
 from grid.protocol import features
 from grid.protocol.job import InPlace, JobKind
 
@@ -87,6 +88,9 @@ class Submission:
     """
     linked: list[str] = field(default_factory=list)
     """The shared folders into which the tarball's links lead."""
+    versions: Versions = field(default_factory=dict)
+    """The versions of the user's files that are sent. The peer gets neither these nor the next."""
+    unsent_stamps: Versions = field(default_factory=dict)
 
 
 def with_header(

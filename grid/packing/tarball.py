@@ -11,6 +11,7 @@ Files keep their modes and modification times. Symbolic links are followed, exce
 
 from __future__ import annotations
 
+import io
 import os
 import re
 import shutil
@@ -22,6 +23,7 @@ from pathlib import Path
 from grid.ipc.errors import PackError
 from grid.ipc.patterns import RECOVERY_KEY
 from grid.packing.terms import NamedFiles, Sizes
+from grid.packing.versions import Version, Versions
 
 BYTES_MAX = 64 << 20
 """The maximum total size of the files in a tarball. The limit exists because every machine must
@@ -78,13 +80,13 @@ class FolderSnapshot:
             copy.write_bytes(hidden.encode("latin-1"))
             shutil.copystat(script, copy)
 
-    def write(self, path: Path) -> None:
-        """Write the tarball to `path`. Raises PackError if a file can't be packed."""
+    def write(self, path: Path) -> Versions:
+        """Write the tarball to `path`, and return its files' versions. Raises PackError."""
         folders = [self.name(folder) for folder in sorted(self.folders - {self.root})]
         files = {self.name(file): file for file in sorted(self.files)}
         links = sorted((self.name(Path(link)), target) for link, target in self.links.items())
         try:
-            write(path, folders, files | self.substitutes, links)
+            return write(path, folders, files | self.substitutes, links)
         except OSError as error:
             raise PackError(
                 f"{error.filename or path} can't be packed: {error.strerror}",
@@ -115,12 +117,13 @@ def refuse_key(fd: int, path: str | Path) -> None:
 
 def write(
     path: Path, folders: Iterable[str], files: NamedFiles, links: Iterable[tuple[str, str]] = ()
-) -> None:
+) -> Versions:
     """Write a tar file at `path` with these empty folders, links and files, in the given order.
 
-    `files` maps each name in the tarball to the file to read. Raises OSError, or PackError if one
-    of the files is a recovery key.
+    `files` maps each name in the tarball to the file to read. Return the versions that were read.
+    Raises OSError, or PackError if one of the files is a recovery key.
     """
+    versions = {}
     with tarfile.open(path, "w", format=tarfile.PAX_FORMAT) as tarball:
         for name in folders:
             info = tarfile.TarInfo(name)
@@ -137,10 +140,13 @@ def write(
                 refuse_key(file.fileno(), source)
                 status = os.fstat(file.fileno())
                 info = tarfile.TarInfo(name)
-                info.size = status.st_size
+                data = file.read(status.st_size)
+                versions[str(source)] = Version.of([data])
+                info.size = len(data)
                 info.mode = status.st_mode & 0o777
                 info.mtime = status.st_mtime
-                tarball.addfile(info, file)
+                tarball.addfile(info, io.BytesIO(data))
+    return versions
 
 
 def fit(sizes: Sizes, room: int) -> tuple[list[str], int]:

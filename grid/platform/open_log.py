@@ -54,6 +54,8 @@ with a mode such as "w", or renames a file into place (see `grid.api.folders`).
 """
 REMOVED: Final = "d"
 """The file or folder was missing when the job tried to remove it, so no earlier version counts."""
+CLEARED: Final = "x"
+"""The job has removed a path, or tried to, at or below which the user has unsent files."""
 READ: Final = "r"
 """The file was opened for reading, in a process that has stubs, which are placeholders for files
 that are downloaded on first use (see `stubs.py`).
@@ -220,6 +222,18 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
             is_derived = origin_so_far in (CONTINUED, KEPT) or name in seen_missing
             origin_by_name[name] = KEPT if is_derived else REPLACED
     return origin_by_name
+
+
+def appends(entries: Iterable[Entry]) -> dict[str, int]:
+    """Return the files that were only appended to, with the size that each had before."""
+    sizes: dict[str, int] = {}
+    rewritten = set()
+    for kind, name, number in entries:
+        if kind == APPENDED:
+            sizes.setdefault(name, number)
+        elif kind in (REPLACED, KEPT, SENT):
+            rewritten.add(name)
+    return {name: size for name, size in sizes.items() if name not in rewritten}
 
 
 def _lies_in(name: str, places: set[str]) -> bool:

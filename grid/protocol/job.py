@@ -411,17 +411,17 @@ def first_leader(spec: JobSpec) -> PeerId:
     return peer_id(spec.submitter)
 
 
-# These two bits of a regular file's `OutputFile.mode` are flags, and not permissions. Both mean
-# that the file was not sent with the job, which may have meant to extend it. The job's version may
-# thus lack what the user's file of that name holds (see `cli.aside`). The leader clears the file's
-# own setuid, setgid and sticky bits first. Every release passes these bits on unchanged, and drops
-# them when it writes the file.
+# These three bits of a regular file's `OutputFile.mode` are flags, and not permissions (see
+# `cli.comparison`). The first two mean that the file was not sent with the job, which may have
+# meant to extend it. The leader clears the file's own setuid, setgid and sticky bits first.
 APPENDED_UNSEEN: Final = stat.S_ISVTX
 """The job began the file by appending to it."""
 MAYBE_UNSEEN: Final = stat.S_ISGID
 """The job created the file with a call that would have kept an existing file's content, as sqlite3,
 `touch` and `sort -o` do. It is also set if the machine could not tell how the file was created.
 """
+APPENDED: Final = stat.S_ISUID
+"""The file was submitted, and the job has only appended to it."""
 
 
 class OutputFile(msgspec.Struct, array_like=True, frozen=True):
@@ -434,7 +434,7 @@ class OutputFile(msgspec.Struct, array_like=True, frozen=True):
     symbolic link is its target.
     """
     mode: int = 0o644
-    """The file's type and permissions, as in `st_mode`, and the two flags above."""
+    """The file's type and permissions, as in `st_mode`, and the flags above."""
     start: int = 0
     size: int = 0
     time_ns: int = 0
@@ -465,9 +465,11 @@ class Outcome(msgspec.Struct, array_like=True, frozen=True):
     proves to have gone on elsewhere.
     """
     removed: bytes = b""
-    """The submitted files and folders that the job has removed, for the jobs that come after it.
-    See `listing.pack_removed`.
+    """The submitted files and folders that the job has removed (see `listing.pack_removed`). A
+    name that ends with a slash stands for the user's unsent files at and below it.
     """
+    receipts: bytes = b""
+    """A shell's counts of its transfers, as JSON (see `cli.history`)."""
 
     @property
     def is_minority_failure(self) -> bool:

@@ -266,6 +266,7 @@ class Conclusion:
             stdout_bytes=bytes_by_fd[1],
             stderr_bytes=bytes_by_fd[2],
             removed=execution.files.kept.removed,
+            receipts=execution.files.kept.receipts,
             # A log has a named branch if it was continued after losing its majority.
             recovered=self._run.replica is not None and bool(self._run.replica.branch.name),
             code=outcome.code or ("failed" if outcome.error else ""),

@@ -14,9 +14,9 @@ from unittest import mock
 
 import pytest
 from blake3 import blake3
+from cli.early_files import EarlyFiles
 
 from cli import dead_paths, download
-from cli.early_files import EarlyFiles
 from cli.errors import Failure
 from grid.ipc.answers.following import File
 from grid.protocol import limits, listing

@@ -5,5 +5,5 @@
 - `visit.py` connects to a job, waits and reconnects, and fetches the files of a shell that ends.
 - `keyboard.py` passes the user's input on, and puts the local terminal into raw mode and back.
 - `ports.py` forwards ports.
-- `uploads.py` sends files into a running shell job, and `sent_files.py` remembers them.
+- `uploads.py` sends files into a running shell job.
 """

@@ -59,6 +59,7 @@ def submit(
                 on_submitted(job_id)
                 home.remember_job(job_id)
                 folders.remember(home, job_id)
+                job.remember_files(home, job_id)
             elif name == "preparing":
                 console.busy("Waiting until another machine has installed the shell's packages")
             elif name == "note":

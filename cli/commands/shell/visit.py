@@ -249,8 +249,7 @@ class Visit:
 
     def _finish(self) -> int:
         """Say why the job has ended, fetch a shell's files, and return the job's exit status."""
-        from cli.commands.shell import sent_files
-        from cli.download import OUTPUT_PREFIX, FileList, fetch, fetch_in_place
+        from cli.download import OUTPUT_PREFIX, fetch, fetch_in_place, history_of
 
         with Client.open(self.home.path) as client:
             description = client.ask(Description, "show", job=self.job)
@@ -267,17 +266,15 @@ class Visit:
             console.busy("Waiting for the shell's files")
             outcome = client.ask(Result, "result", job=self.job, stdout=False)
             see_files(client, self.job)
-            if outcome.error:
-                # A shell's log has only the grid's own lines, which say what led to the error.
-                logs(self.job, follow=False, task=None, json=False)
+            # A shell's log has only the grid's own lines, which name errors and files left behind.
+            logs(self.job, follow=False, task=None, json=False)
             # The working folder stands for the script's folder, within which files may be written.
-            script, files, submitted_s = Path("shell"), outcome.files, description.submitted_s
+            script, files = Path("shell"), outcome.files
+            history = history_of(self.home.path, client, self.job)
             if output := folders.output_of(self.home, self.job, description.reuses or ""):
-                fetch(client, self.job, files, Path(output), OUTPUT_PREFIX, submitted_s=submitted_s)
+                fetch(client, self.job, files, Path(output), OUTPUT_PREFIX, history=history)
             elif folders.of_job(self.home, self.job) == os.getcwd():
-                every = FileList(client, self.job, files)
-                files = [*sent_files.changed(self.home, client, description, every)]
-                fetch_in_place(client, self.job, files, script, [], submitted_s=submitted_s)
+                fetch_in_place(client, self.job, files, script, [], history=history)
             elif files:
                 point_to_results(self.job, client.ask(Description, "show", job=self.job))
             status = status_of_outcome(outcome)

@@ -32,7 +32,7 @@ from grid.api.errors import TaskTimeout, tell
 from grid.api.folders import folder, outside_writes
 from grid.api.session.current import current
 from grid.api.stages import input_reads
-from grid.ipc.patterns import plain_name, unfinished_folder
+from grid.ipc.patterns import REMOVED_INPUTS, plain_name, unfinished_folder
 from grid.ipc.phrases import plural
 from grid.ipc.reuse.book import EVERY_PROGRAM, Book
 
@@ -91,7 +91,8 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
     if current().setup.is_resumable and not settings.has_items:
         early_output = EarlyOutput()
     failures: list[str] = []
-    status = removed = stopped = 0
+    removed: list[str] = []
+    status = stopped = 0
     unfinished = len(lines)
     for position, result in stage.outcomes():
         unfinished -= 1
@@ -110,7 +111,7 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         if result.ended.is_unfinished:
             stopped += 1
             continue
-        removed += result.removed
+        removed += (os.path.relpath(path, arrivals.root) for path in result.removed_inputs)
         if status:
             # Give advice if the error output names a file that the command was not given.
             own_files.check_errors(position, err)
@@ -126,12 +127,12 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         elif why:
             tell(why)
 
-    # 5. Print the summary.
+    # This folder never had the commands' own files, so the leader can't see that they are gone.
     if removed:
-        tell(
-            f"{removed:,} of the input files were removed, but only from the job's copies. "
-            "Your originals are unchanged"
-        )
+        with open(f"{arrivals.root}/{REMOVED_INPUTS}", "wb") as listed:
+            listed.write(os.fsencode("\0".join(removed)))
+
+    # 5. Print the summary.
     # Only a mixture of systems is worth a note.
     if 0 < (on_macos := outside_writes.current.macos_results) < stage.returned:
         tell(

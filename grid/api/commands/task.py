@@ -39,7 +39,7 @@ from grid.api.folders import (
 )
 from grid.api.session.current import current
 from grid.ipc import wire
-from grid.ipc.patterns import REMOVED_INPUTS
+from grid.ipc.patterns import RECEIPTS
 from grid.ipc.phrases import last_line
 from grid.platform.host import is_macos
 
@@ -55,7 +55,9 @@ class Result(NamedTuple):
 
     ended: process.Ended
     removed: int = 0
-    """The number of its own input files that the command has removed."""
+    """Only stored results have a number here, which is not used."""
+    removed_inputs: tuple[str, ...] = ()
+    """The own files that the command has removed, relative to the working folder."""
 
 
 def run(settings: plan.Settings, line: str) -> Result:
@@ -114,13 +116,7 @@ def run(settings: plan.Settings, line: str) -> Result:
             raise GridError(why)
         current().trace_failure(why)
     report_system()
-    # The script's folder never had these files, so the leader can't see that they are gone.
-    if removed_inputs and not (settings.has_items or ended.is_unfinished):
-        root = current().setup.code
-        names = "\0".join(os.path.relpath(path, root) for path in removed_inputs)
-        with open(f"{root}/{REMOVED_INPUTS}", "wb") as file:
-            file.write(os.fsencode(names))
-    return Result(ended, len(removed_inputs))
+    return Result(ended, removed_inputs=tuple(removed_inputs))
 
 
 def _under_shell_server(argv: list[str]) -> list[str]:
@@ -130,7 +126,9 @@ def _under_shell_server(argv: list[str]) -> list[str]:
     keeps the job's PYTHONPATH, which is meant for the user's programs, away from it.
     """
     setup = current().setup
-    words = setup.job_name, setup.name, setup.spool, setup.grace_s, *argv
+    # The folder has another path while a resumable program runs.
+    receipts = os.path.relpath(f"{setup.code}/{RECEIPTS}", setup.workdir)
+    words = setup.job, setup.job_name, setup.name, receipts, setup.spool, setup.grace_s, *argv
     return [sys.executable, "-E", *sys.orig_argv[1:], *(f"shell={word}" for word in words)]
 
 

@@ -82,6 +82,8 @@ class Reading(enum.IntEnum):
     # Release 0.10.0 sends 6 for a program that may have missed any file.
     LOGGED = 7
     """A logging handler has written a file. The text has the handler's number and the name."""
+    CLEARED = 8
+    """The task has removed a path at which the user has files that were not sent."""
 
 
 class Read(NamedTuple):

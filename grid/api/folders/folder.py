@@ -87,6 +87,7 @@ from grid.api.folders.merging.arrivals import Arrivals
 from grid.api.folders.observer import Action
 from grid.api.pickling import serialize
 from grid.api.refs import Ref
+from grid.ipc.patterns import RECEIPTS
 from grid.ipc.phrases import first_few
 from grid.platform import open_log
 from grid.platform.files import writers
@@ -212,7 +213,7 @@ class Folder:
     def _take_unfinished(self, changed: Changed, workdir: str, folder: str) -> TaskEffects:
         files = []
         for name, state in changed.items():
-            if state is not None and stat.S_ISREG(state.mode):
+            if state is not None and stat.S_ISREG(state.mode) and name != RECEIPTS:
                 change = self._with_data(
                     FileChange(name, WHOLE, state.mode), state.size, is_new=True
                 )
@@ -395,6 +396,11 @@ class Folder:
         reads = [Read(Reading.READ, name) for name in sorted(files)]
         # Add the files that were looked for and not found, and the folders that were listed.
         reads += [Read(kind, path[root_length:]) for kind, path in lookups.in_vain()]
+        reads += [
+            Read(Reading.CLEARED, path[root_length:])
+            for kind, path in opens.seen
+            if kind == open_log.CLEARED
+        ]
         # Without inotify (`watch.active`), a subprocess may have read any file unseen.
         if opens.has_run_programs and not self.copy.watch.active:
             reads.append(Read(Reading.READ_ANY))
@@ -575,20 +581,6 @@ class Folder:
             self._start_states[name] = state
             if state.is_folder:
                 self.copy.watch.follow([name])
-
-    def removed(self) -> list[str]:
-        """Return the paths that are in the base snapshot but are missing from this copy.
-
-        A removed folder is listed without its contents.
-        """
-        missing_names = {
-            name: None for name in self.copy.first if not os.path.lexists(self.copy.path(name))
-        }
-        return [
-            self.copy.path(name)
-            for name in missing_names
-            if os.path.dirname(name) not in missing_names
-        ]
 
     def is_written(self, name: str) -> bool:
         """Return True if a file exists, and differs from the submitted one in its size or time."""
@@ -865,9 +857,8 @@ def begin(root: str, base_snapshot: str, worker: bool, room_bytes: int) -> None:
 def report_end(beside: str) -> None:
     """Warn of the ways in which the script's use of files has differed from a local run.
 
-    The script may have looked for files that were not uploaded, changed files that are links on the
-    user's machine, or removed submitted files. This runs when the script ends. Paths are shown
-    relative to the folder `beside`.
+    The script may have looked for files that were not uploaded, or changed files that are links on
+    the user's machine. This runs when the script ends. Paths are shown relative to `beside`.
     """
     if current is None:
         return
@@ -880,12 +871,6 @@ def report_end(beside: str) -> None:
             f"the job changed {first_few(names, SHOWN_MAX)}, which on your machine is "
             "linked to another name. The job had a plain copy, so the change doesn't reach that "
             "name, and the new file replaces a link: give the job only the file's real name"
-        )
-    if names := [os.path.relpath(path, beside) for path in current.removed()]:
-        tell(
-            f"the script removed {first_few(names, SHOWN_MAX)}, but only from the job's "
-            "copy: a job never removes files from the folder that it was submitted from. "
-            "If they should go there too, remove them yourself"
         )
 
 

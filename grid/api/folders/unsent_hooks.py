@@ -346,6 +346,7 @@ class _Unsent:
         observer.subscribe(Action.MATCH, before=self._before_matching)
         if self._setup.unsent:
             observer.subscribe(Action.REMOVE_TREE, before=self._before_rmtree)
+            observer.subscribe(Action.REMOVE, after=self._after_removal)
             # Watching other programs' listings is costly, so it begins when the job starts one.
             observer.subscribe(Action.START, before=lambda _: observer.follow_listings())
 
@@ -390,5 +391,16 @@ class _Unsent:
             # `if exists(folder): rmtree(folder)`.
             if self._all_names.lacks(folder):
                 opens.record(open_log.REMOVED, event.path)
+            if self._all_names.matching(f"{glob.escape(folder)}/*"):
+                self._note_cleared(event)
             for names in self._error_names, self._all_names:
                 names.forget(folder)
+
+    def _after_removal(self, event: Event) -> None:
+        if event.is_missing and self._all_names.lacks(self._relative(event.path)):
+            self._note_cleared(event)
+
+    def _note_cleared(self, event: Event) -> None:
+        """Have the download remove the user's files at a path, as a run at home would have."""
+        if _is_asked_by_job(event.call, self._setup) or _is_asked_by_library(event.call):
+            opens.record(open_log.CLEARED, event.path)

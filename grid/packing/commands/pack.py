@@ -69,6 +69,7 @@ from grid.packing.shared_links import SharedLinks
 from grid.packing.staging import NOBODY, Recipient
 from grid.packing.submission import TARBALL, Submission, arguments_text, assemble, with_header
 from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes, Words
+from grid.packing.versions import stamps
 from grid.protocol import features
 from grid.protocol.job import JobKind
 from grid.worker.processes.conda import home
@@ -286,6 +287,7 @@ def _write_tarball(
     links.add_to(snapshot, submission)
     checks.check_outside(collector, {*scan.sent, *links.targets}, submission.notes)
     submission.unsent = scan.write(staging, collector.withheld)
+    submission.unsent_stamps = stamps(scan.missing)
     item_source_files = {os.path.abspath(source.file) for source, _ in command.sources}
     submission.notes += sent_line.describe(
         files.labels, scan, collector, submission, item_source_files
@@ -302,7 +304,7 @@ def _write_tarball(
     if program.is_python:
         # URLs in the script's header may hold passwords, and every member can read the tarball.
         snapshot.hide_header_urls(collector.script, staging)
-    snapshot.write(staging / TARBALL)
+    submission.versions = snapshot.write(staging / TARBALL) | database_copies.stamps
     return snapshot
 
 
@@ -430,7 +432,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     # The collector needs a script, and may send files from its folder. An installed program such as
     # `gzip` has no file to send, so a made-up name in the working folder stands in.
     script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
-    collector = FileCollector(cwd, script, show=recipient.show)
+    collector = FileCollector(cwd, script, show=recipient.show, is_command=True)
     script_imports = imports.Imports()
     if "as-is" in options:
         credentials.withhold(collector)

@@ -14,7 +14,7 @@ import math
 import os
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -44,6 +44,7 @@ from grid.ipc.answers.jobs import (
     Resolved,
     Started,
 )
+from grid.ipc.answers.values import Count
 from grid.ipc.control_client import ControlError, plain
 from grid.ipc.phrases import WarningNote
 from grid.peer.archive.archive import BATCH_JOBS
@@ -58,8 +59,9 @@ from grid.peer.jobs.submission import queues_if_watched, script_on
 from grid.peer.kept.reach import add_reach
 from grid.peer.params import bad_request
 from grid.peer.queue.report import placement_notes, report
+from grid.protocol import codec
 from grid.protocol.errors import PeerError
-from grid.protocol.job import FAILED, FINAL, JobId, JobSpec, job_id
+from grid.protocol.job import FAILED, FINAL, JobId, JobSpec, Outcome, job_id
 from grid.protocol.lifecycle import Phase
 from grid.scheduler.summary import machines_in
 from grid.storage.blobs.blob import BlobId, BlobMissing, BlobUnavailable, StoreFull
@@ -113,6 +115,7 @@ class Commands:
         wiring.methods(self.index, self.submit, self.attach, self.start)
         wiring.methods(self.follow, self.logs, self.wait)
         wiring.methods(self.result, self.result_file, self.output_files, self.snapshots)
+        wiring.methods(self.removals)
         wiring.methods(self.download_early, self.download, self.downloaded)
         wiring.methods(self.jobs, self.show, self.resolve, self.explain, self.cancel, self.forget)
         wiring.methods(self.all_jobs, self.begin_cancel)
@@ -353,6 +356,16 @@ class Commands:
         nor lets it count as fetched, which would make it an early candidate for removal.
         """
         return await self._files(job_in(call.params), has_ended=False)
+
+    async def removals(self, call: Call) -> dict[str, int]:
+        """Send an ended job's `Outcome.removed` as an event's body, and return its receipts."""
+        _, data = await self.queries.ask(job_in(call.params), "outcome", {})
+        outcome = codec.decode(data, Outcome)
+        await call.event("removed", body=outcome.removed)
+        # The job's own processes have written them, and may have been stopped halfway.
+        with suppress(msgspec.DecodeError):
+            return msgspec.json.decode(outcome.receipts, type=dict[str, Count])
+        return {}
 
     async def snapshots(self, call: Call) -> None:
         """Send lists of the files that a running job has written so far."""

@@ -10,6 +10,7 @@ That leaves two problems:
    appends a line to `results.csv`, which exists only on the user's machine. The output file has
    just that line, and downloading it would overwrite all earlier lines. Only the user's machine
    knows whether it has such a file, so `Origins.mode_of` marks the output file for that machine.
+   It also marks a submitted file that has only been appended to, as another job may have too.
 
 Both use the *open log*, a local file that says when the script's copy was made, and how the script
 has opened each file (see `grid.platform.open_log`). It is not the job's replicated log.
@@ -31,7 +32,7 @@ import trio
 
 from grid.platform import open_log
 from grid.protocol.errors import PeerError
-from grid.protocol.job import APPENDED_UNSEEN, MAYBE_UNSEEN, BlobRef
+from grid.protocol.job import APPENDED, APPENDED_UNSEEN, MAYBE_UNSEEN, BlobRef
 from grid.scheduler.output.output_search import Submitted, touched_in
 from grid.storage import trees
 
@@ -67,13 +68,19 @@ class Origins:
         self._began_ns = number_by_kind.get(open_log.BEGAN)
         """The time at which the script's copy was complete, or None if the log doesn't say."""
         self._origin_by_name = open_log.origins(open_log.parse(data))
+        self._size_before_appends = open_log.appends(open_log.parse(data))
+        self.cleared = [name for kind, name, _ in open_log.parse(data) if kind == open_log.CLEARED]
+        """The names at or below which the job has removed files that were not sent."""
 
-    def mode_of(self, name: str, mode: int) -> int:
-        """Return an output file's mode for `OutputFile.mode`, with any mark from `_MARKS` added."""
+    def mode_of(self, name: str, mode: int, submitted_states: Submitted) -> int:
+        """Return an output file's mode for `OutputFile.mode`, with the marks that apply."""
         if not stat.S_ISREG(mode):
             return mode
         # The marks are stored in mode bits, so the file's own values of those bits are cleared.
-        mode &= ~(stat.S_ISUID | APPENDED_UNSEEN | MAYBE_UNSEEN)
+        mode &= ~(APPENDED | APPENDED_UNSEEN | MAYBE_UNSEEN)
+        # Another size would mean that a program has overwritten the file first.
+        if (old := submitted_states.get(name)) and self._size_before_appends.get(name) == old.size:
+            return mode | APPENDED
         # If the log doesn't name the file, its origin is unknown, and `KEPT` is the safe guess.
         mark = _MARKS.get(self._origin_by_name.get(name, open_log.KEPT), 0)
         # A submitted file needs no mark, because the script has seen the user's version.

@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
 import trio
 
 from grid.ipc import frames
-from grid.ipc.patterns import REMOVED_INPUTS
+from grid.ipc.patterns import RECEIPTS, REMOVED_INPUTS
 from grid.platform.notifications import COUNTING
 from grid.platform.stubs import Content
 from grid.protocol import codec, listing
@@ -78,6 +78,8 @@ REST_OF_OUTCOME_BYTES: Final = 16 << 10
 """The space that is reserved for an outcome's fields other than its list of files. The whole
 outcome must fit into one entry of the job's log, and into one answer to a command.
 """
+RECEIPTS_BYTES_MAX: Final = REST_OF_OUTCOME_BYTES // 2
+"""This is enough for a shell that was retried a hundred times."""
 _STORAGE_ERRORS: Final = (OSError, ValueError, PeerError, StoreFull)
 
 
@@ -92,6 +94,8 @@ class KeptOutput(NamedTuple):
     """The blobs with the files' contents, which may be too many for `files` to name."""
     removed: bytes = b""
     """The value for `Outcome.removed`."""
+    receipts: bytes = b""
+    """The value for `Outcome.receipts`."""
 
 
 async def keep_output(
@@ -153,8 +157,9 @@ async def _keep(
     )
     with suppress(OSError), open_below(top, REMOVED_INPUTS) as listed:
         removed_names += os.fsdecode(listed.read(OUTPUT_NAME_CHARS_MAX)).split("\0")
-        changed_files = [each for each in changed_files if each[0] != REMOVED_INPUTS]
-        tally.files -= 1
+    receipts = b""
+    with suppress(OSError), open_below(top, RECEIPTS) as listed:
+        receipts = listed.read(RECEIPTS_BYTES_MAX)
     # `passed` names the limit on a job's output that the files exceed, or returns "".
     if exceeded_limit := tally.passed():
         why = f"a job can return at most {exceeded_limit}. Write fewer files, or write to grid://"
@@ -179,7 +184,7 @@ async def _keep(
                 )
                 # Spare bits of the mode mark a file that was begun by appending, so that the
                 # download doesn't overwrite the user's own file of that name.
-                marked_mode = origins.mode_of(name, mode)
+                marked_mode = origins.mode_of(name, mode, submitted_states)
                 await file_list.add(OutputFile(relative, blob, marked_mode, start, length, time_ns))
                 start += length
     except _STORAGE_ERRORS as error:
@@ -194,10 +199,14 @@ async def _keep(
     loss_message = (
         f"{lost_count:,} of {tally.files:,} files that the script left on {services.name} are lost"
     )
-    removed = _packed_removed_names(
-        [posixpath.relpath(f"/{name}", f"/{workdir}") for name in removed_names], files
-    )
-    return KeptOutput(files, why and f"{loss_message}: {why}", tuple(file_list.contents), removed)
+    names = [
+        posixpath.relpath(f"/{name}", f"/{workdir}") + suffix
+        for suffix, group in (("", removed_names), ("/", origins.cleared))
+        for name in group
+    ]
+    removed = _packed_removed_names(names, files)
+    failure = why and f"{loss_message}: {why}"
+    return KeptOutput(files, failure, tuple(file_list.contents), removed, receipts)
 
 
 def _packed_removed_names(names: list[str], files: Sequence[OutputFile]) -> bytes:

@@ -20,6 +20,7 @@ run in the caller, and check it.
 from __future__ import annotations
 
 import glob
+import os
 from collections.abc import Iterable, Iterator
 from itertools import filterfalse
 from typing import Final
@@ -96,6 +97,8 @@ def receive(reads: Iterable[Read], key: Key, arrivals: Arrivals) -> None:
             elif kind == Reading.LOGGED:
                 # This record is no read. It is a note about a log file, for `log_files.py`.
                 continue
+            elif kind == Reading.CLEARED:
+                opens.record(open_log.CLEARED, os.path.join(arrivals.root, name))
             elif is_inside and name and not name.startswith("/") and "\0" not in name:
                 record_use = arrivals.siblings.listed if is_pattern else arrivals.siblings.read
                 record_use(name, key)

@@ -69,10 +69,11 @@ def run_beside(sock: socket.socket) -> NoReturn:
 
 def run_as_command(arguments: Sequence[str]) -> NoReturn:
     """Serve as a shell job's command. `grid.api.commands.task` gives the `arguments`."""
-    job_name, machine, scratch_folder, grace_s, *command = arguments
+    job, job_name, machine, receipts_path, scratch_folder, grace_s, *command = arguments
     # Python may have changed its own locale, which the user's programs must not inherit.
     env = variables.for_commands(processes.initial_environment(), scratch_folder)
-    Server(job_name, machine, env, [*map(os.fsencode, command)], float(grace_s)).run()
+    uploads = transfers.Uploads(job, os.path.abspath(receipts_path))
+    Server(job_name, machine, env, [*map(os.fsencode, command)], float(grace_s), uploads).run()
 
 
 class Server:
@@ -85,13 +86,14 @@ class Server:
         env: dict[bytes, bytes],
         command: Sequence[bytes] = (),
         grace_s: float = 0.0,
+        uploads: transfers.Uploads | None = None,
     ) -> None:
         # A shell would expand other characters in its prompt.
         self._place = re.sub(r"[^\w .+@-]", "_", f"{job_name}@{machine}")
         self._env = env
         # Commands are looked up on this process's own PATH.
         os.environb[b"PATH"] = env[b"PATH"]
-        self._uploads = transfers.Uploads()
+        self._uploads = uploads
         self._command = command
         self._grace_s = grace_s
         self._main: Session | None = None
@@ -121,6 +123,8 @@ class Server:
                 with self._lock:
                     if self._main is None:
                         _in_thread(self._start(UNATTENDED, is_main=True).pump)
+        if self._uploads:
+            self._uploads.count_transfer()
         if not self._is_stopping and self._main and self._main.status is not None:
             os._exit(self._main.status)
         status = TIMED_OUT if self._idle_end else 128 + signal.SIGTERM
@@ -196,10 +200,10 @@ class Server:
             connection.sendall(terminal.CONNECTED)
             channel = Channel(connection, terminal.to_server_decoder)
             request, _ = channel.receive()
-            if isinstance(request, terminal.File):
-                self._uploads.receive(channel, request)
-            else:
+            if isinstance(request, terminal.Attach):
                 self._attach(connection, channel, request)
+            elif self._uploads:
+                self._uploads.receive(channel, request)
 
     def _attach(self, connection: socket.socket, channel: Channel, attach: terminal.Attach) -> None:
         with self._lock:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import filecmp
 import itertools
+import json
 import os
 import socket
 import threading
-import time
 from typing import Final
 
 from grid.ipc import terminal
@@ -50,46 +51,73 @@ def _copy(source: socket.socket, target: socket.socket) -> None:
 
 
 class Uploads:
-    """Receives the files of `grid shell --file`."""
+    """Receives the files of `grid shell --file` for the job `job`.
 
-    def __init__(self) -> None:
-        self._began_ns = time.time_ns()
-        self._written_ns: dict[bytes, int] = {}
-        """The modification time that each received file got."""
+    The file at `receipts_path` counts the transfers. It is part of the job's snapshots, so the
+    user's machine can tell which of them a retry still has (see `cli.history`).
+    """
 
-    def receive(self, channel: Channel, file: terminal.File) -> None:
-        """Write `file` and those that follow it, until that raises ChannelClosed.
+    def __init__(self, job: str, receipts_path: str) -> None:
+        self._job = job
+        self._receipts_path = receipts_path
+        self._receipts: dict[str, int] = {}
+        self._lock = threading.Lock()
+        with contextlib.suppress(OSError, ValueError), open(receipts_path) as file:
+            self._receipts = json.load(file)
 
-        Each replaces the old file in one step. A running program thus never reads half of one, and
-        a broken connection changes nothing.
-        """
+    def receive(self, channel: Channel, request: terminal.ToServer) -> None:
+        """Serve `request` and those that follow it, until that raises ChannelClosed."""
+        backup = b""
         while True:
-            folder = os.path.dirname(file.path) or b"."
-            partial = b"%s/.grid-upload-%d" % (folder, channel.fileno())
-            pieces = iter(lambda: channel.receive()[1], b"")
-            try:
-                os.makedirs(folder, exist_ok=True)
-                with open(partial, "wb") as target:
-                    target.writelines(pieces)
-                os.chmod(partial, file.mode)
-                backup = self._keep_if_edited(file.path)
-                os.replace(partial, file.path)
-                self._written_ns[file.path] = os.stat(file.path).st_mtime_ns
-                channel.send(terminal.Exit(0), backup)
-            except OSError as error:
-                with contextlib.suppress(OSError):
-                    os.unlink(partial)
-                for _ in pieces:
-                    pass
-                channel.send(terminal.Exit(1), str(error.strerror).encode())
-            file, _ = channel.receive()
+            if isinstance(request, terminal.File):
+                backup = self._write(channel, request)
+            elif isinstance(request, terminal.ReadBackup):
+                with open(backup, "rb") as file:
+                    while piece := file.read(COPY_BYTES):
+                        channel.send(terminal.Output(1), piece)
+                channel.send(terminal.Output(1))
+            else:
+                os.unlink(backup)
+                channel.send(terminal.Exit(0))
+            request, _ = channel.receive()
 
-    def _keep_if_edited(self, path: bytes) -> bytes:
-        """Give a file that was written in the shell a second name, and return that, or else b""."""
-        changed_ns = os.stat(path).st_mtime_ns if os.path.isfile(path) else 0
-        if changed_ns < self._began_ns or changed_ns == self._written_ns.get(path):
-            return b""
-        names = (b"%s.~%d~" % (path, number) for number in itertools.count(1))
-        backup = next(itertools.filterfalse(os.path.lexists, names))
-        os.link(path, backup)
+    def count_transfer(self) -> dict[str, int]:
+        """Count an upload, or the end of the shell, which a download follows. Return all counts."""
+        with self._lock:
+            count = self._receipts.get(self._job, 0) + 1
+            self._receipts = self._receipts | {self._job: count}
+            # Without the count, a retry's download merely keeps both versions of a file.
+            with contextlib.suppress(OSError), open(self._receipts_path, "w") as file:
+                json.dump(self._receipts, file)
+            return self._receipts
+
+    def _write(self, channel: Channel, file: terminal.File) -> bytes:
+        """Receive one file and answer. Return the path of the old content's backup, or else b"".
+
+        The file is replaced in one step. A running program thus never reads half of one, and a
+        broken connection changes nothing.
+        """
+        folder = os.path.dirname(file.path) or b"."
+        partial = b"%s/.grid-upload-%d" % (folder, channel.fileno())
+        pieces = iter(lambda: channel.receive()[1], b"")
+        backup, backup_bytes = b"", -1
+        try:
+            os.makedirs(folder, exist_ok=True)
+            with open(partial, "wb") as target:
+                target.writelines(pieces)
+            filecmp.clear_cache()
+            if os.path.isfile(file.path) and not filecmp.cmp(file.path, partial, shallow=False):
+                names = (b"%s.~%d~" % (file.path, number) for number in itertools.count(1))
+                backup = next(itertools.filterfalse(os.path.lexists, names))
+                os.link(file.path, backup)
+                backup_bytes = os.path.getsize(backup)
+            os.chmod(partial, file.mode)
+            os.replace(partial, file.path)
+            channel.send(terminal.Exit(0, backup_bytes, self.count_transfer()), backup)
+        except OSError as error:
+            with contextlib.suppress(OSError):
+                os.unlink(partial)
+            for _ in pieces:
+                pass
+            channel.send(terminal.Exit(1), str(error.strerror).encode())
         return backup

@@ -1,0 +1,273 @@
+"""Records the transfers between the user's folders and jobs, and finds a file's shared version.
+
+The *shared version* of a path is the content that the user's folder and a job last had in common.
+It begins as the submitted file, and changes with each upload into a shell and each download.
+`cli.comparison` needs it to tell which side has changed the file since.
+
+A job inherits the transfers of its *ancestors*, the jobs that it retries or waits for. But a
+retried shell starts from a snapshot, which may be older than the last upload. A shell therefore
+counts its transfers in its own folder, so that a snapshot has the counts of its moment. These are
+its *receipts*. For example, the receipts {A: 2} of the retry B say that B has the first two uploads
+into A, and not the third.
+
+The record is an SQLite database, which any number of commands may use at once. If it is missing or
+damaged, no shared version is known, and a download keeps both versions of a file that differs.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import time
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from enum import IntEnum
+from functools import cached_property
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+import platformdirs
+
+from grid import msgpack
+from grid.ipc.answers.jobs import Description
+from grid.ipc.control_client import Client, ControlError
+from grid.packing.versions import Version, Versions, is_at
+from grid.protocol import features
+
+FILE: Final = "transfers.sqlite"
+BYTES_MAX: Final = 1 << 30
+"""The older half of the record is dropped at this size, which holds about two million transfers."""
+UNSAVED_MAX: Final = 10_000
+"""The number of transfers that are saved in one transaction, during which other commands wait."""
+LOCK_WAIT_S: Final = 60.0
+ATTEMPTS_MAX: Final = 1_000
+"""The number of retries through which a job is traced back to its submission."""
+SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS transfers
+    (path, job, kind, size, digest, result_size, result, number, at_s);
+CREATE INDEX IF NOT EXISTS by_path ON transfers (path);
+CREATE INDEX IF NOT EXISTS by_job ON transfers (job, kind);
+"""
+
+
+class Kind(IntEnum):
+    """The kinds of transfer. Their numbers are stored."""
+
+    SUBMISSION = 0
+    """One row without a path stands for all submitted files. Its `result` has the `Originals`."""
+    UPLOAD = 1
+    EARLY_COPY = 2
+    """A download with `grid result --now`."""
+    DOWNLOAD = 3
+    DESCENDANT = 4
+    """A row without a path, whose `result` is the id of a downloaded job with this ancestor."""
+
+
+class Transfer(NamedTuple):
+    """A row of the record. `size` and `digest` are those of the job's version."""
+
+    path: bytes
+    job: str
+    kind: int
+    size: int = -1
+    digest: bytes = b""
+    result_size: int = -1
+    result: bytes = b""
+    """The size and digest of the file that a download has left, which may have others' rows too."""
+    number: int = 0
+    """The receipt of a shell, or the modification time of an early copy."""
+    at_s: float = 0.0
+
+    @property
+    def version(self) -> Version:
+        return Version(self.size, self.digest)
+
+
+class Originals(msgspec.Struct):
+    """The user's files as they were when a job was packed."""
+
+    folder: str = ""
+    sent: Versions = {}
+    unsent: Versions = {}
+    """The stamps of the nearby files that the job doesn't get."""
+    taken_s: float = 0.0
+
+
+class Record:
+    """The transfers of all jobs, which a peer's `home` keeps. Without one, they are not stored."""
+
+    def __init__(self, home: Path | None = None) -> None:
+        self._unsaved: list[Transfer] = []
+        self._database = sqlite3.connect(":memory:")
+        self._path: Path | None = None
+        with suppress(OSError, sqlite3.Error):
+            if home is not None:
+                # A machine that only runs local grids has no home.
+                has_home = (home / "machine.json").exists()
+                folder = home if has_home else platformdirs.user_cache_path("peergrid")
+                folder.mkdir(parents=True, exist_ok=True)
+                self._path = folder / FILE
+                self._path.touch(0o600)
+                self._database = sqlite3.connect(self._path, LOCK_WAIT_S)
+        for statement in SCHEMA.split(";"):
+            self._run(statement)
+
+    def add_submission(self, job: str, originals: Originals) -> None:
+        """Save the files with which a job was submitted."""
+        data = zlib.compress(msgpack.Encoder().encode(originals), 1)
+        self.add(Transfer(b"", job, Kind.SUBMISSION, result=data))
+        self.save()
+
+    def add(self, transfer: Transfer) -> None:
+        """Add a transfer, which is found only after `save`."""
+        self._unsaved.append(transfer)
+        if len(self._unsaved) >= UNSAVED_MAX:
+            self.save()
+
+    def save(self) -> None:
+        """Write the new transfers to the disk, and drop old ones if the record is full."""
+        rows, self._unsaved = self._unsaved, []
+        with suppress(sqlite3.Error), self._database as database:
+            database.executemany("INSERT INTO transfers VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
+            # A submission is older than its job's downloads, and so never outlasts them.
+            database.execute(
+                "DELETE FROM transfers WHERE rowid < (SELECT (min(rowid) + max(rowid)) / 2 FROM "
+                "transfers WHERE (SELECT (page_count - freelist_count) * page_size FROM "
+                "pragma_page_count, pragma_freelist_count, pragma_page_size) > ?)",
+                [BYTES_MAX],
+            )
+
+    def of_job(self, job: str, kind: Kind) -> list[Transfer]:
+        """Return a job's transfers of one kind."""
+        rows = self._run("SELECT * FROM transfers WHERE job = ? AND kind = ?", [job, kind])
+        return [*map(Transfer._make, rows)]
+
+    def of_path(self, path: str) -> list[Transfer]:
+        """Return the transfers of all jobs at this absolute path, newest first."""
+        statement = "SELECT * FROM transfers WHERE path = ? ORDER BY rowid DESC"
+        return [*map(Transfer._make, self._run(statement, [os.fsencode(path)]))]
+
+    def _run(self, statement: str, values: Sequence[object] = ()) -> list[Iterable[object]]:
+        try:
+            return self._database.execute(statement, values).fetchall()
+        except sqlite3.Error as error:
+            # An OperationalError, such as a lock or a full disk, doesn't mean that it is damaged.
+            if self._path and not isinstance(error, sqlite3.OperationalError):
+                self._path.unlink(missing_ok=True)
+            return []
+
+
+class History:
+    """The transfers that concern the job `job`, which is described by `descriptions[0]`.
+
+    The further descriptions are those of the jobs that it repeats, newest first.
+    """
+
+    def __init__(self, record: Record, job: str, descriptions: Sequence[Description] = ()) -> None:
+        self.record = record
+        self.receipts: Mapping[str, int] = {}
+        self.removed: list[str] | None = []
+        """The submitted names that the job has removed, or None if there are too many. The caller
+        sets these two once it has them.
+        """
+        self.has_succeeded = any(
+            each.state == "finished" and not each.exit_code for each in descriptions[:1]
+        )
+        self.is_shell = any(features.SHELLS in each.needs for each in descriptions)
+        self._job = job
+        self._attempts = [job, *(each.reuses for each in descriptions if each.reuses)]
+        dependencies = (earlier.id for each in descriptions for earlier in each.after or ())
+        self._ancestors = dict.fromkeys([*self._attempts[1:], *dependencies])
+        self._submitted_s = descriptions[-1].submitted_s if descriptions else 0.0
+
+    @classmethod
+    def of(cls, home: Path, client: Client, job: str) -> History:
+        """Return the history of a job. Raises ControlError if the job can't be described."""
+        record = Record(home)
+        descriptions = [client.ask(Description, "show", job=job)]
+        # A retry has no submission of its own. An earlier attempt may have been forgotten.
+        with suppress(ControlError):
+            for _ in range(ATTEMPTS_MAX):
+                last = descriptions[-1]
+                if not last.reuses or record.of_job(last.id, Kind.SUBMISSION):
+                    break
+                descriptions.append(client.ask(Description, "show", job=last.reuses))
+        return cls(record, job, descriptions)
+
+    @cached_property
+    def originals(self) -> Originals:
+        """The submitted files, of which nothing is known if another machine has sent them."""
+        for job in self._attempts:
+            for row in self.record.of_job(job, Kind.SUBMISSION):
+                with suppress(zlib.error, msgspec.DecodeError):
+                    return msgpack.Decoder[Originals](Originals).decode(zlib.decompress(row.result))
+        return Originals(taken_s=self._submitted_s)
+
+    def shared(self, path: str) -> Transfer | None:
+        """Return the transfer that has given a path its shared version, if it has one."""
+        for each in self.record.of_path(path):
+            is_inherited = (
+                each.job in self._ancestors
+                and each.kind != Kind.EARLY_COPY
+                and each.at_s > self.originals.taken_s
+                and each.number <= self.receipts.get(each.job, 0)
+            )
+            if each.job == self._job or is_inherited:
+                return each
+        sent = self.originals.sent.get(path)
+        return Transfer(b"", self._job, Kind.SUBMISSION, *sent) if sent else None
+
+    def latest(self, kind: Kind) -> dict[str, Transfer]:
+        """Return the paths whose shared version comes from this kind of transfer."""
+        rows = (self.record.of_job(job, kind) for job in self._attempts)
+        paths = dict.fromkeys(os.fsdecode(row.path) for each in rows for row in each)
+        shared = {path: self.shared(path) for path in paths}
+        return {path: each for path, each in shared.items() if each and each.kind == kind}
+
+    def is_unchanged(self, path: str) -> bool:
+        """Return whether the user's file has its shared version.
+
+        Without one, it must have its stamp, or the content of a download before the submission.
+        """
+        if shared := self.shared(path):
+            return is_at(shared.version, path)
+        if is_at(self.originals.unsent.get(path), path):
+            return True
+        download = self.last_download(path)
+        return download is not None and download.at_s < self.originals.taken_s
+
+    def last_download(self, path: str) -> Transfer | None:
+        """Return a path's latest transfer, if it was a download whose result is still there."""
+        for latest in self.record.of_path(path)[:1]:
+            if latest.kind != Kind.UPLOAD and is_at(
+                Version(latest.result_size, latest.result), path
+            ):
+                return latest
+        return None
+
+    def is_superseded(self, path: str) -> bool:
+        """Return whether a job that has built on this one's files has been downloaded to `path`."""
+        rows = self.record.of_job(self._job, Kind.DESCENDANT)
+        descendants = {row.result.decode() for row in rows}
+        return any(each.job in descendants for each in self.record.of_path(path))
+
+    def add(
+        self,
+        path: str,
+        kind: Kind,
+        version: Version,
+        result: Version | None = None,
+        number: int = 0,
+    ) -> None:
+        """Make `version` the shared one of `path`. The last arguments are as in `Transfer`."""
+        number = number or self.receipts.get(self._job, 0)
+        row = os.fsencode(path), self._job, kind, *version, *(result or version), number
+        self.record.add(Transfer(*row, time.time()))
+
+    def close(self) -> None:
+        """Save a download's transfers, and note that they have built on the ancestors' files."""
+        for job in self._ancestors:
+            self.record.add(Transfer(b"", job, Kind.DESCENDANT, result=self._job.encode()))
+        self.record.save()
