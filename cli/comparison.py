@@ -197,7 +197,7 @@ class Comparison:
 
     def _is_equal(self) -> bool:
         is_as_long = os.path.getsize(self._path) == self.version.size
-        return is_as_long and self._own == self.version and not self._has_new_log()
+        return is_as_long and self._own == self.version and not has_data(f"{self._path}-wal")
 
     def _has_users_rows(self) -> bool:
         """Return whether the job's file begins with all of the user's, and goes on."""

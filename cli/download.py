@@ -513,8 +513,8 @@ class _Download:
         ):
             shown = listed([clean(os.path.relpath(path, self._into)) for path in staying])
             console.warn(
-                f"the job has removed {shown}, but your version stays, because it may have changed "
-                "since the submission, or holds settings"
+                f"the job has removed {shown}, but your version stays: only unchanged files within "
+                "the working folder are moved away, and no settings"
             )
 
     def _report(self, names: list[str]) -> None:

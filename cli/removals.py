@@ -34,7 +34,7 @@ def carry_out(
     """Apply `Outcome.removed` to the folder of the submission, and return the paths that stay.
 
     `outputs` are the absolute paths of the job's files, which must all have arrived. A path stays
-    if the user has changed it, or if it `is_protected`. Raises OSError.
+    if it is changed, outside the folder, or `is_protected`. Raises OSError.
     """
     folder, sent = history.originals.folder, history.originals.sent
     removed = {os.path.normpath(f"{folder}/{name}") for name in names if not name.endswith("/")}
@@ -52,11 +52,11 @@ def carry_out(
     tops, emptied = removed | cleared, set(removed)
     for path in sorted(paths - written):
         twin = by_folded_name.get(path.casefold())
-        if not (_is_inside(path, folder) and os.path.isfile(path)):
+        if not os.path.isfile(path):
             continue
         if twin and os.path.exists(twin) and os.path.samestat(os.lstat(twin), os.lstat(path)):
             continue
-        if is_protected(path) or not history.is_unchanged(path):
+        if not _is_inside(path, folder) or is_protected(path) or not history.is_unchanged(path):
             staying.append(path)
             continue
         aside.keep_previous(path, "", Reason.REMOVED)

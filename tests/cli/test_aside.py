@@ -14,10 +14,11 @@ from unittest import mock
 
 import pytest
 
-from cli import download
 from cli.errors import Failure
+from cli.history import History, Record
 from grid.protocol.job import APPENDED_UNSEEN, MAYBE_UNSEEN
 from grid.storage.blobs.blob import blob_id
+from tests.cli import downloading
 from tests.cli.test_staging import JOB, ONE, TIME_NS, Machine, contents, file, machine, out
 
 pytestmark = pytest.mark.slow
@@ -48,7 +49,7 @@ def warnings(capfd: pytest.CaptureFixture[str]) -> list[str]:
 def test_appended_part_goes_aside(out: Path, capfd: pytest.CaptureFixture[str]) -> None:
     (out / "my log").write_bytes(b"old")
     for _ in range(2):
-        download.fetch(*offered({"output/my log": b"new"}, APPENDED), out, "output/")
+        downloading.fetch(*offered({"output/my log": b"new"}, APPENDED), out, "output/")
         assert contents(out) == {"my log": b"old", f"{ASIDE}/my log": b"new"}
         assert warnings(capfd) == [
             "warning: the job appended to an empty file instead of my log, which you did not send. "
@@ -62,7 +63,7 @@ def test_previous_version_is_kept(out: Path, capfd: pytest.CaptureFixture[str]) 
     (out / "a").chmod(0o600)
     (out / "same").write_bytes(b"same")
     for _ in range(2):
-        download.fetch(*offered({"a": b"new", "same": b"same"}, MAYBE), out)
+        downloading.fetch(*offered({"a": b"new", "same": b"same"}, MAYBE), out)
         assert contents(out) == {"a": b"new", "same": b"same", f"{ASIDE}/previous/a": b"old"}
     assert stat.S_IMODE((out / "a").stat().st_mode) == 0o600
     assert warnings(capfd) == [
@@ -76,7 +77,7 @@ def test_nothing_to_lose(out: Path, mode: int, capfd: pytest.CaptureFixture[str]
     (out / "empty").touch()
     files = {"empty": b"1", "new": b"2"}
     for _ in range(2):
-        download.fetch(*offered(files, mode), out)
+        downloading.fetch(*offered(files, mode), out)
         assert contents(out) == files
     assert {stat.S_IMODE(path.stat().st_mode) for path in out.iterdir()} == {0o640}
     assert not warnings(capfd)
@@ -85,7 +86,7 @@ def test_nothing_to_lose(out: Path, mode: int, capfd: pytest.CaptureFixture[str]
 def test_same_line_from_an_earlier_job_is_not_an_earlier_download(out: Path) -> None:
     (out / "log").write_bytes(b"ran")
     os.utime(out / "log", ns=(TIME_NS - 10**8,) * 2)
-    download.fetch(*offered({"log": b"ran"}, APPENDED), out)
+    downloading.fetch(*offered({"log": b"ran"}, APPENDED), out)
     assert contents(out) == {"log": b"ran", f"{ASIDE}/log": b"ran"}
 
 
@@ -93,7 +94,7 @@ def test_same_line_from_an_earlier_job_is_not_an_earlier_download(out: Path) -> 
 def test_link_to_the_users_file(out: Path, mode: int, name: str) -> None:
     (out / "real").write_bytes(b"old")
     (out / "link").symlink_to("real")
-    download.fetch(*offered({"link": b"new"}, mode), out)
+    downloading.fetch(*offered({"link": b"new"}, mode), out)
     assert (out / name).read_bytes() == (out / "real").read_bytes() == b"old"
 
 
@@ -103,7 +104,7 @@ def test_download_in_place_above_the_working_folder(
     (out / "work").mkdir()
     (out / "log").write_bytes(b"old")
     monkeypatch.chdir(out / "work")
-    download.fetch_in_place(*offered({"../log": b"new"}, APPENDED), out / "job.py", [])
+    downloading.fetch_in_place(*offered({"../log": b"new"}, APPENDED), out / "job.py", [])
     assert contents(out) == {"log": b"old", f"work/{ASIDE}/log": b"new"}
 
 
@@ -121,16 +122,16 @@ def test_interrupted_download_continues_in_the_same_folder(
         (out / name).write_bytes(b"old")
     previous = {f"{ASIDE}/previous/{name}": b"old" for name in files}
     with pytest.raises(Failure, match="interrupted"):
-        download.fetch(*offered(files, MAYBE, fails_at="b"), out)
+        downloading.fetch(*offered(files, MAYBE, fails_at="b"), out)
     assert contents(out) == {"a": b"newer", "b": b"old", **previous}
-    download.fetch(*offered(files, MAYBE), out)
+    downloading.fetch(*offered(files, MAYBE), out)
     assert contents(out) == files | previous
 
 
 def test_kept_version_is_never_replaced(out: Path) -> None:
     for text in b"first", b"second":
         (out / "a").write_bytes(text)
-        download.fetch(*offered({"a": b"new"}, MAYBE), out)
+        downloading.fetch(*offered({"a": b"new"}, MAYBE), out)
     kept = {f"{ASIDE}/previous/a": b"first", f"{ASIDE}-2/previous/a": b"second"}
     assert contents(out) == {"a": b"new", **kept}
 
@@ -139,7 +140,7 @@ def test_link_in_the_folder_is_not_followed(out: Path) -> None:
     (out / "a").write_bytes(b"old")
     (out / ASIDE).mkdir()
     (out / ASIDE / "previous").symlink_to("..")
-    download.fetch(*offered({"a": b"new"}, MAYBE), out)
+    downloading.fetch(*offered({"a": b"new"}, MAYBE), out)
     assert (out / f"{ASIDE}-2/previous/a").read_bytes() == b"old"
 
 
@@ -153,7 +154,7 @@ def test_previous_database_has_the_rows_of_its_log(out: Path, is_main_file_equal
             shutil.copy(f"{live}{suffix}", out / f"runs.db{suffix}")
     main = (out / "runs.db").read_bytes() if is_main_file_equal else b"new"
     files = {"runs.db": main} if is_main_file_equal else {"runs.db-wal": b"log", "runs.db": main}
-    download.fetch(*offered(files, MAYBE), out)
+    downloading.fetch(*offered(files, MAYBE), out)
     assert (out / "runs.db").read_bytes() == main
     with closing(sqlite3.connect(out / ASIDE / "previous/runs.db")) as connection:
         assert connection.execute("SELECT x FROM runs").fetchall() == [(7,)]
@@ -178,32 +179,12 @@ def test_lost_file_leaves_the_users_version_alone(machine: Machine, out: Path) -
     assert not (out / ASIDE).exists()
 
 
-def test_file_that_has_changed_since_the_submission_is_kept(
-    out: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
-    # The first download gives its file a modification time from before the second job's submission.
-    download.fetch(*offered({"rows": b"1", "same": b"s"}, 0o666), out)
-    submitted_s = (out / "rows").stat().st_ctime - 1
-    for _ in range(2):
-        job = offered({"rows": b"2", "same": b"s", "new": b"n"}, 0o666)
-        download.fetch(*job, out, submitted_s=submitted_s)
-        kept = {f"{ASIDE}/previous/rows": b"1"}
-        assert contents(out) == {"rows": b"2", "same": b"s", "new": b"n", **kept}
-    (warning,) = warnings(capfd)
-    assert "replaces rows, which had changed here since the job was submitted" in warning
-
-
-def test_file_from_before_the_submission_is_replaced(
-    out: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
-    (out / "rows").write_bytes(b"1")
-    submitted_s = (out / "rows").stat().st_ctime + 1
-    download.fetch(*offered({"rows": b"2"}, 0o666), out, submitted_s=submitted_s)
-    assert (contents(out), warnings(capfd)) == ({"rows": b"2"}, [])
-
-
 def test_link_of_the_job_does_not_destroy_a_changed_file(out: Path) -> None:
     (out / "latest").write_bytes(b"mine")
     for _ in range(2):
-        download.fetch(*offered({"latest": b"other"}, stat.S_IFLNK | 0o777), out, submitted_s=0)
+        downloading.fetch(
+            *offered({"latest": b"other"}, stat.S_IFLNK | 0o777),
+            out,
+            history=History(Record(), JOB),
+        )
     assert (out / ASIDE / "previous/latest").read_bytes() == b"mine"

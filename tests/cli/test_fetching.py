@@ -14,13 +14,15 @@ from unittest import mock
 
 import pytest
 from blake3 import blake3
-from cli.early_files import EarlyFiles
 
-from cli import dead_paths, download
+from cli import dead_paths
 from cli.errors import Failure
+from cli.history import History, Kind, Record
 from grid.ipc.answers.following import File
+from grid.packing.versions import Version
 from grid.protocol import limits, listing
 from grid.protocol.job import BlobRef, OutputFile
+from tests.cli import downloading
 
 PACK = BlobRef(b"p" * 32, 10)
 PAGE = b"l" * 32
@@ -47,7 +49,7 @@ def peer_with(page: bytes) -> tuple[Any, str, list[File]]:
 
 def fetch(into: Path, modes: dict[str, int]) -> dict[str, int]:
     """Fetch files with these recorded modes, and return the modes that they get."""
-    download.fetch(
+    downloading.fetch(
         *peer_with(
             listing.pack_page([OutputFile(name, PACK, mode, 0, 1) for name, mode in modes.items()])
         ),
@@ -67,7 +69,7 @@ def test_files_on_a_page_come_home(tmp_path: Path) -> None:
     page = listing.pack_page(
         [OutputFile(f"out/{i}", PACK, 0o666, i, 2) for i in range(9)] + [OutputFile("empty", PACK)]
     )
-    download.fetch(*peer_with(page), tmp_path)
+    downloading.fetch(*peer_with(page), tmp_path)
     assert {path.name: path.read_text() for path in (tmp_path / "out").iterdir()} == {
         str(i): f"{i}{i + 1}" for i in range(9)
     }
@@ -88,7 +90,7 @@ def test_damaged_page_is_an_error_and_nothing_is_written(
 ) -> None:
     monkeypatch.setattr(limits, "OUTPUT_FILES_MAX", 3)
     with pytest.raises(Failure, match="list of files is damaged"):
-        download.fetch(*peer_with(page), tmp_path)
+        downloading.fetch(*peer_with(page), tmp_path)
     assert not os.listdir(tmp_path)
 
 
@@ -150,14 +152,14 @@ def test_setgid_folder_and_default_acl_work_as_for_plain_python(tmp_path: Path, 
         assert (rights("job"), rights("job/file")) == (rights("plain"), rights("plain/file"))
 
 
-def fetch_contents(into: Path, contents: dict[str, bytes], mode: int = 0o666) -> None:
+def fetch_contents(into: Path, contents: dict[str, bytes], mode: int = 0o666, history=None) -> None:
     """Fetch files that each have a blob of their own."""
     blobs = {name: BlobRef(blake3(data).digest(), len(data)) for name, data in contents.items()}
     client: Any = SimpleNamespace(
         stream=lambda _, name, **place: [("", {}, contents[name])], call=mock.Mock()
     )
     files = [OutputFile(name, blob, mode, 0, blob.size) for name, blob in blobs.items()]
-    download.fetch(client, "job", [*map(listing.entry_of, files)], into)
+    downloading.fetch(client, "job", [*map(listing.entry_of, files)], into, history=history)
 
 
 DEAD = b"/srv/a peer/workspaces/12/work/worker-3/desk/a.dat"
@@ -208,15 +210,16 @@ def test_an_early_copy_grows_in_place_only_if_it_is_ours_and_a_prefix(
     tmp_path, new, case, is_extended
 ):
     (path := tmp_path / "events").write_bytes(b"one")
-    os.utime(path, ns=(10**18, 10**18))
-    EarlyFiles("job", str(tmp_path)).expect([File(name="events", size=3, time_ns=10**18)])
+    history = History(Record(), "job")
+    history.add(str(path), Kind.EARLY_COPY, Version.of([b"one"]))
+    history.record.save()
     if case == "edited":
-        path.touch()
+        path.write_bytes(b"own")
     if case == "linked":
         os.link(path, tmp_path / "backup")
     with path.open("rb") as reader:
-        fetch_contents(tmp_path, {"events": new})
-        assert reader.read() == (new if is_extended else b"one")
+        fetch_contents(tmp_path, {"events": new}, history=history)
+        assert reader.read() == (new if is_extended else b"own" if case == "edited" else b"one")
     assert path.read_bytes() == new
 
 

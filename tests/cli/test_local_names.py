@@ -13,11 +13,11 @@ from unittest import mock
 
 import pytest
 
-from cli import download
 from cli.local_names import RECORD
 from grid.ipc.answers.following import File
 from grid.protocol import listing
 from grid.protocol.job import OutputFile
+from tests.cli import downloading
 from tests.cli.test_fetching import PACK, peer_with
 
 
@@ -33,10 +33,10 @@ def disk(tmp_path):
     subprocess.run(["umount", tmp_path / "disk"], check=True)
 
 
-def fetch(into: Path, names: list[str], first: int = 0) -> dict[str, str]:
+def fetch(into: Path, names: list[str], first: int = 0, history=None) -> dict[str, str]:
     """Download files that each contain their number, and return all that the folder then has."""
     files = [OutputFile(name, PACK, 0o666, at, 1) for at, name in enumerate(names, first)]
-    download.fetch(*peer_with(listing.pack_page(files)), into)
+    downloading.fetch(*peer_with(listing.pack_page(files)), into, history=history)
     found = (path for path in into.rglob("*") if path.is_file() and path.name != RECORD)
     return {str(path.relative_to(into)): path.read_text() for path in found}
 
@@ -65,8 +65,9 @@ def test_random_names_all_arrive_and_a_repeat_adds_nothing(disk):
 @pytest.mark.slow
 def test_only_a_file_of_exactly_the_same_name_is_replaced(disk):
     (disk / "notes").write_text("mine")
-    assert sorted(fetch(disk, ["Notes", "Log"]).values()) == ["0", "1", "mine"]
-    assert fetch(disk, ["Log"], 2)["log"] == "2"
+    history = downloading.just_submitted("job", disk)
+    assert sorted(fetch(disk, ["Notes", "Log"], 0, history).values()) == ["0", "1", "mine"]
+    assert fetch(disk, ["Log"], 2, history)["log"] == "2"
     assert sorted(fetch(disk, ["log", "notes"], 3).values()) == ["0", "2", "3", "4"]
 
 
@@ -80,7 +81,7 @@ def fetch_links(into: Path, names: list[str], links: dict[str, str]) -> dict[str
         File(name=name, size=len(text), mode=stat.S_IFLNK | 0o777 if name in links else 0o666)
         for name, text in contents.items()
     ]
-    download.fetch(client, "job", files, into)
+    downloading.fetch(client, "job", files, into)
     return {name: (into / name).read_text() for name in links if (into / name).is_file()}
 
 

@@ -16,7 +16,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from cli import download, staging
+from cli import staging
 from cli.destination import Destination
 from cli.display import progress
 from cli.staging import Staging
@@ -29,6 +29,7 @@ from grid.storage.blobs.blob import CHUNK_BYTES, BlobId, BlobMissing, blob_id
 from grid.storage.blobs.fetch import Fetcher
 from grid.storage.blobs.store import BlobStore
 from simulations.host import LocalCall
+from tests.cli import downloading
 from tests.storage.blobs.faulty import FaultyDisk
 from tests.storage.blobs.helpers import GIB
 from tests.storage.blobs.world import A, B, hashes_of
@@ -84,7 +85,7 @@ class Machine:
 
     def fetch(self, into: Path, *files: File) -> None:
         client: Any = self
-        download.fetch(client, JOB, files, into)
+        downloading.fetch(client, JOB, files, into)
 
 
 def file(name: str, data: bytes, start: int = 0, size: int = 0, mode: int = 0o666) -> File:

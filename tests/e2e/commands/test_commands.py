@@ -142,7 +142,7 @@ def test_removed_input_is_not_uploaded_and_keeps_its_mode(peer: Peer) -> None:
     (data / "sample/private").chmod(0o600)
     done = peer("submit", "--each", "../data/*", "gzip", "-r")
     runs(done, "")
-    assert "1 of the input files were removed, but only from the job's copies" in done.err
+    assert "the job has removed ../data/sample/private, but your version stays" in done.err
     assert (data / "sample/private").read_text() == "text"
     assert gzip.decompress((data / "sample/private.gz").read_bytes()) == b"text"
     assert (data / "sample/private.gz").stat().st_mode & 0o777 == 0o600

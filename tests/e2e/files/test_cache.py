@@ -75,7 +75,7 @@ def test_a_hidden_folder_that_stays_behind_is_named(grid: Grid, how: tuple[str, 
     station.script(f"import os; os.system({line!r})")
     done = station(*how, VIRTUAL_ENV="")
     assert done.status == 0
-    assert "not returned from the sandbox: ~/.runs. " in station("logs", "last").err
+    assert "not returned from the sandbox: ~/.runs. " in done.err
     returned = {path.name for path in station.folder.glob("grid-outside/home/**/*")}
     assert returned == {"mne_data", "b", "_.histogram"}
 

@@ -13,7 +13,6 @@ from unittest import mock
 
 import pytest
 
-from cli import download
 from cli.errors import Failure
 from grid.ipc.answers.following import File
 from grid.platform.notifications import COUNTING
@@ -22,6 +21,7 @@ from grid.scheduler.output import output_files
 from grid.storage import payload, trees
 from grid.storage.blobs.store import BlobStore
 from grid.worker import tarball, workspace_builder
+from tests.cli import downloading
 
 pytestmark = pytest.mark.slow
 
@@ -161,14 +161,14 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 )
 def test_nothing_comes_home_that_would_run_unasked(home: Path, name: str) -> None:
     with pytest.raises(Failure, match="not written"):
-        download.fetch_in_place(
+        downloading.fetch_in_place(
             *offered({name: (0o644, "evil"), "data.zarr/.zarray": (0o644, "")}),
             home.parent / "tmp/job.py",
             [],
         )
     assert not os.path.lexists(os.path.normpath(home / name))
     assert (home / "data.zarr/.zarray").exists()
-    download.fetch(*offered({name: (0o644, "evil")}), home / "new")
+    downloading.fetch(*offered({name: (0o644, "evil")}), home / "new")
 
 
 @pytest.mark.parametrize(
@@ -180,7 +180,7 @@ def test_nothing_comes_home_into_programs_or_a_peers_home(home: Path, name: str)
         (home / mark).parent.mkdir()
         (home / mark).touch()
     with pytest.raises(Failure, match="would run or read"):
-        download.fetch_in_place(
+        downloading.fetch_in_place(
             *offered({name: (0o755, "evil"), "project/bin/tool": (0o755, "")}), home / "job.py", []
         )
     assert not (home / name).exists()
@@ -193,7 +193,7 @@ def test_link_in_a_named_folder_opens_no_neighbour(
     monkeypatch.chdir(home / "project")
     (home / "other").mkdir()
     links = {"../out/way": (stat.S_IFLNK, "../other"), "../out/latest": (stat.S_IFLNK, "run-1")}
-    download.fetch_in_place(
+    downloading.fetch_in_place(
         *offered(links | {"../out/way/main.py": (0o644, "evil")}), Path("job.py"), ["../out"]
     )
     assert "left out: ../out/way" in capsys.readouterr().err
@@ -208,7 +208,7 @@ def test_folder_is_checked_again_after_a_link_has_taken_its_name(home: Path) -> 
     (home / "other/way/hooks").symlink_to("../../project/.git")
     first = {"later/way/hooks/harmless": (0o644, ""), "later": (stat.S_IFLNK, "other")}
     with pytest.raises(Failure, match="would run or read"):
-        download.fetch_in_place(
+        downloading.fetch_in_place(
             *offered(first | {"later/way/hooks/config": (0o644, "evil")}), home / "job.py", []
         )
     assert not list((home / "project/.git").iterdir())
@@ -220,7 +220,7 @@ def test_files_come_home_plain(capsys, home: Path) -> None:
     contents = {name: (mode, "") for name, mode in modes.items()} | {
         name: (stat.S_IFLNK, to) for name, to in links.items()
     }
-    download.fetch_in_place(*offered(contents), home / "job.py", [])
+    downloading.fetch_in_place(*offered(contents), home / "job.py", [])
     assert "left out: hooks and etc" in capsys.readouterr().err
     assert all((home / name).lstat().st_mode & ~0o777 == stat.S_IFREG for name in modes)
     assert (home / "up").resolve() == home

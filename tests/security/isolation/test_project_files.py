@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from cli import download
+from tests.cli import downloading
 from tests.security.isolation.test_hostile_files import offered
 
 pytestmark = pytest.mark.slow
@@ -41,7 +42,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def submit(*names: str, links: dict[str, str] | None = None, text: str = "new") -> None:
     contents = {name: (stat.S_IFLNK, target) for name, target in (links or {}).items()}
     contents |= dict.fromkeys(names, (0o644, text))
-    download.fetch_in_place(*offered(contents), Path("src/tools/job.py"), list(names))
+    downloading.fetch_in_place(*offered(contents), Path("src/tools/job.py"), list(names))
 
 
 def written(folder: Path) -> set[str]:
@@ -65,8 +66,9 @@ def test_project_files_go_into_a_new_folder(
 
 
 def test_files_above_the_working_folder_keep_apart(project: Path) -> None:
-    submit("../uv.lock", "uv.lock")
-    assert written(project.parent) == {"project/grid-job/up/uv.lock", "project/grid-job/uv.lock"}
+    contents = {"../uv.lock": (0o644, "above"), "uv.lock": (0o644, "here")}
+    downloading.fetch_in_place(*offered(contents), Path("src/tools/job.py"), list(contents))
+    assert written(project.parent) == {"project/grid-job/uv.lock", "project/grid-job-2/uv.lock"}
 
 
 @pytest.mark.parametrize("into", [".", "missing/..", "absolute"])
@@ -78,13 +80,13 @@ def test_download_that_does_not_know_the_script(
         monkeypatch.chdir(project.parent / "elsewhere")
         into = str(project)
     files = dict.fromkeys(["output/uv.lock", "src/pyproject.toml"], (0o644, ""))
-    download.fetch(*offered(files), Path(into), download.OUTPUT_PREFIX)
+    downloading.fetch(*offered(files), Path(into), download.OUTPUT_PREFIX)
     assert written(project) == {"grid-job/uv.lock", "grid-job/src/pyproject.toml"}
 
 
 def test_output_folder_with_a_script_of_any_name(project: Path) -> None:
     (project / "tools").mkdir()
-    download.fetch(*offered({"uv.lock": (0o644, "")}), Path("tools"), script=Path("tools/run"))
+    downloading.fetch(*offered({"uv.lock": (0o644, "")}), Path("tools"), script=Path("tools/run"))
     assert written(project) == {"tools/grid-job/uv.lock"}
 
 
@@ -116,6 +118,6 @@ def test_project_files_elsewhere_come_home_like_others(project: Path) -> None:
     submit("model/requirements.txt", text="old")
     names = "model/requirements.txt", "made/main.py", "made/pyproject.toml"
     submit(*names)
-    download.fetch(*offered({"a.py": (0o644, ""), "uv.lock": (0o644, "")}), Path("new"))
+    downloading.fetch(*offered({"a.py": (0o644, ""), "uv.lock": (0o644, "")}), Path("new"))
     assert written(project) == {*names, "new/a.py", "new/uv.lock"}
     assert (project / "model/requirements.txt").read_text() == "new"

@@ -2,7 +2,7 @@
 
 These documented choices are no differences:
 
-- A file that the job removes stays in the user's folder as it was, and a message says so.
+- A file that the job removes is kept in `grid-JOBID/previous`.
 - A message says that several tasks wrote a scratch file, or that their programs created a log.
 - An overwritten file keeps its mode if the job's version has the default mode.
 
@@ -24,7 +24,6 @@ from tests.e2e.files.oracle.runs import Entry, Run
 
 MESSAGE = re.compile(r"^(?:grid|warning|error|note|Traceback)\b.*(?:\n(?:[ \t]|hint:).*)*", re.M)
 """Matches a warning or an error with its continuation lines, and no line about the job's course."""
-REMOVED = re.compile(r"removed.*only from the job's cop")
 SCRATCH = re.compile(r"several tasks (wrote|found \S+ missing and appended)")
 STAYS = re.compile(r"^.*not sent: .*", re.M)
 """Matches the line with which `grid submit` names the files that are not uploaded."""
@@ -34,6 +33,7 @@ MAY_HAVE_READ = re.compile(r"may have read files")
 """Matches the warning of a machine without inotify, which can't tell what a program has read."""
 KEPT_VERSIONS = re.compile(r"(?:x\d+/)?grid-(?:versions|[0-9a-f]{8,})(?:/|$)")
 """Matches the paths at which the grid keeps the versions that it can't put in place."""
+PREVIOUS = re.compile(r"grid-[0-9a-f]{8}/previous/(.*)")
 DEFAULT_MODE = 0o644
 
 
@@ -84,7 +84,7 @@ def judge(program: Program, serial: Run, job: Run, has_inotify: bool = True) -> 
         and not (hazard and any(_names(message, path) for path in hazard.paths))
         and message not in telling
         and (has_inotify or not MAY_HAVE_READ.search(message))
-        and not _is_documented(message, program, serial)
+        and not _is_documented(message, program)
     ]
 
     def with_excuse(excuse: Hazard | None) -> list[Difference]:
@@ -103,7 +103,6 @@ def judge_whole_job(programs: Sequence[Program], serial: Run, job: Run) -> list[
         Difference("needless message", message)
         for message in MESSAGE.findall(job.stderr)
         if not seeds_in(message)
-        and not (REMOVED.search(message) and serial.before.keys() - serial.after.keys())
         and not (REPEATED.search(message) and programs[0].style.has_signals)
         and not (NEEDS_COPY.search(message) and programs[0].tests_identity)
     ]
@@ -124,16 +123,13 @@ def _tells(message: str, hazard: Hazard) -> bool:
     if hazard.name != HOME_FILE:
         if hazard.is_unseen and MAY_HAVE_READ.search(message):
             return True
-        is_named = any(_names(message, path) for path in hazard.paths)
-        return is_named and not REMOVED.search(message)
+        return any(_names(message, path) for path in hazard.paths)
     (path,) = hazard.paths
     advised = {word.rstrip("/.,;)") for word in re.findall(r"--file[ =]'?([^\s'`]+)", message)}
     return bool(advised & {path, posixpath.dirname(path)})
 
 
-def _is_documented(message: str, program: Program, serial: Run) -> bool:
-    if REMOVED.search(message):
-        return any(_names(message, path) for path in serial.before.keys() - serial.after.keys())
+def _is_documented(message: str, program: Program) -> bool:
     return bool(SCRATCH.search(message)) and any(_names(message, each) for each in program.scratch)
 
 
@@ -152,12 +148,20 @@ def _observed(
 
 
 def _left(program: Program, serial: Run, job: Run, excused: Hazard | None) -> Iterator[Difference]:
-    expected = serial.before | serial.after
+    expected = serial.after
+    kept = {match[1] for path in job.after if (match := PREVIOUS.fullmatch(path))}
+    for path in sorted(serial.before.keys() - serial.after.keys() - job.after.keys() - kept):
+        if program.seed in seeds_in(path) and serial.before[path].kind != "folder":
+            yield Difference("data is lost", f"the removed {path} is not kept")
     may_differ = excused.paths if excused and excused.files_may_differ else ()
     for path in sorted(path for path in expected | job.after if program.seed in seeds_in(path)):
         wanted, got, old = expected.get(path), job.after.get(path), serial.before.get(path)
         if wanted == got or (path in may_differ and got):
             continue
+        if (previous := PREVIOUS.fullmatch(path)) and got:
+            is_removed = previous[1] not in serial.after and previous[1] in serial.before
+            if got.kind == "folder" or (is_removed and got == serial.before[previous[1]]):
+                continue
         if KEPT_VERSIONS.match(path) and may_differ and f"x{program.seed}" in path:
             continue
         if old and wanted and wanted.mode == DEFAULT_MODE and got == wanted._replace(mode=old.mode):

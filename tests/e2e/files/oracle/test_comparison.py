@@ -18,7 +18,7 @@ OLD, NEW = Entry("file", b"old\n", 0o644, "1.000"), Entry("file", b"new\n", 0o64
 APPENDED, ROW = NEW._replace(content=b"old\nrow\n"), NEW._replace(content=b"row\n")
 BEFORE = {"p7/removed": OLD, "x7/risky": OLD}
 SERIAL = Run({"7.1": "one", "7.2": "two"}, BEFORE, {"p7/out": NEW, "x7/risky": APPENDED})
-EXACT = replace(SERIAL, after=BEFORE | SERIAL.after)
+EXACT = replace(SERIAL, after=SERIAL.after | {"grid-0123abcd/previous/p7/removed": OLD})
 SIBLING = Hazard("a sibling changes the file", ("x7/risky",), steps=("7.2",))
 AT_HOME = Hazard(HOME_FILE, ("x7/risky",), files_may_differ=True, rows=("row",), may_fail=True)
 WARNING = "grid: a task read 'x7/risky' while another changed it\n"
@@ -38,10 +38,7 @@ def verdict(hazard: Hazard | None = None, files: dict | None = None, **changes: 
 
 
 def test_documented_choices_are_exact() -> None:
-    stderr = (
-        "grid: the script removed p7/removed, but only from the job's copy\n"
-        "grid: several tasks wrote 'p7/out' without seeing each other's versions\n"
-    )
+    stderr = "grid: several tasks wrote 'p7/out' without seeing each other's versions\n"
     assert verdict() == verdict(stderr=stderr) == verdict(SIBLING) == "exact"
 
 
@@ -53,7 +50,9 @@ def test_documented_choices_are_exact() -> None:
         {"p7/out": NEW._replace(time="1.000")},
         {"p7/out": NEW._replace(kind="link")},
         {"p7/out": None},
-        {"p7/removed": None},
+        {"p7/removed": OLD},
+        {"grid-0123abcd/previous/p7/removed": None},
+        {"grid-0123abcd/previous/p7/out": OLD},
         {"p7/more": NEW},
         {"stray": NEW},
         {"grid-versions/p7/out": NEW},
