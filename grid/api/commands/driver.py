@@ -130,7 +130,7 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
     # This folder never had the commands' own files, so the leader can't see that they are gone.
     if removed:
         with open(f"{arrivals.root}/{REMOVED_INPUTS}", "wb") as listed:
-            listed.write(os.fsencode("\0".join(removed)))
+            listed.write(os.fsencode("\0".join(own_files.wholly_removed(removed))))
 
     # 5. Print the summary.
     # Only a mixture of systems is worth a note.

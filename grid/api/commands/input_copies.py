@@ -89,6 +89,8 @@ class InputCopies:
     def remove(self) -> list[str]:
         """Remove the unchanged files and unused folders. Return those the command has removed."""
         states = {path: _state(path) for path in self._call.files}
+        removed = [path for path, state in states.items() if state is None]
+        removed += (folder for folder in self._new_folders if not exists(folder))
         returned: tuple[str, ...] = ()
         if self._moved_folders and states | self._listings() == self._states:
             returned = tuple(
@@ -108,7 +110,7 @@ class InputCopies:
         for folder in reversed(self._new_folders):
             with contextlib.suppress(OSError):  # The folder holds output.
                 os.rmdir(folder)
-        return [path for path, state in states.items() if state is None]
+        return removed
 
 
 def fetch(name: str) -> str:

@@ -77,6 +77,10 @@ class OwnFiles:
             names_by_pattern.setdefault(f"{glob.escape(os.path.dirname(name))}/*", []).append(name)
         return names_by_pattern
 
+    def wholly_removed(self, names: list[str]) -> list[str]:
+        """Return the removed `names`, without the folders that hold other commands' files."""
+        return sorted({*names} - _with_folders(self.names.difference(names)))
+
     def is_log(self, name: str, key: Key) -> bool:
         """Return True if a file holds what the Slurm script at `key` has printed.
 

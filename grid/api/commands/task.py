@@ -57,7 +57,7 @@ class Result(NamedTuple):
     removed: int = 0
     """Only stored results have a number here, which is not used."""
     removed_inputs: tuple[str, ...] = ()
-    """The own files that the command has removed, relative to the working folder."""
+    """The own files and their folders that the command has removed, relative to its folder."""
 
 
 def run(settings: plan.Settings, line: str) -> Result:
