@@ -29,7 +29,7 @@ from functools import cached_property
 from typing import Final
 
 from cli.destination import is_as_old
-from cli.history import History, Transfer
+from cli.history import History, Kind, Transfer
 from grid.ipc.answers.following import File
 from grid.packing.versions import Version, chunks_of, is_at
 from grid.protocol.job import APPENDED, APPENDED_UNSEEN, MAYBE_UNSEEN
@@ -139,14 +139,19 @@ class Comparison:
         if self._history.is_superseded(self._path):
             return Action.LEAVE
         is_extension = _begins_with(self._bodies(self._file), self._base)
-        if self._download:
+        if download := self._download:
+            # An early copy from an earlier attempt has the job's own rows, and not another job's.
+            if download.kind == Kind.EARLY_COPY and download.job in self._history.attempts:
+                return Action.WRITE if _begins_with(self._bodies(self._file), self._own) else None
             # A folder other than that of the submission may hold any other run's file.
             can_add = self.shared or _begins_with(chunks_of(self._path), self._base)
             if is_extension and can_add:
                 return Action.APPEND
             return Action.WRITE if self._has_users_rows() else Action.SET_ASIDE_ROWS
         # Equal content alone doesn't prove an earlier download, as each run may add the same line.
-        if self._is_equal() and is_as_old(os.stat(self._path), self._file.time_ns or 0):
+        # But a shell's rows are never added to the user's edit, so there is nothing to put aside.
+        is_copy = is_as_old(os.stat(self._path), self._file.time_ns or 0)
+        if self._is_equal() and (is_copy or self._history.is_shell):
             return Action.WRITE
         if self._marks & APPENDED_UNSEEN and not self.shared:
             return Action.SET_ASIDE_PART

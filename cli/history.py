@@ -33,6 +33,7 @@ import platformdirs
 from grid import msgpack
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, ControlError
+from grid.ipc.terminal import FINAL_RECEIPT
 from grid.packing.versions import Version, Versions, is_at
 from grid.protocol import features
 
@@ -177,9 +178,10 @@ class History:
         )
         self.is_shell = any(features.SHELLS in each.needs for each in descriptions)
         self._job = job
-        self._attempts = [job, *(each.reuses for each in descriptions if each.reuses)]
+        self.attempts = [job, *(each.reuses for each in descriptions if each.reuses)]
+        """The ids of the job, and of those that it retries."""
         dependencies = (earlier.id for each in descriptions for earlier in each.after or ())
-        self._ancestors = dict.fromkeys([*self._attempts[1:], *dependencies])
+        self._ancestors = dict.fromkeys([*self.attempts[1:], *dependencies])
         self._submitted_s = descriptions[-1].submitted_s if descriptions else 0.0
 
     @classmethod
@@ -199,7 +201,7 @@ class History:
     @cached_property
     def originals(self) -> Originals:
         """The submitted files, of which nothing is known if another machine has sent them."""
-        for job in self._attempts:
+        for job in self.attempts:
             for row in self.record.of_job(job, Kind.SUBMISSION):
                 with suppress(zlib.error, msgspec.DecodeError):
                     return msgpack.Decoder[Originals](Originals).decode(zlib.decompress(row.result))
@@ -208,11 +210,12 @@ class History:
     def shared(self, path: str) -> Transfer | None:
         """Return the transfer that has given a path its shared version, if it has one."""
         for each in self.record.of_path(path):
+            # A shell doesn't count early copies, so only its last snapshot surely has them.
+            receipt = FINAL_RECEIPT if each.kind == Kind.EARLY_COPY else each.number
             is_inherited = (
                 each.job in self._ancestors
-                and each.kind != Kind.EARLY_COPY
                 and each.at_s > self.originals.taken_s
-                and each.number <= self.receipts.get(each.job, 0)
+                and receipt <= self.receipts.get(each.job, 0)
             )
             if each.job == self._job or is_inherited:
                 return each
@@ -221,7 +224,7 @@ class History:
 
     def latest(self, kind: Kind) -> dict[str, Transfer]:
         """Return the paths whose shared version comes from this kind of transfer."""
-        rows = (self.record.of_job(job, kind) for job in self._attempts)
+        rows = (self.record.of_job(job, kind) for job in self.attempts)
         paths = dict.fromkeys(os.fsdecode(row.path) for each in rows for row in each)
         shared = {path: self.shared(path) for path in paths}
         return {path: each for path, each in shared.items() if each and each.kind == kind}

@@ -30,6 +30,8 @@ FIRST_READER_S: Final = 90.0
 """A shell job's command waits this long for its user, whose terminal it should get from the start.
 `grid shell` connects only once another machine could take the job over, which may take a minute.
 """
+FINAL_RECEIPT: Final = 1 << 40
+"""A shell's count of its transfers becomes this at its end, since it has then had them all."""
 DEFAULT_SHELL: Final = "bash"
 """As a whole command, this word stands for the machine's best shell."""
 

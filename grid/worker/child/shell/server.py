@@ -124,7 +124,7 @@ class Server:
                     if self._main is None:
                         _in_thread(self._start(UNATTENDED, is_main=True).pump)
         if self._uploads:
-            self._uploads.count_transfer()
+            self._uploads.count_transfer(is_end=True)
         if not self._is_stopping and self._main and self._main.status is not None:
             os._exit(self._main.status)
         status = TIMED_OUT if self._idle_end else 128 + signal.SIGTERM
