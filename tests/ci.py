@@ -36,6 +36,7 @@ FIXED = (
     *(f"tests/{package}/" for package in CORE),
     "tests/simulations/",
     "tests/e2e/machines/test_many_slots.py",
+    "tests/e2e/transfers/oracle/",
     "tests/platform/test_open_monitor.py",
     "tests/upgrade/test_home_of_0_13_0.py",
     "tests/upgrade/test_interface.py",

@@ -1,0 +1,1 @@
+"""Tests of the transfers between the user's folder and a job's."""

@@ -1,0 +1,45 @@
+"""Runs a seeded sample of the oracle in this process, and checks that the oracle can fail."""
+
+import pytest
+
+from cli.aside import Aside
+from cli.comparison import Comparison
+from cli.history import History
+from tests.e2e.transfers.oracle import one_process
+from tests.e2e.transfers.oracle.draws import draw
+
+pytestmark = pytest.mark.slow
+
+SAMPLE = range(1, 201)
+ONCE_WRONG = 442, 443, 1242
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [SAMPLE, ONCE_WRONG, pytest.param(range(SAMPLE.stop, 2001), marks=pytest.mark.full)],
+    ids=["sample", "once wrong", "others"],
+)
+def test_no_content_is_lost(seeds):
+    for seed in seeds:
+        if (outcome := one_process.check(draw(seed))).broken_rule:
+            pytest.fail(str(outcome), pytrace=False)
+
+
+@pytest.mark.parametrize(
+    ("owner", "method", "mutant", "rule"),
+    [
+        (Aside, "keep_previous", lambda *_: None, "content was lost at home"),
+        (History, "is_unchanged", lambda *_: True, "content was lost at home"),
+        (
+            Comparison,
+            "merged",
+            lambda self: self._bodies(self._file),
+            "a row is missing or doubled",
+        ),
+        (History, "shared", lambda *_: None, "--file made a needless copy"),
+    ],
+    ids=["no copies", "no edits seen", "no merges", "no shared versions"],
+)
+def test_fault_in_the_product_is_found(monkeypatch, owner, method, mutant, rule):
+    monkeypatch.setattr(owner, method, mutant)
+    assert any(one_process.check(draw(seed)).broken_rule == rule for seed in SAMPLE)

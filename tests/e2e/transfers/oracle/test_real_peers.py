@@ -1,0 +1,23 @@
+"""Runs a seeded sample of the oracle on real peers."""
+
+import pytest
+
+from tests.e2e.transfers.oracle import real_peers
+from tests.e2e.transfers.oracle.draws import draw
+
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
+
+CI_SEEDS = 6, 7, 255, 472
+"""Two jobs append rows in 6, and a machine is lost in 7. Release 0.14.0 loses a retried shell's
+edit to `--file` in 255, and an edit at home to a retried shell in 472.
+"""
+SEEDS = [
+    pytest.param(seed, marks=[] if seed in CI_SEEDS else [pytest.mark.full])
+    for seed in sorted({*CI_SEEDS, *range(1, 25)})
+]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_content_is_lost(seed):
+    if (outcome := real_peers.check(draw(seed))).broken_rule:
+        pytest.fail(str(outcome), pytrace=False)
