@@ -54,14 +54,14 @@ class Reason(StrEnum):
         "{folder}"
     )
     ROWS = "another job has added to {names} too. That version stays, and this job's is in {folder}"
+    OPEN = "a program has the database {names} open, so the job's version is in {folder}"
     UNSENT = (
         "the job's output replaces {names}, which you did not send. What you had is kept in "
         "{folder}"
     )
     CHANGED = (
         "the job's output replaces {names}, which had changed here since the job was submitted. "
-        "What you had is kept in {folder}. To keep the files of several jobs apart, download each "
-        "into a folder of its own"
+        "What you had is kept in {folder}"
     )
 
 

@@ -82,6 +82,10 @@ class Comparison:
         self._bodies = bodies
         self._history = history
         self._marks = mode if stat.S_ISREG(mode := file.mode or 0) else 0
+        self.is_appended = bool(
+            self._marks & (APPENDED | APPENDED_UNSEEN) and not self._marks & MAYBE_UNSEEN
+        )
+        """True if the job has only appended to the file."""
 
     @cached_property
     def shared(self) -> Transfer | None:
@@ -93,12 +97,11 @@ class Comparison:
         are_links = stat.S_ISLNK(self._file.mode or 0) and os.path.islink(self._path)
         if are_links or not os.path.isfile(self._path) or self._is_known_to_job():
             return Action.WRITE
-        is_appended = bool(self._marks & (APPENDED | APPENDED_UNSEEN))
         # A repeated download brings a job's output back if another job's has taken its place.
-        is_wanted_back = not (is_appended or self._history.is_shell) and self._download
+        is_wanted_back = not (self.is_appended or self._history.is_shell) and self._download
         if self.shared and self.shared.version == self.version and not is_wanted_back:
             return Action.LEAVE
-        if action := self._for_appended() if is_appended else self._for_rewritten():
+        if action := self._for_appended() if self.is_appended else self._for_rewritten():
             return action
         if self._history.is_unchanged(self._path) and not self._has_new_log():
             is_doubtful = self._marks & MAYBE_UNSEEN and has_data(self._path)
@@ -160,6 +163,10 @@ class Comparison:
 
     def _for_rewritten(self) -> Action | None:
         """Return the action for any other file, if the two contents alone decide it."""
+        # `test -f t.csv || echo HEADER > t.csv` can't be told from a plain overwrite.
+        is_concurrent = self._download and self._download.at_s > self._history.originals.taken_s
+        if self._marks & APPENDED and is_concurrent and not self.shared:
+            return Action.SET_ASIDE_ROWS
         if self._is_equal():
             return Action.WRITE
         # A program may add rows by rewriting a table, and not every machine sees an append.

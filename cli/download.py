@@ -59,7 +59,7 @@ from cli.destination import (
 from cli.display.console import console
 from cli.display.text import clean, files_line, listed
 from cli.errors import DETACHED, GRID_FAILED, Failure
-from cli.history import History, Kind, Transfer
+from cli.history import History, Kind
 from cli.local_names import LocalNames
 from cli.project_files import ProjectFiles
 from cli.staging import Staging
@@ -68,7 +68,7 @@ from grid.ipc.control_client import Client, ControlError, typed
 from grid.ipc.patterns import unfinished_folder
 from grid.ipc.phrases import bar, plural
 from grid.ipc.sweeps import names_inside
-from grid.packing import downloads
+from grid.packing import databases, downloads
 from grid.packing.versions import Version, chunks_of, is_at
 from grid.protocol import limits, listing
 
@@ -89,6 +89,15 @@ SET_ASIDE = {
     Action.SET_ASIDE_EDIT: Reason.EDIT,
     Action.SET_ASIDE_ROWS: Reason.ROWS,
 }
+REMEDIES = {
+    Reason.ROWS: (
+        "the rows of two jobs in {} can't be combined",
+        "combine the two versions yourself. Next time, create the file before you submit, and have "
+        "the jobs only append to it",
+    ),
+    Reason.OPEN: ("not written: {}", "close the database, and type: {}"),
+}
+"""The error and the hint for each reason that fails the download."""
 DISPLACED = {Action.DISPLACE_CHANGED: Reason.CHANGED, Action.DISPLACE_UNSENT: Reason.UNSENT}
 
 
@@ -306,9 +315,9 @@ def _fetch(
         )
         raise Failure("file-unavailable", message, hint, status=GRID_FAILED)
     staging.remove()
-    if download.unmerged:
-        message = f"the rows of two jobs in {listed(download.unmerged)} can't be combined"
-        hint = "combine the two versions yourself. Next time, give each job a file of its own"
+    for reason, unplaced in download.unplaced.items():
+        message, hint = REMEDIES[reason]
+        message, hint = message.format(listed(unplaced)), hint.format(staging.resume)
         raise Failure("output", message, hint, status=GRID_FAILED)
     if startup and not refused:
         message = (
@@ -352,8 +361,8 @@ class _Download:
         """The files that were not written because other programs would load them, like .bashrc."""
         self.lost: list[str] = []
         """The files whose blobs no reachable machine has."""
-        self.unmerged: list[str] = []
-        """The files that went aside, because they can't be combined with another job's rows."""
+        self.unplaced: dict[Reason, list[str]] = {}
+        """The files that went aside for a reason that fails the download."""
         self.size = 0
         self.aside = Aside(job, into, self._place)
         self._client = client
@@ -421,7 +430,7 @@ class _Download:
             if self._local.renamed:
                 self._redirect_links(destination, into)
             is_complete = not (
-                self.lost or self.refused or self.startup or self.unmerged or self._staging.is_early
+                self.lost or self.refused or self.startup or self.unplaced or self._staging.is_early
             )
             if is_complete:
                 self._remove(
@@ -462,25 +471,29 @@ class _Download:
             return
         action = comparison.action()
         if action is Action.LEAVE:
-            self._left.append(clean(name))
+            # Appended rows have arrived before, and are among the others.
+            if not comparison.is_appended:
+                self._left.append(clean(name))
             return
-        if action in SET_ASIDE:
-            if not self.aside.write(path, file, version, SET_ASIDE[action]):
+        reason = SET_ASIDE.get(action) or (Reason.OPEN if databases.is_open(path) else None)
+        if reason:
+            if not self.aside.write(path, file, version, reason):
                 self.refused.append(clean(name))
-            elif action is Action.SET_ASIDE_ROWS:
-                self.unmerged.append(clean(name))
+            elif reason in REMEDIES:
+                self.unplaced.setdefault(reason, []).append(clean(name))
             return
         if action in DISPLACED:
             self.aside.keep_previous(path, file.name, DISPLACED[action])
         result = version
         if action is Action.APPEND:
-            destination.place(path, _mode(file), 0, comparison.merged())
+            if not destination.extend(path, 0, comparison.merged()):
+                destination.place(path, _mode(file), 0, comparison.merged())
             result = Version.of(chunks_of(path))
         elif name in self._already_placed:
             # The job may have changed only the mode of one of its inputs.
             destination.update_mode(path, _mode(file))
         elif not (
-            self._extend(destination, path, file, comparison.shared)
+            self._extend(destination, path, file, comparison)
             or self._place(destination, path, file)
         ):
             self.unsafe_links.append(clean(name))
@@ -493,7 +506,7 @@ class _Download:
         if action is Action.APPEND:
             self._history.record.save()
         self.written.append(name)
-        self.size += file.size
+        self.size += result.size
 
     def _remove(self, names: list[str], is_protected: Callable[[str], bool]) -> None:
         """Carry out the removals of a job that has succeeded, in the folder of its submission."""
@@ -513,8 +526,8 @@ class _Download:
         ):
             shown = listed([clean(os.path.relpath(path, self._into)) for path in staying])
             console.warn(
-                f"the job has removed {shown}, but your version stays: only unchanged files within "
-                "the working folder are moved away, and no settings"
+                f"the job has removed {shown}, but your version stays. It has changed here, lies "
+                "outside the working folder, or configures other programs"
             )
 
     def _report(self, names: list[str]) -> None:
@@ -591,17 +604,21 @@ class _Download:
         return self._staging.complete(self._client, blob_sizes, size)
 
     def _extend(
-        self, destination: Destination, path: str, file: File, shared: Transfer | None
+        self, destination: Destination, path: str, file: File, comparison: Comparison
     ) -> bool:
-        """Append to our own earlier copy of a file that has only grown, and return True if so.
+        """Let an early copy, or a file that the job has appended to, grow. Return True if it did.
 
-        A program such as TensorBoard keeps the file open, and would never see a replacement.
+        A logger or TensorBoard may have the file open, and would never see a replacement.
         """
-        if shared is None or shared.kind != Kind.EARLY_COPY or stat.S_ISLNK(_mode(file)):
+        is_early_copy = comparison.shared and comparison.shared.kind == Kind.EARLY_COPY
+        if not (comparison.is_appended or is_early_copy) or stat.S_ISLNK(_mode(file)):
             return False
         if not os.path.isfile(path) or os.path.getsize(path) >= file.size:
             return False
-        return destination.extend(path, file.time_ns or 0, self._packs.bodies(file))
+        is_extended = destination.extend(path, file.time_ns or 0, self._packs.bodies(file))
+        if is_extended:
+            destination.update_mode(path, _mode(file))
+        return is_extended
 
     def _place(self, destination: Destination, path: str, file: File) -> bool:
         """Write one file. The last file that needs a staged blob takes it over or deletes it."""

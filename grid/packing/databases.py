@@ -24,7 +24,7 @@ from grid.ipc.errors import PackError
 from grid.ipc.patterns import PACK_BYTES
 from grid.packing.tarball import BYTES_MAX, FolderSnapshot, first_bytes
 from grid.packing.terms import InputPaths, Sizes
-from grid.packing.versions import Versions, stamps
+from grid.packing.versions import Version, Versions, chunks_of, stamps
 
 FOLDER: Final = "databases"
 """The subfolder of the staging folder that holds the copies."""
@@ -46,8 +46,8 @@ class Copies:
         self._copies: dict[str, str] = {}
         self.superseded: set[str] = set()
         """The absolute paths of the auxiliary files of the copied databases."""
-        self.stamps: Versions = {}
-        """The stamps of the originals and their auxiliary files, which no copy's digest fits."""
+        self.versions: Versions = {}
+        """The versions of the originals and their auxiliary files, which no copy's digest fits."""
         candidates_in = functools.cache(_names_with_possible_log)
         for path in dict.fromkeys(paths):
             folder, name = os.path.split(path)
@@ -55,7 +55,11 @@ class Copies:
             # SQLite keeps the log beside the target of a symbolic link.
             if (names is None or name in names) and _has_log(real_path := os.path.realpath(path)):
                 copy = staging / FOLDER / str(len(self._copies))
-                self.stamps |= stamps(path + suffix for suffix in ("", *AUXILIARY))
+                self.versions |= stamps([path])
+                # Even a reader may change the times of the auxiliary files.
+                for auxiliary in (path + suffix for suffix in AUXILIARY):
+                    with suppress(OSError):
+                        self.versions[auxiliary] = Version.of(chunks_of(auxiliary))
                 _copy(real_path, copy)
                 self._copies[path] = str(copy)
                 self.superseded.update(path + suffix for suffix in AUXILIARY)
@@ -98,6 +102,17 @@ def merge_log(path: str) -> None:
         # A database that is damaged or in use is replaced all the same, as any other file is.
         with suppress(sqlite3.Error), closing(sqlite3.connect(database)) as connection:
             connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+
+
+def is_open(path: str) -> bool:
+    """Return whether `path` is part of a database that a program has open with a write-ahead log.
+
+    That program would write its pages over any file that took the database's place.
+    """
+    database = path.removesuffix("-wal").removesuffix("-shm")
+    merge_log(database)
+    # The last connection to close deletes the log.
+    return os.path.exists(f"{database}-wal") and _has_log(database)
 
 
 def _names_with_possible_log(folder: str) -> set[str] | None:

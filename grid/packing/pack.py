@@ -162,7 +162,7 @@ def pack(
     script_name = (
         add_launcher(tarball_contents, launcher) if launcher else tarball_contents.name(script_path)
     )
-    submission.versions = tarball_contents.write(staging / TARBALL) | database_copies.stamps
+    submission.versions = tarball_contents.write(staging / TARBALL) | database_copies.versions
     submission = dataclasses.replace(
         submission,
         script=script_name,

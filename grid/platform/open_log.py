@@ -225,7 +225,10 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
 
 
 def appends(entries: Iterable[Entry]) -> dict[str, int]:
-    """Return the files that were only appended to, with the size that each had before."""
+    """Return the files that were appended to, with the size that each had before.
+
+    A file that was also written in another way gets the size `ABSENT`.
+    """
     sizes: dict[str, int] = {}
     rewritten = set()
     for kind, name, number in entries:
@@ -233,7 +236,7 @@ def appends(entries: Iterable[Entry]) -> dict[str, int]:
             sizes.setdefault(name, number)
         elif kind in (REPLACED, KEPT, SENT):
             rewritten.add(name)
-    return {name: size for name, size in sizes.items() if name not in rewritten}
+    return sizes | dict.fromkeys(rewritten & sizes.keys(), ABSENT)
 
 
 def _lies_in(name: str, places: set[str]) -> bool:

@@ -421,7 +421,9 @@ MAYBE_UNSEEN: Final = stat.S_ISGID
 `touch` and `sort -o` do. It is also set if the machine could not tell how the file was created.
 """
 APPENDED: Final = stat.S_ISUID
-"""The file was submitted, and the job has only appended to it."""
+"""The file was submitted, and the job has only appended to it. With `MAYBE_UNSEEN`, the job has
+created the file and then appended, as after writing a header that it may have found missing.
+"""
 
 
 class OutputFile(msgspec.Struct, array_like=True, frozen=True):

@@ -267,7 +267,8 @@ class Visit:
             outcome = client.ask(Result, "result", job=self.job, stdout=False)
             see_files(client, self.job)
             # A shell's log has only the grid's own lines, which name errors and files left behind.
-            logs(self.job, follow=False, task=None, json=False)
+            if outcome.error or outcome.state != "cancelled":
+                logs(self.job, follow=False, task=None, json=False)
             # The working folder stands for the script's folder, within which files may be written.
             script, files = Path("shell"), outcome.files
             history = history_of(self.home.path, client, self.job)

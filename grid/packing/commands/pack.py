@@ -304,7 +304,7 @@ def _write_tarball(
     if program.is_python:
         # URLs in the script's header may hold passwords, and every member can read the tarball.
         snapshot.hide_header_urls(collector.script, staging)
-    submission.versions = snapshot.write(staging / TARBALL) | database_copies.stamps
+    submission.versions = snapshot.write(staging / TARBALL) | database_copies.versions
     return snapshot
 
 

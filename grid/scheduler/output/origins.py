@@ -86,6 +86,8 @@ class Origins:
         # A submitted file needs no mark, because the script has seen the user's version.
         if mark and not os.path.lexists(os.path.join(self._workspace.setup.code, name)):
             mode |= mark
+            if mark == MAYBE_UNSEEN and name in self._size_before_appends:
+                mode |= APPENDED
         return mode
 
     async def edited(self, root_fd: int, submitted_states: Submitted) -> set[str]:

@@ -1,5 +1,10 @@
 """Tests that the user's folder ends as after a run at home, for each way of running a program."""
 
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+
 import pytest
 
 from tests.e2e.files.test_missed import sees_programs
@@ -100,3 +105,38 @@ def test_rerun_leaves_no_folder_and_no_warning(peer, words):
         assert (done.status, "warning" in done.err) == (0, False), done.err
         assert (peer.folder / "out.txt").read_text() == f"{run}\n"
     assert not [*peer.folder.glob("grid-*")]
+
+
+@sees_programs
+def test_second_job_that_has_begun_the_same_table_fails_its_download(peer):
+    line = 'test -f r.csv || echo k > r.csv; echo "$0" >> r.csv'
+    first, second = [peer("submit", "-d", "--", "sh", "-c", line, n).out.strip() for n in "12"]
+    assert [peer("result", job, "-o", ".").status for job in (first, second)] == [0, 125]
+    assert (peer.folder / "r.csv").read_text() == "k\n1\n"
+    assert texts(peer.folder, "grid-*/r.csv") == {"r.csv": "k\n2\n"}
+
+
+def test_program_that_has_an_appended_file_open_writes_on(peer):
+    with open(peer.folder / "results.csv", "a", buffering=1) as results:
+        print("before", file=results)
+        assert peer("submit", peer.script(APPENDS + "append('job')")).status == 0
+        print("after", file=results)
+    assert (peer.folder / "results.csv").read_text() == "before\njob\nafter\n"
+
+
+def test_database_is_replaced_only_once_it_is_closed(peer):
+    create = "PRAGMA journal_mode = WAL; CREATE TABLE t (x); INSERT INTO t VALUES (0)"
+    crash = (
+        f"import os, sqlite3; (c := sqlite3.connect('r.db')).executescript({create!r}); os._exit(0)"
+    )
+    subprocess.run([sys.executable, "-c", crash], cwd=peer.folder, check=True)
+    peer.script("import sqlite3; sqlite3.connect('r.db').executescript('INSERT INTO t VALUES (1)')")
+    done = peer("submit", "job.py")
+    assert (done.status, "warning" in done.err) == (0, False), done.err
+    with closing(sqlite3.connect(peer.folder / "r.db")) as connection:
+        assert connection.execute("SELECT count(*) FROM t").fetchone() == (2,)
+        done = peer("submit", "job.py")
+        assert (done.status, "Close the database" in done.err) == (125, True), done.err
+    assert peer("result", "last", "-o", ".").status == 0
+    with closing(sqlite3.connect(peer.folder / "r.db")) as connection:
+        assert connection.execute("SELECT count(*) FROM t").fetchone() == (3,)
