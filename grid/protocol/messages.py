@@ -706,6 +706,8 @@ class Question(msgspec.Struct, frozen=True):
     """True if "explain" is asked for a progress line, which keeps repeating the question."""
     notice: str = ""
     """The encoded `Notice`, in hex, that comes with "forget"."""
+    without_files: bool = False
+    """True if "outcome" is to leave out the list of files, which may not fit into one answer."""
 
 
 class Answer(Message, tag=41, frozen=True):

@@ -359,7 +359,7 @@ class Commands:
 
     async def removals(self, call: Call) -> dict[str, int]:
         """Send an ended job's `Outcome.removed` as an event's body, and return its receipts."""
-        _, data = await self.queries.ask(job_in(call.params), "outcome", {})
+        _, data = await self.queries.ask(job_in(call.params), "outcome", {"without_files": True})
         outcome = codec.decode(data, Outcome)
         await call.event("removed", body=outcome.removed)
         # The job's own processes have written them, and may have been stopped halfway.

@@ -269,6 +269,8 @@ class JobAnswers:
                 return Explanation(await self._explain(run, for_progress)), b""
             # A replica that missed the end of the job asks for the outcome.
             case "outcome" if outcome is not None:
+                if params.get("without_files"):
+                    outcome = msgspec.structs.replace(outcome, files=())
                 return known_job.describe(), codec.encode(outcome)
             # A job that has waited for this one asks where the snapshots of its programs are.
             case "programs":

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from grid.ipc.errors import PackError
+from grid.packing.versions import stamps
 
 
-class Submission(msgspec.Struct):
+@dataclass
+class Submission:
     """The job that the fake peer runs."""
 
     plan: str
@@ -19,7 +20,9 @@ class Submission(msgspec.Struct):
     options: dict[str, Any]
     staging: str
     notes: list[str]
-    env: dict[str, str] = {}
+    env: dict[str, str] = field(default_factory=dict)
+    versions: dict[str, Any] = field(default_factory=dict)
+    unsent_stamps: dict[str, Any] = field(default_factory=dict)
     needs: tuple[str, ...] = ()
     models: tuple[str, ...] = ()
     lock: str | None = None
@@ -32,4 +35,6 @@ def pack(
         raise PackError(f"no such script: {script}")
     assert staging.is_dir()
     notes = ["2 dotfiles were left out"] if "notes" in options.get("with", ()) else []
-    return Submission(script.read_text(), list(args), dict(options), str(staging), notes)
+    submission = Submission(script.read_text(), list(args), dict(options), str(staging), notes)
+    submission.unsent_stamps = stamps(map(str, Path.cwd().iterdir()))
+    return submission

@@ -75,7 +75,16 @@ class FakePeer:
             "wait",
             "cancel",
         ]
-        names += ["result", "result_file", "explain", "resolve", "doctor", "attach", "fault"]
+        names += [
+            "result",
+            "result_file",
+            "removals",
+            "explain",
+            "resolve",
+            "doctor",
+            "attach",
+            "fault",
+        ]
         return {name: self._recorded(name) for name in names}
 
     def _recorded(self, name: str) -> Handler:
@@ -256,6 +265,9 @@ class FakePeer:
             await call.event("stdout", {"offset": 0}, job.output())
         files = [{"name": name, "size": len(text)} for name, text in job.files.items()]
         return {**(job.outcome or ending("running")), "files": files}
+
+    async def removals(self, call: Call) -> Any:
+        return {}
 
     async def result_file(self, call: Call) -> Any:
         text = self.find(call).files[call.params["name"]].encode()
