@@ -35,7 +35,7 @@ from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, ControlError
 from grid.ipc.terminal import FINAL_RECEIPT
 from grid.packing.versions import Version, Versions, is_at
-from grid.protocol import features
+from grid.protocol.traits import Trait
 
 FILE: Final = "transfers.sqlite"
 BYTES_MAX: Final = 1 << 30
@@ -176,7 +176,7 @@ class History:
         self.has_succeeded = any(
             each.state == "finished" and not each.exit_code for each in descriptions[:1]
         )
-        self.is_shell = any(features.SHELLS in each.needs for each in descriptions)
+        self.is_shell = any(Trait.SHELLS in each.needs for each in descriptions)
         self._job = job
         self.attempts = [job, *(each.reuses for each in descriptions if each.reuses)]
         """The ids of the job, and of those that it retries."""

@@ -31,8 +31,8 @@ import trio
 from blake3 import blake3
 
 from grid.ipc.control_client import ControlError
-from grid.protocol import features
 from grid.protocol.job import JobKind
+from grid.protocol.traits import Trait
 from grid.worker.processes.environment import python_minor
 from simulations import drawn, faults, hooks, outages, scenario
 from simulations.aftermath import Aftermath
@@ -224,9 +224,9 @@ class World(Scene):
             },
         }
         if spec.is_command:
-            submission |= {"kind": JobKind.COMMANDS, "needs": [features.COMMANDS]}
+            submission |= {"kind": JobKind.COMMANDS, "needs": [Trait.COMMANDS]}
         if spec.is_resumable:
-            submission["needs"] = [features.COMMANDS, features.RESUMABLE]
+            submission["needs"] = [Trait.COMMANDS, Trait.RESUMABLE]
         if spec.program == "files":
             submission |= _stage_inputs(self.folder / f"inputs{number}", spec.tasks)
 

@@ -44,7 +44,7 @@ from grid.ipc.phrases import plural
 from grid.ipc.sweeps import folder_name
 from grid.peer.home import Home, parse_duration
 from grid.platform import nfs
-from grid.protocol import features
+from grid.protocol.traits import Trait
 
 if TYPE_CHECKING:
     from cli.selection import Selection
@@ -457,7 +457,7 @@ def ending_lines(client: Client, job: str, description: Description) -> Lines:
     failures = [stage for stage in description.stages if stage.failed]
     for stage in failures[-STAGES_MAX:]:
         tasks = f"{plural(stage.failed, 'task')} of {stage.name}"
-        if features.COMMANDS in description.needs:
+        if Trait.COMMANDS in description.needs:
             tasks = plural(stage.failed, "command")
         lines.append([(f"{tasks} failed", "")])
     if has_failed and not error and (stderr := _end_of_stderr(client, job)):

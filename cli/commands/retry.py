@@ -35,7 +35,7 @@ from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, plain
 from grid.ipc.phrases import first_few
 from grid.peer.home import Home
-from grid.protocol import features
+from grid.protocol.traits import Trait
 
 
 def retry(
@@ -109,7 +109,7 @@ def retry(
 
     def follow(job_id: str) -> int:
         for new_id in retries[job_id]:
-            if features.SHELLS in client.ask(Description, "show", job=new_id).needs:
+            if Trait.SHELLS in client.ask(Description, "show", job=new_id).needs:
                 from cli.commands.shell import keyboard
                 from cli.commands.shell.visit import Visit
 
@@ -146,7 +146,7 @@ def _check(home: Home, client: Client, job: Description) -> list[str]:
     client.call("wait", job=job.id)
     answer = check(client, job, folders.of_job(home, job.id))
     # A shell's own files have come home, and would be taken for edits.
-    if answer.edited and features.SHELLS not in job.needs:
+    if answer.edited and Trait.SHELLS not in job.needs:
         line = reruns.line_of(home, job.id) or f"its grid submit line, with --reuse {short(job.id)}"
         console.warn(
             f"{label(job)} runs with the files that were sent with it, and not with your newer "

@@ -40,6 +40,7 @@ from grid.packing.terms import OptionValues
 from grid.peer.home import Home, parse_size
 from grid.protocol import features
 from grid.protocol.job import JobKind
+from grid.protocol.traits import Trait
 
 SCRIPT = """# /// script
 # dependencies = {requirements}
@@ -297,7 +298,7 @@ def _run_on_grid(
                     "lay_out": False,
                     "kind": JobKind.QUERY,
                 }
-            submission["needs"] += [features.TABLES, *needs]
+            submission["needs"] += [Trait.TABLES, *needs]
             console.busy("Handing the query to the grid")
             outcome = output_stream.run(
                 client.stream("submit", submission=submission, detach=False), home.remember_job

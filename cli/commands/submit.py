@@ -73,6 +73,7 @@ from grid.packing.commands.command import Command
 from grid.packing.terms import Notes, OptionValues
 from grid.peer.home import Home
 from grid.protocol import features
+from grid.protocol.traits import Trait
 
 if TYPE_CHECKING:
     from grid.packing.own_code.runnable import Runnable
@@ -671,7 +672,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
 
         submission.env.update(urls.for_submission())
     if "cache" in options:
-        submission.needs.append(features.CACHE)
+        submission.needs.append(Trait.CACHE)
     if "stdin-path" in options:
         submission.needs.append(features.LATE_INPUTS)
     # These carry the user's language, time zone and umask. The peer puts them into the job's spec
@@ -680,7 +681,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     if "as-is" in options:
         from grid.ipc import wire
 
-        submission.needs.append(features.AS_IS)
+        submission.needs.append(Trait.AS_IS)
         variables[wire.AS_IS] = "1"
     job.notes.extend(submission.notes)
     # The versions of the user's files stay on this machine.

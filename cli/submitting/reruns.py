@@ -31,7 +31,7 @@ from cli.submitting.pipeline import Pipeline, label
 from dht.core.identity import short_id
 from grid.ipc.answers.jobs import Description, JobRow
 from grid.ipc.control_client import Client, ControlError
-from grid.protocol import features
+from grid.protocol.traits import Trait
 from grid.storage.disk import write_file
 
 if TYPE_CHECKING:
@@ -168,12 +168,12 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
         console.say(f"It was retried as {retry_id}{outcome}. See: grid status {retry_id}")
         offer(home, client, retry.id)
         return
-    if features.SHELLS in description.needs:
+    if Trait.SHELLS in description.needs:
         if stages and "grid retry" not in description.error:
             console.say(f"To open the shell again with its files: grid retry {short(job)}")
         return
-    is_resumable = features.RESUMABLE in description.needs
-    has_items = features.COMMANDS in description.needs and any(stage.total > 1 for stage in stages)
+    is_resumable = Trait.RESUMABLE in description.needs
+    has_items = Trait.COMMANDS in description.needs and any(stage.total > 1 for stage in stages)
     exported = _offer_retry(home, client, description) if has_items or is_resumable else []
     # A job that a dependency has stopped has no stage. Its line would fail in the same way.
     is_stopped_by_dependency = description.after and not stages
@@ -221,7 +221,7 @@ def _offer_retry(home: Home, client: Client, job: Description) -> list[str]:
         return []
     if first is not job:
         purpose = f"retry {label(first)}, which it needs,"
-    elif features.RESUMABLE in job.needs:
+    elif Trait.RESUMABLE in job.needs:
         purpose = "retry, from the last snapshot if there is one,"
     else:
         purpose = "retry"

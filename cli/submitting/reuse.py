@@ -16,7 +16,7 @@ from cli.errors import UsageError
 from grid.ipc.answers.jobs import Description
 from grid.ipc.phrases import warning_note
 from grid.packing.terms import Notes
-from grid.protocol import features
+from grid.protocol.traits import Trait
 
 if TYPE_CHECKING:
     from grid.packing.commands.command import Command
@@ -40,7 +40,7 @@ def check_options(reuse: str | None, kept: Sequence[str] | None, local: int | No
 
 def warn_of_fresh_start(earlier: Description, notes: Notes) -> None:
     """Add a warning to `notes` if a resumable job reuses one that has left it no snapshots."""
-    if earlier.state == "finished" and features.RESUMABLE in earlier.needs:
+    if earlier.state == "finished" and Trait.RESUMABLE in earlier.needs:
         job = short(earlier.id)
         notes.append(
             warning_note(

@@ -23,6 +23,7 @@ three files:
 - `answers.py` validates another peer's JSON answers about jobs.
 - `listing.py` defines the format of long lists of output files.
 - `transcript.py` hashes the output that a user has already seen.
+- `traits.py` names the kinds of job.
 - `features.py` names the optional parts of the protocol, and `updates.py` finds outdated machines.
 - `codec.py`, `errors.py` and `limits.py` hold the encoding, the exceptions and the limits.
 """

@@ -15,6 +15,8 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
+from grid.protocol.traits import Trait
+
 # ---- features that a member, or the leader of an older job, may lack ----
 
 PREPARE: Final = "prepare"
@@ -120,47 +122,15 @@ reused because 0.10.0 doesn't list a new one, and would be excluded too.
 
 # ---- features whose names among a job's needs also say what the job does ----
 
-COMMANDS: Final = "commands"
-"""The job runs shell commands (see `grid.api.commands`). The `argv` in its spec lists the programs
-that a machine must have in order to take part.
-"""
-
-TABLES: Final = "tables"
-"""The job is a query of `grid sql`."""
-
-MODELS: Final = "models"
-"""The job's models are presented as a Hugging Face cache. See `grid.worker.model_cache`."""
-
 GPUS: Final = "gpus"
 """A call of the job asks for GPUs."""
 
 GPU_MEMORY: Final = "gpu-memory"
 """The job has `--gpu-memory`, whose tag its leader must understand. See `grid.ipc.gpu_memory`."""
 
-ACTORS: Final = "actors"
-"""The job has actors."""
-
-FUTURES: Final = "futures"
-"""The job has calls with futures as arguments. See `grid.api.stages.dependents`."""
-
-OUTPUTS: Final = "outputs"
-"""The job's large files are blobs on the machines that wrote them, which keep them even if they are
-not replicas of the job. See `grid.scheduler.output.output_files`.
-"""
-
 HISTORY: Final = "history"
 """The finished work in the job's log has moved into blobs. Only a job's replicas need this feature,
 and peers without it can still run the job's tasks.
-"""
-
-FILE_FINGERPRINTS: Final = "seals"
-"""A stage of the job holds results that were computed beside different files. Only the job's
-replicas need this feature (see `grid.scheduler.replay.changed_files`).
-"""
-
-RECORDS: Final = "command-records"
-"""The job's commands record in its folder that they have finished. A machine that ignored those
-records could leave such a command's files half written. See `grid.api.commands.records`.
 """
 
 LATE_INPUTS: Final = "late-inputs"
@@ -168,56 +138,21 @@ LATE_INPUTS: Final = "late-inputs"
 `grid.packing.commands.late` and `grid.peer.reuse.retries`.
 """
 
-AS_IS: Final = "as-is"
-"""The job's standard process pools run on the grid. See `grid.api.as_is`."""
-
 NOTEBOOKS: Final = "notebooks"
 """The job's script is a notebook. See `grid.worker.child.notebook`."""
-
-RESUMABLE: Final = "resumable"
-"""The job's commands continue from snapshots of their files. See `grid.api.commands.resumable`."""
 
 GRACE: Final = "grace"
 """The job's programs get more than 30 s between SIGTERM and SIGKILL. See `grid.worker.stopping`."""
 
-CACHE: Final = "cache"
-"""The job keeps `~/.cache` for its owner's later jobs. See `grid.worker.owner_caches`."""
-
 WRITES_TABLES: Final = "writes-tables"
 """The job writes a query's result as a table. See `grid.data.sql.writing`."""
 
-SHELLS: Final = "shells"
-"""The job is a shell. As a peer's feature, this also means that it serves streams, and understands
-`Locate`, `Enter` and `Entered`. See `grid.peer.shells`.
-"""
-
 SUPPORTED: Final = (
     *(PREPARE, NEEDS, FORGET, FORMAT_1, PATHS, DESCRIBE, REST, USAGE, SUPPLY, TRACE, PACKS, HUBS),
-    *(
-        TASK_CHECKPOINTS,
-        MINORITY_FAILURES,
-        KEEPING,
-        SILENT_SHARES,
-        DORMANT,
-        FILE_FINGERPRINTS,
-        QUEUE,
-        AS_IS,
-    ),
-    PYTHON_315,
-    *(COMMANDS, TABLES, MODELS, GPUS, ACTORS, FUTURES, OUTPUTS, HISTORY, RECORDS, LATE_INPUTS),
-    NOTEBOOKS,
-    MODULE_OBJECTS,
-    MODULE_DIFFS,
-    ORDERLY,
-    RESUMABLE,
-    GPU_MEMORY,
-    GRACE,
-    SHELLS,
-    INSIST,
-    CACHE,
-    LINKS,
-    DISK,
-    WRITES_TABLES,
+    *(TASK_CHECKPOINTS, MINORITY_FAILURES, KEEPING, SILENT_SHARES, DORMANT, QUEUE, PYTHON_315),
+    *(GPUS, HISTORY, LATE_INPUTS, NOTEBOOKS, MODULE_OBJECTS, MODULE_DIFFS, ORDERLY, GPU_MEMORY),
+    *(GRACE, INSIST, LINKS, DISK, WRITES_TABLES),
+    *map(str, Trait),
     # The jobs and the peers of earlier releases still ask for these.
     *("after", "command-options", "compiled", "conda", "detach", "import-path", "in-place"),
     *("libraries", "reuse", "setup", "slurm-signal", "sql-guards", "warnings", "wheels"),

@@ -27,6 +27,7 @@ from grid.protocol import codec, features
 from grid.protocol.branches import Branch
 from grid.protocol.errors import RefusedError
 from grid.protocol.resources import Gpus
+from grid.protocol.traits import Trait
 
 JobId = NewType("JobId", bytes)
 BlobId = bytes
@@ -343,10 +344,10 @@ def why_nobody_enters(spec: JobSpec) -> tuple[str, str] | None:
 
 def _implied_kind(spec: JobSpec) -> JobKind:
     """Return the kind of a spec that states none, as those of releases up to 0.10 never do."""
-    if features.COMMANDS in spec.needs:
+    if Trait.COMMANDS in spec.needs:
         return JobKind.COMMANDS
     # `TABLES` marks a query of `grid sql`, which never sets `lay_out`.
-    if features.TABLES in spec.needs and not spec.lay_out:
+    if Trait.TABLES in spec.needs and not spec.lay_out:
         return JobKind.QUERY
     return JobKind.SESSION if spec.script == SESSION_SCRIPT else JobKind.SCRIPT
 

@@ -28,7 +28,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.platform import capacity, shutdown
-from grid.protocol import features, queueing
+from grid.protocol import queueing
 from grid.protocol.attempts import FAIL, KILLS_MAX, SCRIPT, Cause, decide
 from grid.protocol.errors import PeerError
 from grid.protocol.job import (
@@ -39,6 +39,7 @@ from grid.protocol.job import (
 )
 from grid.protocol.lifecycle import Event
 from grid.protocol.signed import StageOptions
+from grid.protocol.traits import Trait
 from grid.replication.state.events import Discarded
 from grid.scheduler.driver import killed, serve_driver, start_driver
 from grid.scheduler.extension import Extension, Run
@@ -228,7 +229,7 @@ class Execution:
             *self.extensions,
             Pauses(run, helpers, place, partial(self._root, place)),
         ]
-        is_as_is = features.AS_IS in run.spec.needs and not place.runner.is_shell
+        is_as_is = Trait.AS_IS in run.spec.needs and not place.runner.is_shell
         if is_as_is and run.replica is not None:
             self.extensions.append(OneMachine(run.spec, helpers, run.replica.job_state.notes))
         place.data.discard_with(partial(self._discard, helpers))
@@ -277,8 +278,8 @@ class Execution:
             # Before it uses one, the replay calls `require`, which keeps such releases from leading
             # the job. With None, it uses no such result (see `replay/changed_files.py`).
             require = (
-                partial(run.record_need, features.FILE_FINGERPRINTS)
-                if replicas_have(features.FILE_FINGERPRINTS)
+                partial(run.record_need, Trait.FILE_FINGERPRINTS)
+                if replicas_have(Trait.FILE_FINGERPRINTS)
                 else None
             )
             scheduler.start_replay(

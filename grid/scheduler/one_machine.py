@@ -27,7 +27,8 @@ from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.ipc.answers.jobs import Description, Remark
 from grid.ipc.phrases import series
-from grid.protocol import features, limits, remarks
+from grid.protocol import limits, remarks
+from grid.protocol.traits import Trait
 from grid.scheduler.extension import Extension
 from grid.scheduler.obstacles import NAMED_MAX
 
@@ -46,8 +47,8 @@ class OneMachine(Extension):
     """Watches which machines stay idle during one job. `notes` are those of the job's log."""
 
     def __init__(self, spec: JobSpec, helpers: Helpers, notes: Mapping[str, bytes]) -> None:
-        self._runs_commands = features.COMMANDS in spec.needs
-        self._is_resumable = features.RESUMABLE in spec.needs
+        self._runs_commands = Trait.COMMANDS in spec.needs
+        self._is_resumable = Trait.RESUMABLE in spec.needs
         self._helpers = helpers
         self._scheduler = helpers.scheduler
         self._why_local = notes.get(LOCAL_POOL_NOTE, b"")

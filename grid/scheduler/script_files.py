@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from grid.protocol import features
 from grid.protocol.job import (
     OutputFile,
 )
+from grid.protocol.traits import Trait
 from grid.scheduler.lost_blobs import LostBlobs
 from grid.scheduler.output.output_files import KeptOutput, keep_output
 from grid.scheduler.recorder import EventRecorder
@@ -86,7 +86,7 @@ class ScriptFiles:
         for ref in kept.contents:
             if is_replicated and ref.id in script_blob_sizes:
                 continue
-            self._run.record_need(features.OUTPUTS)
+            self._run.record_need(Trait.OUTPUTS)
             self._spread[ref.id] = None
             self._copies.spread(ref.id, ref.size)
         return kept

@@ -45,13 +45,13 @@ from grid.ipc import patterns, wire
 from grid.ipc.reuse import book
 from grid.platform import executables, notifications, open_filter, resources
 from grid.platform.stubs import Table, can_exist_in
-from grid.protocol import features
 from grid.protocol.env_encryption import decrypt_env
 from grid.protocol.errors import PeerError, RefusedError, in_one_line
 from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, grace_of, kind_of
 from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.queueing import unshared
 from grid.protocol.reports import trace
+from grid.protocol.traits import Trait
 from grid.storage import payload as payloads
 from grid.storage import trees
 from grid.storage.blobs.blob import StoreFull
@@ -226,7 +226,7 @@ class _Builder:
             services.new_folder() if sandbox_spec is None else sandbox_spec.folder
         )
         self._code = folder / "code"
-        self._models = model_cache.folder_in(folder) if features.MODELS in spec.needs else None
+        self._models = model_cache.folder_in(folder) if Trait.MODELS in spec.needs else None
         # The peer must not trust the files in `spool/` if they come from a sandbox.
         self.spool = payloads.Spool(
             folder / "held", folder / "spool", hostile=sandbox_spec is not None
@@ -391,13 +391,13 @@ class _Builder:
             defers_inputs=data.inputs is not None and data.inputs.is_deferred,
             in_place=spec.in_place is not None,
             kind=self._kind,
-            keeps_records=features.RECORDS in spec.needs,
+            keeps_records=Trait.RECORDS in spec.needs,
             stdin_path=spec.stdin_path,
             foreign_ports=ports_of_other_programs,
-            is_resumable=features.RESUMABLE in spec.needs,
+            is_resumable=Trait.RESUMABLE in spec.needs,
             counts_work=has_plain_tasks(spec),
             grace_s=grace_of(spec),
-            is_shell=features.SHELLS in spec.needs,
+            is_shell=Trait.SHELLS in spec.needs,
             unshared=tuple(unshared(spec.linked, [share.text for share in services.shares])),
         )
 
@@ -453,7 +453,7 @@ class _Builder:
             data.serve,
             Party.of(self._job, spec),
             partial(_stores_results, services, spec),
-            features.RESUMABLE in spec.needs,
+            Trait.RESUMABLE in spec.needs,
             grace_of(spec),
         )
         if earlier_workspace := services.open.get(self._job):
@@ -467,7 +467,7 @@ class _Builder:
         # A task that works in a shared folder must never run on two machines at once.
         runner.is_exclusive = spec.in_place is not None
         runner.runs_commands = self._kind is JobKind.COMMANDS
-        runner.is_shell = features.SHELLS in spec.needs
+        runner.is_shell = Trait.SHELLS in spec.needs
         if spec.idle_s:
             nursery.start_soon(idle_shell.watch, runner, spec.idle_s)
         runner.separates_gpu_tasks = not self._all_see_gpus
@@ -485,7 +485,7 @@ class _Builder:
         # Stubs need a sandbox that can pause a process's `open` until the file has arrived.
         can_pause = self._sandbox_spec is not None and open_filter.is_supported()
         # A resumable program's folder is moved, which neither stubs nor overlays would survive.
-        is_copied = not self._spec.in_place and features.RESUMABLE not in self._spec.needs
+        is_copied = not self._spec.in_place and Trait.RESUMABLE not in self._spec.needs
         if not (is_copied and can_pause and can_exist_in(self.folder)):
             return None
         folder = self.folder / "placeholders"
@@ -532,7 +532,7 @@ def has_plain_tasks(spec: JobSpec) -> bool:
     options = spec.options
     has_needs = spec.gpus or options.tags or options.memory_bytes or options.cpus > 1
     is_checked = options.verify or options.task_timeout_s or options.retries
-    is_as_is = features.AS_IS in spec.needs and spec.is_script
+    is_as_is = Trait.AS_IS in spec.needs and spec.is_script
     return is_as_is and not has_needs and not is_checked
 
 
@@ -559,7 +559,7 @@ def _stores_results(services: Services, spec: JobSpec) -> bool:
     # compute a lost one again.
     if spec.options.verify or kind_of(spec) is JobKind.SESSION:
         return False
-    return features.FUTURES in services.needs(spec)
+    return Trait.FUTURES in services.needs(spec)
 
 
 def _exposure(spec: JobSpec, sandbox_spec: SandboxSpec | None) -> int:
@@ -624,7 +624,7 @@ async def _choose_sandbox(
         spec.options.network, services.trusts(spec), () if caller is None else (caller.workdir,)
     )
     # A cache could make honest machines disagree about a result.
-    has_cache = features.CACHE in spec.needs and not spec.options.verify
+    has_cache = Trait.CACHE in spec.needs and not spec.options.verify
     if has_cache and sandbox_spec and services.caches:
         sandbox_spec = replace(sandbox_spec, cache=services.caches.path_of(spec.owner))
     spares = services.slots.pool.spares

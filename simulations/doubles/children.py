@@ -20,7 +20,7 @@ from blake3 import blake3
 from grid.api.pickling import serialize
 from grid.ipc import segment_format, wire
 from grid.ipc.verification import PROBED
-from grid.protocol import features
+from grid.protocol.traits import Trait
 from grid.worker import result_hashes
 from simulations.doubles import dependents, long_tasks
 from simulations.doubles.actors import Drawing
@@ -217,7 +217,7 @@ class _Worker:
         if argument % WRITES_EVERY == 0:
             written = f"{self.spool}/file-{self.child.rng.getrandbits(64)}"
             await trio.Path(written).write_bytes(file_of(argument))
-            await ask(lambda number: wire.Need(number, features.OUTPUTS))
+            await ask(lambda number: wire.Need(number, Trait.OUTPUTS))
             await ask(lambda number: wire.Put(number, written, file_of=self.child.task[1]))
 
     async def _read_part(self, argument: int) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import trio
 
 from grid.ipc import segment_format, wire
-from grid.protocol import features
+from grid.protocol.traits import Trait
 from simulations.doubles.session import Session, SimStage, TaskFailedError, segment
 from simulations.programs import Function, Node
 
@@ -109,7 +109,7 @@ async def graph(
     session: Session, nursery: trio.Nursery, nodes: Sequence[Node]
 ) -> AsyncIterator[tuple[int, int | None]]:
     """Implement `Script.graph`."""
-    await session.ask(lambda number: wire.Need(number, features.FUTURES))
+    await session.ask(lambda number: wire.Need(number, Trait.FUTURES))
     calls = _Graph(session, nodes)
     nursery.start_soon(calls.submit)
     nursery.start_soon(calls.release)

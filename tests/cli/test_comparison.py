@@ -15,8 +15,8 @@ from cli.errors import Failure
 from cli.history import History, Kind, Originals, Record
 from grid.ipc.answers.jobs import Description, EarlierJob
 from grid.packing.versions import Version, stamps
-from grid.protocol import features
 from grid.protocol.job import APPENDED, APPENDED_UNSEEN
+from grid.protocol.traits import Trait
 from tests.cli.test_aside import offered, warnings
 
 PLAIN = stat.S_IFREG | 0o666
@@ -81,7 +81,7 @@ def desk(tmp_path):
 
 
 def shell(desk, *sent):
-    return desk.submit(*sent, needs=[features.SHELLS])
+    return desk.submit(*sent, needs=[Trait.SHELLS])
 
 
 def test_touched_file_is_no_conflict(desk, capfd):

@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.protocol.job import JobKind, JobSpec, kind_of, sign_spec
+from grid.protocol.traits import Trait
 from tests.doubles.material import LEADER, MEMBERSHIP, spec
 
 
@@ -22,8 +23,8 @@ def payload(**fields: Any) -> bytes:
         (JobKind.SCRIPT, {}),
         (JobKind.SCRIPT, {"script": "desk/session"}),
         (JobKind.SESSION, {"script": "session/session"}),
-        (JobKind.COMMANDS, {"needs": (features.COMMANDS,)}),
-        (JobKind.QUERY, {"needs": (features.TABLES,)}),
+        (JobKind.COMMANDS, {"needs": (Trait.COMMANDS,)}),
+        (JobKind.QUERY, {"needs": (Trait.TABLES,)}),
     ],
 )
 def test_spec_keeps_the_bytes_of_earlier_releases(kind: JobKind, fields: dict[str, Any]) -> None:

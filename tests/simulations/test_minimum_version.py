@@ -18,6 +18,7 @@ from grid.peer.queue.placement import Placer
 from grid.peer.takeover import minimum_version
 from grid.protocol import features, messages
 from grid.protocol.job import JobId
+from grid.protocol.traits import Trait
 from grid.replication.replica import Replica
 from grid.transport.errors import RemoteError
 from grid.worker.processes.environment import python_minor
@@ -68,7 +69,7 @@ class Story(test_takeover.Story):
                 nursery.start_soon(slowly)
                 await self.go.wait()
                 if not self.is_old():
-                    await script.session.ask(lambda number: wire.Need(number, features.OUTPUTS))
+                    await script.session.ask(lambda number: wire.Need(number, Trait.OUTPUTS))
                 self.used.set()
                 script.say(str(await values(script, "new", script.mean_s, script.tasks)))
 
@@ -232,7 +233,7 @@ def test_a_new_job_stays_off_the_machines_below_the_minimum_version(play):
         assert story.keepers() == story.having("t")
         await story.ends_well(old)
         assert story.ran["slow"] == story.having("t")
-        assert await story.needs(old) == [features.OUTPUTS]
+        assert await story.needs(old) == [Trait.OUTPUTS]
 
     play(plot, "toft")
 

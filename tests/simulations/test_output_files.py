@@ -12,7 +12,7 @@ from blake3 import blake3
 
 from grid.ipc import wire
 from grid.platform import stubs
-from grid.protocol import features
+from grid.protocol.traits import Trait
 from grid.scheduler.output import output_files, pauses
 from grid.storage.blobs.store import RESERVE_BYTES_MIN, BlobStore
 from grid.worker import workspace_builder
@@ -56,7 +56,7 @@ class Story(test_takeover.Story):
             self.runs[number] += 1
             path = Path(worker.spool, f"file-{number}-{self.runs[number]}")
             try:
-                await worker.session.ask(lambda id_: wire.Need(id_, features.OUTPUTS))
+                await worker.session.ask(lambda id_: wire.Need(id_, Trait.OUTPUTS))
             except TaskFailedError:
                 self.refusals += 1
             else:

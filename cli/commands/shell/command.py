@@ -25,7 +25,7 @@ from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client
 from grid.ipc.phrases import first_few
 from grid.peer.home import Home, parse_duration
-from grid.protocol import features
+from grid.protocol.traits import Trait
 
 
 def shell(flags: ShellFlags, line: Sequence[str]) -> None:
@@ -80,7 +80,7 @@ def _enter(flags: ShellFlags, job: str, command: Sequence[str], ports: forwardin
     home, client = open_client()
     with client:
         job_id = _resolve(home, client, job)
-        is_shell = features.SHELLS in client.ask(Description, "show", job=job_id).needs
+        is_shell = Trait.SHELLS in client.ask(Description, "show", job=job_id).needs
     if not is_shell and (flags.file or flags.output):
         raise UsageError(
             f"--file and --output are only for a job of grid shell, and {job} is none",

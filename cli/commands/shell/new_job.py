@@ -20,7 +20,7 @@ from grid.packing.commands.pack import imports_grid
 from grid.packing.commands.programs import Program, program_of
 from grid.packing.terms import OptionValues
 from grid.peer.home import Home
-from grid.protocol import features
+from grid.protocol.traits import Trait
 
 PROVIDED = terminal.DEFAULT_SHELL, "python", "python3"
 """The shell server finds these programs, or a substitute, even if a machine's PATH lacks them."""
@@ -49,7 +49,7 @@ def submit(
     )
     with Client.open(home.path) as client, staging_folder(home.staging) as staging:
         submission = pack_job(job, staging, client)
-        submission["needs"].append(features.SHELLS)
+        submission["needs"].append(Trait.SHELLS)
         submission["options"]["idle-timeout"] = idle_s
         job.print_notes()
         console.busy("Handing the shell to the grid")

@@ -34,7 +34,7 @@ from grid.ipc.channel import Channel, ChannelClosed
 from grid.ipc.control_client import Client, ConnectionLost, ControlError, NoPeer
 from grid.ipc.phrases import format_size
 from grid.peer.home import Home
-from grid.protocol import features
+from grid.protocol.traits import Trait
 
 RETRY_S: Final = 0.2
 """The pause between attempts to enter a job that isn't running or can't be reached."""
@@ -255,7 +255,7 @@ class Visit:
             description = client.ask(Description, "show", job=self.job)
             id_ = short(self.job)
             if not (self._is_main or self.is_new):
-                is_shell = features.SHELLS in description.needs and description.state != "finished"
+                is_shell = Trait.SHELLS in description.needs and description.state != "finished"
                 raise ControlError(
                     "job-ended",
                     f"{description.name} ({id_}) has ended",

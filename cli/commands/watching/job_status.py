@@ -34,7 +34,7 @@ from grid.ipc.control_client import Client, typed
 from grid.ipc.phrases import format_duration, plural
 from grid.peer import notification
 from grid.peer.home import Home
-from grid.protocol import features
+from grid.protocol.traits import Trait
 
 REASONS_MAX: Final = 6
 TASKS_MAX: Final = 3
@@ -126,7 +126,7 @@ def _live_lines(job: Description, explanation: Explanation) -> Iterator[Line]:
 def _warnings(tasks: NotableTasks, description: Description) -> Iterator[Line]:
     """Yield a sentence about the slow tasks, and one about the tasks that have a second copy."""
     # A command, or a task in place, gets no copy. One with two runs was stopped or lost before.
-    has_no_copies = description.in_place or features.COMMANDS in description.needs
+    has_no_copies = description.in_place or Trait.COMMANDS in description.needs
     copied = [] if has_no_copies else tasks.copied_tasks
     for keys, remark in (
         (tasks.slow_tasks, "run far longer than any finished task, and may be hanging"),
@@ -140,14 +140,14 @@ def _warnings(tasks: NotableTasks, description: Description) -> Iterator[Line]:
 def _next_commands(job: Description, rows: list[TaskRun]) -> Iterator[tuple[str, str]]:
     """Yield the commands that the user may want next, each after its purpose."""
     id_ = short(job.id)
-    if job.state == "running" and features.SHELLS in job.needs:
+    if job.state == "running" and Trait.SHELLS in job.needs:
         yield "return to it", f"grid shell {id_}"
     elif job.state == "running":
         yield "see where it is now", f"grid stack {id_}"
     # A resumable program's output goes only to the job's log. That of other tasks is kept only by
     # the leader, and `kept_on` lists the machines that can be reached.
     is_leader_away = job.kept_on and job.leader not in job.kept_on
-    for row in () if features.RESUMABLE in job.needs or is_leader_away else rows:
+    for row in () if Trait.RESUMABLE in job.needs or is_leader_away else rows:
         yield f"output of task {task_name(row)}", f"grid logs {id_} --task {task_name(row)}"
     has_several_tasks = sum(stage.total for stage in job.stages) > 1
     if has_several_tasks and any(stage.failed for stage in job.stages):

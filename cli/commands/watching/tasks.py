@@ -22,10 +22,10 @@ from cli.trace.reading import JobTrace, TraceReader
 from grid.ipc.control_client import Client, ControlError
 from grid.ipc.phrases import format_duration, format_size, plural
 from grid.ipc.watching import task_notes
-from grid.protocol.features import COMMANDS
 from grid.protocol.job import FINAL
 from grid.protocol.reports.lane_recorder import FAILURES_MAX, SLOWEST_MAX, TEXT_CHARS_MAX
 from grid.protocol.reports.trace import FAILED, RAISED, RETRIED, RUNNING
+from grid.protocol.traits import Trait
 
 if TYPE_CHECKING:
     from cli.ui.readers import JobReader
@@ -83,7 +83,7 @@ def tasks(
             f"grid logs {short(job_id)} --task {task_name(first_failure)}"
         )
         # The job's tasks are shell commands, and not Python functions.
-        if COMMANDS in trace.job.needs:
+        if Trait.COMMANDS in trace.job.needs:
             hint = f"the commands' output: grid logs {short(job_id)}"
         console.note(f"to see {hint}")
 

@@ -72,6 +72,7 @@ from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes,
 from grid.packing.versions import stamps
 from grid.protocol import features
 from grid.protocol.job import JobKind
+from grid.protocol.traits import Trait
 from grid.worker.processes.conda import home
 
 SCRIPT: Final = ".grid/commands.py"
@@ -486,9 +487,9 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
         word for source, _ in command.sources for word in (source.option, *source.texts)
     ]
     submission.arguments = arguments_text([*program.words[1:], *source_words], job_options)
-    submission.needs.append(features.COMMANDS)
+    submission.needs.append(Trait.COMMANDS)
     if "resumable" in options:
-        submission.needs.append(features.RESUMABLE)
+        submission.needs.append(Trait.RESUMABLE)
     code_files = [script, *script_imports.files] if program.file else []
     return Prepared(
         text, collector, script_imports, code_files, specs, submission, shipment.has_conda

@@ -19,7 +19,7 @@ from grid.ipc.phrases import first_few, format_size, plural, warning_note
 from grid.packing.models import hub, urls
 from grid.packing.submission import Submission
 from grid.packing.terms import InputPaths, NamedFiles, OrderedSet, Show
-from grid.protocol import features
+from grid.protocol.traits import Trait
 
 FILES_MAX: Final = 2000
 """The maximum number of files from one model. Each is a separate download, from the hub and between
@@ -68,7 +68,7 @@ def attach(submission: Submission, staging: Path, show: Show) -> InputPaths:
             f"the job's models can't be packed: {error}",
             "check the disk's free space and permissions, and submit again",
         ) from None
-    submission.needs.append(features.MODELS)
+    submission.needs.append(Trait.MODELS)
     # These name folders of this machine, and would hide the cache that each machine provides.
     for name in ("HF_HOME", "HF_HUB_CACHE"):
         submission.env.pop(name, None)

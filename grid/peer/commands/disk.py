@@ -18,6 +18,7 @@ from grid.peer.asking import try_request
 from grid.platform import disk_use
 from grid.protocol import features
 from grid.protocol.messages import DiskReport, DiskWanted
+from grid.protocol.traits import Trait
 
 if TYPE_CHECKING:
     from grid.peer.control import Call
@@ -94,7 +95,7 @@ class Disk:
         environments = sum([await environment.remove_unused(folder, locks) for folder in folders])
         assert self.services.caches is not None
         caches = await self.services.caches.remove_unused(
-            {spec.owner for spec in unfinished if features.CACHE in spec.needs}
+            {spec.owner for spec in unfinished if Trait.CACHE in spec.needs}
         )
         after = await trio.to_thread.run_sync(measure)
         # Running jobs may have added files meanwhile.

@@ -29,7 +29,7 @@ Some entries of `Outcome.files` are *placeholders*, which name a blob and not a 
 - If it is nonzero, the blob is a page, and `start` is the number of files on it.
 - If it is 0, the blob holds files' contents, and is named only so that it stays pinned.
 
-A job's `needs` are the protocol features that it uses. `features.OUTPUTS` among them means that its
+A job's `needs` are the protocol features that it uses. `Trait.OUTPUTS` among them means that its
 files are *spread* over holders. A variable called `owner` names a set of pins, and not a user.
 """
 
@@ -48,9 +48,10 @@ from grid.ipc.control_client import ControlError
 from grid.peer.archive import folders
 from grid.peer.archive.archive import REMOVED, pins_of
 from grid.peer.jobs.queries import HOLDERS_ASKED
-from grid.protocol import codec, features, listing
+from grid.protocol import codec, listing
 from grid.protocol.codec import BlobSizes
 from grid.protocol.job import JobId, Outcome
+from grid.protocol.traits import Trait
 from grid.storage.blobs.blob import BLOB_ERRORS, BlobId
 from grid.storage.copies import owner_of
 from grid.storage.disk import write_file
@@ -93,7 +94,7 @@ class HeldFiles:
         has_only_pages = all(
             file.name == listing.PLACEHOLDER and file.start for file in outcome.files
         )
-        if outcome.files and (features.OUTPUTS in needs or has_only_pages):
+        if outcome.files and (Trait.OUTPUTS in needs or has_only_pages):
             self._begin(job, outcome)
 
     def heard_end(self, job: JobId, entry: Entry) -> None:
@@ -145,7 +146,7 @@ class HeldFiles:
         description, outcome = await self.outcome(job)
         blob_sizes = (
             await self._local_output_blobs(job, outcome, owner)
-            if features.OUTPUTS in description.needs
+            if Trait.OUTPUTS in description.needs
             else {}
         )
         # While we waited, the user may have run `grid forget`. The job may even be live again, if
@@ -213,7 +214,7 @@ class HeldFiles:
         entry = self.jobs.archive_entries()[job]
         is_pinned = pins.has(pins_of(job), BlobId(blob))
         # `ended.shown` is the job's final description.
-        if not is_pinned or (features.OUTPUTS in ended.shown.needs and not entry.is_spread):
+        if not is_pinned or (Trait.OUTPUTS in ended.shown.needs and not entry.is_spread):
             files = await self.listed(job, ended.outcome, pins_of(job))
             # Several files may share a blob. `whole` is the size of that blob.
             self._record(job, {bytes.fromhex(file.blob): file.whole for file in files})

@@ -48,7 +48,7 @@ from grid.peer.jobs.output_gaps import OutputGaps, warn_unwritten
 from grid.peer.jobs.rival_outcomes import RivalOutcomes
 from grid.peer.takeover import input_copies
 from grid.platform.memory import release_freed_memory
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.protocol.codec import CodecError
 from grid.protocol.job import (
     FINAL,
@@ -63,6 +63,7 @@ from grid.protocol.job import (
 )
 from grid.protocol.lifecycle import BEGUN
 from grid.protocol.messages import Keep, Release
+from grid.protocol.traits import Trait
 from grid.replication.state.events import (
     NEW_VOLUME,
     Checkpointed,
@@ -162,7 +163,7 @@ class HostedJobs:
         marker = self._marker(job, spec)
         try:
             if marker is not None:
-                await marker.create(has_records=features.RECORDS in spec.needs)
+                await marker.create(has_records=Trait.RECORDS in spec.needs)
             for ref in blobs:
                 self.store.pin(owner_of(job), ref.id)  # type: ignore[arg-type]
             hosted = self.jobs.host(job, signed, spec)

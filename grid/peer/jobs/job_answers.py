@@ -54,12 +54,13 @@ from grid.peer.jobs.row_reasons import RowReasons
 from grid.peer.takeover.orderly_stop import running_script
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.wiring import Wiring
-from grid.protocol import answers, codec, features, limits, listing
+from grid.protocol import answers, codec, limits, listing
 from grid.protocol.answers import FinishedFiles, Poll, TaskLog
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import CANCELLED, FINAL, RUNNING, JobId, JobSpec, Outcome, grace_of
 from grid.protocol.lifecycle import ASLEEP, WAITING
 from grid.protocol.messages import Announcement, Answer, Ask, Question
+from grid.protocol.traits import Trait
 from grid.protocol.transcript import digest as digest_of
 from grid.scheduler.job_life import JobLife
 from grid.scheduler.job_run import JobRun
@@ -494,7 +495,7 @@ class JobAnswers:
                 f"the job has {problem}",
                 f"list its stages with: grid show {short_id(known_job.job)}",
             )
-        if features.RESUMABLE in description.needs:
+        if Trait.RESUMABLE in description.needs:
             command = f"grid logs {short_id(known_job.job)}"
             return TaskLog(error, f"a resumable program prints to the job's log: {command}"), b""
         # Prints are not replicated, so only the job's first leader (epoch 1) can have them all.

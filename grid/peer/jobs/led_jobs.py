@@ -47,6 +47,7 @@ from grid.protocol.gossip.announcements import sign_announcement
 from grid.protocol.gossip.needs import in_words
 from grid.protocol.job import JobId, JobSpec, SignedSpec, first_leader, job_id
 from grid.protocol.messages import Announcement, LoneFailure, Needs
+from grid.protocol.traits import Trait
 from grid.scheduler.helpers.helpers import HelperPolicy, Helpers
 from grid.scheduler.helpers.machines import MachineFacts
 from grid.scheduler.job_run import JobRun, Links
@@ -74,7 +75,7 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
     from grid.worker.workspace import Services, Workspace
 
-RECORDED: Final = features.ACTORS, features.FUTURES, features.OUTPUTS
+RECORDED: Final = Trait.ACTORS, Trait.FUTURES, Trait.OUTPUTS
 """The features that are added to a job's needs when it first uses them. Other machines must learn
 of them, because they treat such a job differently.
 """
@@ -257,7 +258,7 @@ class LedJobs:
         if feature not in needs_table.own:
             leader = self.jobs.names([self.jobs.me])
             error = f"{leader} leads the job and lacks {in_words([feature])}: update peergrid there"
-        elif feature == features.OUTPUTS and run.replica is None:
+        elif feature == Trait.OUTPUTS and run.replica is None:
             # `OUTPUTS` lets a task's large files stay on its machine, where they may get lost.
             error = "a job without a log can't compute a lost file again"
         elif feature == features.MODULE_OBJECTS:

@@ -54,6 +54,7 @@ from grid.protocol.job import (
     sign_spec,
 )
 from grid.protocol.policy import ALLOW_NETWORK, Refusal
+from grid.protocol.traits import Trait
 from grid.replication.raft.limits import MEMBERS_MAX
 from grid.storage.blobs.blob import BlobId, BlobMissing, StoreFull, blob_id_from_hex
 from grid.storage.blobs.manifest import names_in
@@ -352,7 +353,7 @@ class Submissions:
             await for_each(connect, self.rng.sample(others, min(count, len(others))), timeout_s)
 
     def _all_keep_records(self) -> bool:
-        """Return True if each connected machine that can get work supports `features.RECORDS`.
+        """Return True if each connected machine that can get work supports `Trait.RECORDS`.
 
         With that feature, a batch job with `--in-place` records in its folder which commands have
         finished. Requiring it would exclude the machines that lack it.
@@ -361,7 +362,7 @@ class Submissions:
         eligible_peers = [
             peer for peer in self.mesh.connected() if supports(peer, features.MINIMUM_VERSION)
         ]
-        return all(supports(peer, features.RECORDS) for peer in eligible_peers)
+        return all(supports(peer, Trait.RECORDS) for peer in eligible_peers)
 
     async def _make(
         self, submission: dict[str, Any], pin_owner: str, key: bytes
@@ -380,14 +381,14 @@ class Submissions:
             needs.add(features.GPU_MEMORY)
         # Earlier releases would use Python 3.15 if it is installed, and give wrong results on it.
         # `COMMANDS` marks a batch job, which runs shell commands and no Python script.
-        if submission["python"] == "3.15" and features.COMMANDS not in needs:
+        if submission["python"] == "3.15" and Trait.COMMANDS not in needs:
             needs.add(features.PYTHON_315)
         # A batch job with `--in-place` can record its finished commands. It does so only if that
         # excludes no further machine: either all support it, or the job already requires the later
         # feature `LATE_INPUTS`.
-        can_record = submission.get("in_place") and features.COMMANDS in needs
+        can_record = submission.get("in_place") and Trait.COMMANDS in needs
         if can_record and (features.LATE_INPUTS in needs or self._all_keep_records()):
-            needs.add(features.RECORDS)
+            needs.add(Trait.RECORDS)
         # 2. Store the files. `adopt` moves a staged file into the store, and `put` stores bytes.
         # Both add the blob to `blobs` through `needed`, and return its reference.
         blobs: list[BlobRef] = []

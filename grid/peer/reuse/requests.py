@@ -48,9 +48,10 @@ from grid.ipc.verification import parse_mode
 from grid.peer.archive import folders, keeping
 from grid.peer.archive.archive import REMOVED
 from grid.peer.reuse import differences
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import FINAL, BlobRef, JobId, JobKind, JobSpec, SignedSpec, job_id, kind_of
+from grid.protocol.traits import Trait
 from grid.storage.blobs.blob import BLOB_ERRORS, BlobId
 
 if TYPE_CHECKING:
@@ -118,7 +119,7 @@ class ReuseRequests:
         hello = self.queries.mesh.hello(asker)
         # Refuse if the job used the feature `OUTPUTS` (large files stored as blobs), and the
         # asker's handshake (`hello`) doesn't list it.
-        if hello and features.OUTPUTS in set(known_job.describe().needs) - set(hello.features):
+        if hello and Trait.OUTPUTS in set(known_job.describe().needs) - set(hello.features):
             text = "reusing this job needs a later release of peergrid: update your machine"
             raise ControlError("refused", text)
         folder = self.jobs.folders.of(job)
@@ -159,7 +160,7 @@ class ReuseRequests:
         if old_spec.in_place and not submission.get("retry"):
             text = f"job {short_id(job)} can't be reused, because it was submitted with --in-place"
             raise ControlError("not-reusable", text, f"type: grid retry {short_id(job)}")
-        if earlier.programs and features.RESUMABLE not in spec.needs:
+        if earlier.programs and Trait.RESUMABLE not in spec.needs:
             text = f"job {short_id(job)} has snapshots, which only a resumable job continues"
             raise ControlError("not-reusable", text, "add --resumable, or leave out --reuse")
         _check_verified(job, old_spec, spec)
@@ -215,7 +216,7 @@ class ReuseRequests:
         # 5. If the results include files stored as blobs, the new job needs that feature too.
         needs = {*spec.needs}
         if any(part.is_file for stage in earlier.stages for _, part in stage.blobs):
-            needs.add(features.OUTPUTS)
+            needs.add(Trait.OUTPUTS)
         # `reuse` is the book, and `reuses` is the job that the user named (see `with_results`).
         return replace(spec, reuse=ref, reuses=named_job.job, needs=tuple(sorted(needs))), ref
 

@@ -29,10 +29,10 @@ from grid.peer.control import Call, job_in
 from grid.peer.shells.copying import copy_both_ways
 from grid.peer.shells.hosting import CONNECT_S, NO_LISTENER, Carry, Hosting
 from grid.peer.shells.locating import NOT_RUNNING, not_running
-from grid.protocol import features
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL, JobId
 from grid.protocol.messages import Enter, Locate, Located, encode
+from grid.protocol.traits import Trait
 from grid.transport.errors import RemoteError, TransportError
 
 if TYPE_CHECKING:
@@ -197,7 +197,7 @@ class Entering:
 
     async def _require_feature(self, peer: PeerId, verb: str) -> None:
         await self.mesh.connect(peer)
-        if (hello := self.mesh.hello(peer)) and features.SHELLS not in hello.features:
+        if (hello := self.mesh.hello(peer)) and Trait.SHELLS not in hello.features:
             raise ControlError(
                 "outdated",
                 f"{self._name(peer)} {verb} the job, and has a release before 0.14.0, which lets "

@@ -21,10 +21,10 @@ from dht.core.membership import Certificate, Role
 from grid.ipc.control_client import ControlError
 from grid.peer.shells.copying import End, copy_both_ways
 from grid.peer.shells.locating import Locating, not_running
-from grid.protocol import features
 from grid.protocol.job import JobId, JobSpec, why_nobody_enters
 from grid.protocol.messages import Enter, Entered
 from grid.protocol.policy import Refusal
+from grid.protocol.traits import Trait
 from grid.worker.processes.fork_server import WorkerStartError
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ class Hosting:
         entry = access.jobs.announced(JobId(entered.job))
         if entry is None or entry.leader == access.jobs.me:
             self.locating.note(access.jobs.me, entered)
-        elif access.mesh.supports(entry.leader, features.SHELLS):
+        elif access.mesh.supports(entry.leader, Trait.SHELLS):
             access.outgoing.post(entry.leader, entered)
 
 

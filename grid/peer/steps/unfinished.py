@@ -31,9 +31,10 @@ from grid.ipc.control_client import ControlError
 from grid.ipc.patterns import unfinished_folder
 from grid.ipc.phrases import first_few
 from grid.peer.steps.inheritance import SHOWN_MAX
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.protocol.job import FINISHED, JobId, Step, Stored
 from grid.protocol.program_note import Saved
+from grid.protocol.traits import Trait
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BlobId
 from grid.storage.copies import owner_of
@@ -91,7 +92,7 @@ class Leftovers:
             table[file.name] = file
         if shown.state == FINISHED or shown.in_place:
             return []
-        if features.RESUMABLE in shown.needs:
+        if Trait.RESUMABLE in shown.needs:
             await self._add_snapshots(shown.id)
             # A retry that has never started has only the snapshots of the job that it repeats.
             if shown.reuses and not self._unfinished:
@@ -101,7 +102,7 @@ class Leftovers:
                 self.files = set_aside | self.files
             if not self.files:
                 return [NO_FILES.format(dependency.label)]
-        elif features.COMMANDS in shown.needs:
+        elif Trait.COMMANDS in shown.needs:
             return _warning(LEFT_OUT, dependency, set_aside)
         warnings = _warning(UNFINISHED, dependency, self._unfinished or self.files)
         return warnings + _warning(SHARED, dependency, self._shared)

@@ -55,11 +55,12 @@ from grid.peer.asking import for_each
 from grid.peer.jobs.queries import recently_live
 from grid.peer.steps.inheritance import SHOWN_MAX, Ended, Inheritance
 from grid.peer.steps.unfinished import Leftovers
-from grid.protocol import codec, features, limits, listing, queueing
+from grid.protocol import codec, limits, listing, queueing
 from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.protocol.errors import PeerError, RefusedError, cause_of
 from grid.protocol.job import FAILED, FINAL, FINISHED, BlobRef, JobId, Outcome, Step, Stored
 from grid.protocol.messages import Inherited, InheritedWanted
+from grid.protocol.traits import Trait
 from grid.replication import minority
 from grid.replication.state.events import Noted
 from grid.scheduler.resigning import carry_out
@@ -370,7 +371,7 @@ class _Wait:
                 and row.id not in dependency_ids
             ]
             # Only batch jobs, which run commands, have items.
-            if not earlier_runs or features.COMMANDS not in description.needs:
+            if not earlier_runs or Trait.COMMANDS not in description.needs:
                 continue
             # Compare with the newest run that had more items, or else with the newest of all.
             total = sum(stage.total for stage in description.stages)

@@ -31,8 +31,9 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from grid.protocol import features, limits
+from grid.protocol import limits
 from grid.protocol.attempts import SCRIPT, Cause, decide
+from grid.protocol.traits import Trait
 from grid.replication.state.events import Restarted
 from grid.scheduler.resigning import carry_out
 from grid.scheduler.tasks.fence import Fence
@@ -114,7 +115,7 @@ async def take_folder(
     must_drop = starts_afresh and scheduler.replayer is not None
     if must_drop:
         # Warn the user, unless the folder's records will keep finished commands from running again.
-        if features.RECORDS not in replica.spec.needs:
+        if Trait.RECORDS not in replica.spec.needs:
             recorder.tell(f"restarted {replica.term}", RESTARTED)
         recorder.record(Restarted())
     # The run's name must follow `Restarted` in the log. After a crash between the two, a matching

@@ -12,7 +12,7 @@ The table is looked up by a job's description rather than its id. This suits
 `grid.peer.policy.access`, which is given the description when it decides whether a peer may run a
 job. That module excludes a peer that lacks a needed feature. Such a peer doesn't store the job's
 log, lead the job or run its tasks. The exceptions are `features.HISTORY` and
-`features.FILE_FINGERPRINTS`: a peer that lacks them may still run tasks.
+`Trait.FILE_FINGERPRINTS`: a peer that lacks them may still run tasks.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from dht.core.bounded import BoundedTable
 from grid.protocol import features
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobSpec
+from grid.protocol.traits import Trait
 
 JOBS_MAX: Final = 4_096
 """The maximum number of jobs in the table. The least recently used job is evicted first. Jobs that
@@ -48,7 +49,7 @@ class NeedTable:
         return tuple(
             name
             for name in self.of(spec)
-            if name not in (features.HISTORY, features.FILE_FINGERPRINTS)
+            if name not in (features.HISTORY, Trait.FILE_FINGERPRINTS)
         )
 
     def add(self, spec: JobSpec, names: Iterable[str]) -> None:

@@ -26,10 +26,10 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from grid.protocol import features
 from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.protocol.codec import BlobSizes
 from grid.protocol.job import FAILED, BlobRef, Stored
+from grid.protocol.traits import Trait
 from grid.scheduler.extension import DeleteBlobs, Extension, Run
 from grid.scheduler.recorder import EventRecorder, Recorder
 from grid.scheduler.resigning import carry_out
@@ -92,7 +92,7 @@ class ActorKeeping(Extension):
             actors.record.volume_store.disk_failed = run.disk_failed
             # `needs` lists the features that the job has used. The restarted script skips the calls
             # that it made before its checkpoints, so `restore` must know those.
-            if features.ACTORS in (state := replica.job_state).needs:
+            if Trait.ACTORS in (state := replica.job_state).needs:
                 actors.restore(
                     state.actors, [checkpoint.calls for checkpoint in state.checkpoints.values()]
                 )

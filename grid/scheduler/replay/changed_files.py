@@ -37,7 +37,7 @@ from grid.ipc import file_use
 from grid.ipc.file_use import FileFingerprint
 from grid.ipc.segment_format import HEAD
 from grid.ipc.wire import OwnFile
-from grid.protocol import features
+from grid.protocol.traits import Trait
 from grid.storage import payload as payloads
 from grid.storage.payload import Payload
 
@@ -53,7 +53,7 @@ UNKNOWN: Final = "a file that the script has written"
 
 def first_mixed(job_state: JobState) -> float:
     """Return the lowest number of a stage that may be mixed, or infinity."""
-    if features.FILE_FINGERPRINTS not in job_state.needs:
+    if Trait.FILE_FINGERPRINTS not in job_state.needs:
         return float("inf")
     note = job_state.notes.get(NOTE, b"")
     # Without a readable note, any stage may be mixed. The cut keeps the number within 64 bits.
@@ -80,7 +80,7 @@ class ChangedFiles:
     """The number from which on stages are checked, or infinity if no stage is mixed."""
     recorder: Recorder
     require: Callable[[], object] | None
-    """A function that makes the job need `features.FILE_FINGERPRINTS`, so that older releases can't
+    """A function that makes the job need `Trait.FILE_FINGERPRINTS`, so that older releases can't
     lead it. It is None if one of the job's replicas lacks that feature. The replay then doesn't
     match stages by their loose identity.
     """

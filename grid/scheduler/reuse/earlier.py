@@ -20,9 +20,10 @@ from collections.abc import Iterable, Iterator
 
 from grid.ipc.progress import notes_in
 from grid.ipc.reuse import book
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
+from grid.protocol.traits import Trait
 from grid.replication.state import exposure
 from grid.replication.state.events import Where
 from grid.replication.state.history import Volume
@@ -82,7 +83,7 @@ def extract(job: bytes, state: JobState, epochs: Iterable[int]) -> book.Earlier:
     return book.Earlier(
         state.notes.get(NAMESPACE, job.hex().encode()).decode(errors="replace"),
         tuple(reversed(script_stages)),
-        features.ACTORS in state.needs,
+        Trait.ACTORS in state.needs,
         state.notes.get(REUSED, b""),
         programs=notes_in(state.notes),
     )

@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from grid.platform import open_filter
-from grid.protocol.features import OUTPUTS
+from grid.protocol.traits import Trait
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import runs
 from tests.e2e.survival.jobs import can_come_back, see_each_other
@@ -121,7 +121,7 @@ def test_both_releases_read_and_write_the_large_files_of_one_job(old_and_new, ga
     assert peers_of(diary, "script")[0] == leader.id
 
     job = last_job(leader)
-    assert OUTPUTS in leader.show(job)["needs"]
+    assert Trait.OUTPUTS in leader.show(job)["needs"]
     large_files.check(helper("result", job, "-o", "out"), helper.folder / "out")
 
 
@@ -138,7 +138,7 @@ def test_large_files_of_a_running_job_survive_a_rolling_upgrade(grid, old, gate,
     until(lambda: len(set(peers_of(diary, "first"))) == 3, "each machine runs a task")
     gate.open(1)
     has_printed(submitter, job, "between the maps")
-    assert OUTPUTS in submitter.show(job)["needs"]
+    assert Trait.OUTPUTS in submitter.show(job)["needs"]
     began = len(peers_of(diary, "first"))
 
     for machine in machines:
@@ -158,7 +158,7 @@ def test_large_files_of_an_ended_job_are_downloaded_after_the_upgrade(grid, old,
     job = done.out.strip()
     for machine in machines:
         assert machine("wait", job).status == 0
-    assert OUTPUTS in submitter.show(job)["needs"]
+    assert Trait.OUTPUTS in submitter.show(job)["needs"]
 
     # The submitter keeps no such files, and downloads them first from machines of 0.9.0.
     for number, upgraded in enumerate((machines[:1], machines[1:])):

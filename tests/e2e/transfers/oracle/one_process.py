@@ -36,8 +36,9 @@ from grid.ipc.answers.jobs import Description
 from grid.ipc.channel import Channel, ChannelClosed
 from grid.ipc.patterns import unfinished_folder
 from grid.packing import tarball, versions
-from grid.protocol import features, listing
+from grid.protocol import listing
 from grid.protocol.job import APPENDED, APPENDED_UNSEEN, BlobRef, OutputFile
+from grid.protocol.traits import Trait
 from grid.worker.child.shell.transfers import Uploads
 from tests.e2e.transfers.oracle import program, referee
 from tests.e2e.transfers.oracle.draws import SHELL, Scenario
@@ -178,7 +179,7 @@ class OneProcess:
         shutil.unpack_archive(self._root / "tarball", folder / WORK, "tar", filter="data")
         others = program.read_files(self.home).keys() - names
         unsent = versions.stamps(str(self.home / name) for name in others)
-        description = Description(needs=[features.SHELLS] if job == SHELL else [])
+        description = Description(needs=[Trait.SHELLS] if job == SHELL else [])
         self._start(job, _Attempt(description, folder, program.read_files(folder / WORK)))
         originals = Originals(str(self.home), sent, unsent, taken_s)
         Record(self._peers_home).add_submission(self._id(job), originals)
