@@ -95,11 +95,9 @@ class Comparison:
         """Return what the download must do with the file."""
         # No data is lost if one link replaces another.
         are_links = stat.S_ISLNK(self._file.mode or 0) and os.path.islink(self._path)
-        if are_links or not os.path.isfile(self._path) or self._is_known_to_job():
+        if are_links or not os.path.isfile(self._path) or self._may_be_replaced():
             return Action.WRITE
-        # A repeated download brings a job's output back if another job's has taken its place.
-        is_wanted_back = not (self.is_appended or self._history.is_shell) and self._download
-        if self.shared and self.shared.version == self.version and not is_wanted_back:
+        if self.shared and self.shared.version == self.version and not self._is_wanted_back():
             return Action.LEAVE
         if action := self._for_appended() if self.is_appended else self._for_rewritten():
             return action
@@ -202,10 +200,19 @@ class Comparison:
     def _download(self) -> Transfer | None:
         return self._history.last_download(self._path)
 
-    def _is_known_to_job(self) -> bool:
-        """Return whether the user's file has a version that the job has had."""
+    def _may_be_replaced(self) -> bool:
+        """Return whether the user's file is one that the job has had, or has overwritten."""
         known = self.shared.version if self.shared else self._sent
+        # The stamp spares reading the large output of an earlier run.
+        if known is None and not self._marks & (APPENDED_UNSEEN | MAYBE_UNSEEN):
+            known = self._history.originals.unsent.get(self._path)
         return is_at(known, self._path) and not self._has_new_log()
+
+    def _is_wanted_back(self) -> bool:
+        """Return whether this is a repeated download, after another job's has taken the place."""
+        is_repeated = self.shared is not None and self.shared.kind == Kind.DOWNLOAD
+        may_displace = not (self.is_appended or self._history.is_shell)
+        return is_repeated and may_displace and self._download is not None
 
     def _is_equal(self) -> bool:
         is_as_long = os.path.getsize(self._path) == self.version.size

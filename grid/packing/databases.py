@@ -110,9 +110,11 @@ def is_open(path: str) -> bool:
     That program would write its pages over any file that took the database's place.
     """
     database = path.removesuffix("-wal").removesuffix("-shm")
+    if not (os.path.exists(f"{database}-wal") and _has_log(database)):
+        return False
     merge_log(database)
     # The last connection to close deletes the log.
-    return os.path.exists(f"{database}-wal") and _has_log(database)
+    return os.path.exists(f"{database}-wal")
 
 
 def _names_with_possible_log(folder: str) -> set[str] | None:

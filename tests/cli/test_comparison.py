@@ -138,6 +138,14 @@ def test_output_of_a_job_that_ran_at_the_same_time_is_kept(desk):
     assert desk.files()["a"] == b"1"
 
 
+def test_input_that_was_rewritten_unchanged_leaves_another_jobs_rows(desk):
+    desk.write({"r": b"0\n"})
+    first, second = desk.submit("r"), desk.submit("r")
+    desk.fetch(first, {"r": b"0\n1\n"}, APPENDED)
+    desk.fetch(second, {"r": b"0\n"})
+    assert desk.files() == {"r": b"0\n1\n"}
+
+
 def test_shell_never_displaces_an_edit(desk):
     desk.write({"a": b"old", "b": b"old"})
     job = shell(desk, "a", "b")
