@@ -5,8 +5,7 @@ the machines: other jobs hold them, they *rest* (run no tasks for now), or none 
 need. It works from the machines' own reports (`grid.protocol.occupancy`), and does no I/O.
 
 **The rule.** A resource is called missing only if every running machine has sent a complete report,
-and none lists it. The offer of a machine that is silent, or that runs an earlier release, is
-unknown.
+and none lists it. The offer of a machine that is silent is unknown.
 """
 
 from __future__ import annotations
@@ -100,7 +99,7 @@ class Machines:
         if unknown := [peer for peer in self.occupancies if self._is_unknown(peer, needs)]:
             text = (
                 f"no machine is known to have {what}, but {self.names(unknown)} may: a machine "
-                f"doesn't tell if it is unreachable or runs an older peergrid. {remedy}"
+                f"doesn't tell if it is unreachable. {remedy}"
             )
             return [Reason("unknown-offer", text)]
         return [Reason("no-machine", f"no machine that runs tasks has {what}. {remedy}")]
@@ -118,7 +117,6 @@ class Machines:
         """Return True if a machine may meet the needs, but its report is absent or partial."""
         if (occupancy := self.occupancies[peer]) is None:
             return True
-        # The releases that report no occupancy don't count GPUs either.
         return (
             bool(occupancy.slots) and not occupancy.is_whole and needs.gpus <= len(occupancy.gpus)
         )
@@ -129,16 +127,11 @@ class Machines:
         """Return the reasons why these machines start no more of the job's tasks."""
         resting: dict[str, list[PeerId]] = {}
         working = []
-        outdated = []
         for peer in dict.fromkeys(peers):
             occupancy = self.occupancies[peer]
             assert occupancy is not None, f"peer {short_id(peer)} has not reported its occupancy"
             if occupancy.rests_because:
                 resting.setdefault(occupancy.rests_because, []).append(peer)
-            # `holders` has an entry for each job with tasks on the machine. Only an earlier release
-            # reports busy slots without any.
-            elif occupancy.busy >= occupancy.slots and not occupancy.holders:
-                outdated.append(peer)
             else:
                 working.append(peer)
         use_by_job: dict[bytes, dict[PeerId, Holder]] = {}
@@ -149,12 +142,6 @@ class Machines:
             *self._held_back_reasons(use_by_job),
             *self._priority_reasons(use_by_job),
         ]
-        if outdated:
-            text = (
-                f"all slots are in use on {self.names(outdated)}, where peergrid is too old to "
-                "tell by whom. To see the jobs, type: grid jobs"
-            )
-            reasons.append(Reason("busy", text))
         for why, group in list(resting.items())[:LINES_MAX]:
             rests = "rests" if len(group) == 1 else "rest"
             reasons.append(Reason("resting", f"{self.names(group)} {rests}: {why}"))

@@ -171,8 +171,6 @@ def test_an_earlier_release_is_counted_and_its_offer_is_unknown(play):
         _, (code, text) = await explain(desk, await story.submit(desk, "a", 1, tags=["big"]))
         assert code == "unknown-offer"
         assert text.startswith("no machine is known to have the tag big, but h1 may")
-        told = await explain(desk, await story.submit(desk, "b", 1))
-        assert told[-1][1].startswith("all slots are in use on h1, where peergrid is too old")
 
     play(plot, 2, old="h1")
 

@@ -21,7 +21,7 @@ from dht.core.membership import ROLES
 from grid.ipc.answers.jobs import Cancelled, Conflict, Description, Reason, Stage
 from grid.ipc.control_client import ControlError
 from grid.peer.jobs.queries import GIVE_UP_S, RETRY_S, JobQueries
-from grid.protocol import features, limits
+from grid.protocol import limits
 from grid.protocol.answers import Poll, write
 from grid.protocol.branches import Branch, LeaderProof
 from grid.protocol.job import CANCELLED, FINISHED, RUNNING, JobId, Outcome, job_id, sign_spec
@@ -163,9 +163,6 @@ class Mesh:
 
     def __init__(self, world: World, me: PeerId) -> None:
         self._world, self._me = world, me
-
-    def hello(self, peer):
-        return SimpleNamespace(features=features.SUPPORTED)
 
     def connected(self) -> list[PeerId]:
         return [

@@ -80,12 +80,6 @@ class NoKeepers:
     async def census(self, parts: list[Any], *_: object) -> Census:
         return Census({part: {} for part in parts})
 
-    async def on_earlier_peers(self, blobs: list[bytes]) -> dict[bytes, bytes]:
-        return {}
-
-    def earlier_peers(self) -> list[bytes]:
-        return []
-
     def unpin(self, owner: str) -> None: ...
 
 
@@ -143,7 +137,7 @@ class Asker:
         )
         commands._early = {}
         commands.releases = SimpleNamespace(outdated=none_outdated)
-        commands.owner_requests = SimpleNamespace(result_sent=lambda job, files: None)
+        commands.owner_requests = SimpleNamespace(report_fetched=lambda job: None)
         events.result = trio.run(
             getattr(commands, method), LocalCall(params, lambda *event: events.append(event))
         )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -10,11 +9,8 @@ import trio
 
 from cli.trace.reading import TraceReader
 from grid.ipc.control_client import ControlError
-from grid.peer.members.profile import Profile
-from grid.protocol import features
 from grid.protocol.reports import trace
 from grid.scheduler.tasks import speculation
-from simulations.doubles.sources import here
 from tests.simulations.test_takeover import JOB, play
 
 pytestmark = pytest.mark.slow
@@ -47,17 +43,6 @@ def start(pair):
 
 def file_of(story, host):
     return host.home / "jobs" / story.job.id / "trace"
-
-
-def pretend_older(monkeypatch, name):
-    usual = Profile.hello
-
-    def hello(self):
-        found = usual(self)
-        without = tuple(each for each in found.features if each != features.TRACE)
-        return replace(found, features=without) if here.get().name == name else found
-
-    monkeypatch.setattr(Profile, "hello", hello)
 
 
 def test_the_trace_outlives_the_leader_and_then_every_process():
@@ -100,23 +85,6 @@ def test_any_machine_shows_running_tasks_and_then_all_tasks_in_spite_of_wrong_cl
             assert sum(done.values()) == JOB.tasks
             took_s = found.job.ended_s - found.job.submitted_s
             assert found.seconds == pytest.approx(took_s, abs=0.5)
-
-    play(plot, 3)
-
-
-@pytest.mark.parametrize("older", ["h0", "h2"], ids=["leader", "helper"])
-def test_a_machine_of_an_older_release_is_named_and_the_others_are_shown(monkeypatch, older):
-    pretend_older(monkeypatch, older)
-
-    async def plot(story, *hosts):
-        await story.detach()
-        await story.finishes(hosts[1])
-        found = await read(story, hosts[1])
-        assert set(tasks_by_machine(found)) == {"h0", "h1", "h2"} - {older}
-        (missing,) = found.missing()
-        assert (missing.name, missing.reason) == (older, "outdated")
-        assert sum(tasks_by_machine(found).values()) + missing.tasks == JOB.tasks
-        assert f"no trace of {older}, which finished" in found.missing_text()
 
     play(plot, 3)
 

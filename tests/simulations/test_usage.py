@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 import trio
 
-from grid.peer.members.profile import Profile, user
+from grid.peer.members.profile import user
 from grid.peer.usage.exchange import SAVE_S
-from grid.protocol import features
 from grid.replication import aside
-from simulations.doubles.sources import here
 from tests.simulations.test_takeover import JOB, play
 
 pytestmark = pytest.mark.slow
@@ -66,25 +62,16 @@ def test_hours_are_the_same_on_each_machine_and_outlast_kills():
     play(plot, 3)
 
 
-def test_machine_that_leaves_hands_in_its_hours_and_an_earlier_release_is_named(monkeypatch):
-    usual = Profile.hello
-
-    def hello(self):
-        found = usual(self)
-        without = tuple(name for name in found.features if name != features.USAGE)
-        return replace(found, features=without) if here.get().name == "h2" else found
-
-    monkeypatch.setattr(Profile, "hello", hello)
-
-    async def plot(story, laptop, spot, old):
+def test_machine_that_leaves_hands_in_its_hours():
+    async def plot(story, laptop, spot, desk):
         await story.detach()
         await story.finishes(laptop)
         given, used, missing = await usage(laptop)
-        assert missing == {old.name: ("outdated", False)}
+        assert not missing
         assert given[owner(spot)] > 0
         await spot.ask("leave", {})
         await trio.sleep(1)
-        assert await usage(laptop) == (given, used, missing | {spot.name: ("silent", True)})
+        assert await usage(laptop) == (given, used, {spot.name: ("silent", True)})
 
     play(plot, 3)
 

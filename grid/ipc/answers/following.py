@@ -32,7 +32,7 @@ class Accepted(Struct):
     """The names of the other machines that have the job."""
     notes: list[str] | UnsetType = UNSET
     can_close: bool | UnsetType = UNSET
-    """True if this machine may be switched off. A peer of release 0.1.0 doesn't tell."""
+    """True if this machine may be switched off."""
     failure: str | UnsetType = UNSET
     """The job's error if it has already failed, or ""."""
     state: str | UnsetType = UNSET

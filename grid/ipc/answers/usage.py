@@ -35,7 +35,7 @@ class Uncounted(Named):
     """A machine that did not tell its hours."""
 
     reason: str
-    """`silent`, or `outdated` for an earlier release."""
+    """`silent`, or `outdated` for an incompatible release."""
     counted_until_s: float | None
     """The time up to which another machine's copy of its hours counts, or null if there is none."""
 

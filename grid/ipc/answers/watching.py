@@ -21,7 +21,7 @@ class MachineLoad(Struct):
     sent_bytes_per_s: int
     received_bytes_per_s: int
     grid_cpu: float | None = None
-    """The part of `cpu` that the grid causes. Before 0.12.0, this and `disk_free` are unknown."""
+    """The part of `cpu` that the grid causes."""
     disk_free: int | None = None
     runs: dict[str, int] = {}
     """The slots that each job uses on the machine, by the job's id."""
@@ -63,7 +63,7 @@ class Unstacked(Place):
     """A machine of a job that sent no stacks."""
 
     reason: str
-    """`silent` if it did not answer, or `outdated` if its release is too old."""
+    """`silent`, because it did not answer."""
     leads: bool
     """True if it runs the script."""
 
@@ -83,5 +83,5 @@ class Traced(Struct):
     """The answer to "trace", which follows the events that carry the machines' records."""
 
     job: Description
-    outdated: list[str]
+    outdated: list[str] = []
     """The ids of the job's machines whose release records no trace."""

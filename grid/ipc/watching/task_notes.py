@@ -5,7 +5,7 @@ only in the process that receives the failure. There are three reasons for that 
 
 - `--verify` compares a failure's message and pickled exception, but not its traceback. Machines
   therefore still agree if they describe the arguments differently, or not at all.
-- Every release forwards and stores the traceback, so a replay gets the note of the first run.
+- The job's log stores the traceback, so a replay gets the note of the first run.
 - A task whose worker has died has no exception to which a note could be added.
 """
 

@@ -16,7 +16,6 @@ from dht.core.identity import PeerId, peer_from_hex
 from grid.ipc.answers.machines import Cleaned
 from grid.peer.asking import try_request
 from grid.platform import disk_use
-from grid.protocol import features
 from grid.protocol.messages import DiskReport, DiskWanted
 from grid.protocol.traits import Trait
 
@@ -53,7 +52,7 @@ class Disk:
         report = None
         if peer == self.mesh.id:
             report = await self._report(peer, DiskWanted())
-        elif self.mesh.supports(peer, features.DISK):
+        elif self.mesh.hello(peer):
             report = await try_request(self.mesh, peer, DiskWanted(), ASK_S, DiskReport)
         return report.bytes_by_kind if report else {}
 

@@ -381,8 +381,7 @@ class Commands:
         for _ in range(FILE_PARTS_MAX):
             params = {"index": len(files), HAS_ENDED: has_ended or bool(files)}
             part, continuation = await self.queries.ask(job, "files", params)
-            # `continuation` is b"more" or b"end". An older release sends the whole list, with b"".
-            files = files + part if continuation else part
+            files += part
             if continuation != b"more":
                 return files
         raise ControlError(

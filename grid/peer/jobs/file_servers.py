@@ -14,7 +14,6 @@ from dht.core.callbacks import NameOf
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Reason
 from grid.peer.asking import for_each, try_request
-from grid.protocol import features
 from grid.protocol.messages import SharesWanted, SilentShares
 from grid.worker.sandbox.shares import ANSWER_S
 
@@ -52,7 +51,7 @@ class FileServers:
         async def ask(peer: PeerId) -> None:
             if peer == self.mesh.id:
                 silent[peer] = await self.services.unanswered_shares()
-            elif self.mesh.supports(peer, features.SILENT_SHARES):
+            elif self.mesh.hello(peer):
                 answer = await try_request(self.mesh, peer, SharesWanted(), ASK_S, SilentShares)
                 silent[peer] = answer.paths if answer else ()
 

@@ -43,7 +43,7 @@ from dht.core.callbacks import ListPeers, PeerPredicate
 from dht.core.identity import PeerId
 from dht.supervision import Nursery, contained
 from grid.peer.router import SENDER_ERRORS
-from grid.protocol import features, messages
+from grid.protocol import messages
 from grid.protocol.detour import NONCE_BYTES, Detour
 from grid.protocol.errors import RefusedError
 from grid.protocol.messages import LETTERS_MAX, Bundle, Letter, Message, Numbered, Ordered, UseHub
@@ -103,8 +103,8 @@ class Hubs:
         wiring.on_down.append(lambda peer: self._detours.pop(peer, None))
         wiring.task(self.run)
 
-    def _supports_hubs(self, peer: bytes) -> bool:
-        return self.mesh.supports(PeerId(peer), features.HUBS)
+    def _is_connected(self, peer: bytes) -> bool:
+        return self.mesh.hello(PeerId(peer)) is not None
 
     # ---- choosing hubs ----
 
@@ -175,7 +175,7 @@ class Hubs:
             return () if message is _RECEIPT else (message,)
         new_messages = [] if message is _RECEIPT else [cast(Ordered, message)]
         size = sum(len(messages.encode(each)) for each in new_messages)
-        hub = detour.hub if self._supports_hubs(detour.hub) else b""
+        hub = detour.hub if self._is_connected(detour.hub) else b""
         # `Awaited` lists the types of message for which someone always waits. Results (`Completed`)
         # count too if this helper has run out of tasks: a stage is then ending, and the script
         # waits for its last results.
@@ -218,7 +218,7 @@ class Hubs:
                     # `open` decrypts the letter, and `take` returns the messages that are next in
                     # sequence.
                     self._handle(sender, detour.take(detour.open(letter), is_direct=False))
-            elif sender == peer and self._supports_hubs(letter.to):
+            elif sender == peer and self._is_connected(letter.to):
                 self._carry(PeerId(letter.to), letter)
 
     def _receive_direct(self, peer: PeerId, numbered: Numbered) -> None:

@@ -99,18 +99,14 @@ Reply: TypeAlias = tuple[Any, bytes]
 
 
 class ListQuestion(msgspec.Struct, frozen=True):
-    """The parameters of the method "jobs", which lists jobs.
-
-    Older releases ignore these parameters. That loses nothing, because those releases keep only
-    recent jobs.
-    """
+    """The parameters of the method "jobs", which lists jobs."""
 
     older: bool = False
     """True to list as many jobs as fit into the answer, and not only the recent ones."""
     match: str = ""
     """A name or the start of an id. Matching jobs are listed however old they are."""
     only: tuple[Hash, ...] = ()
-    """The ids of the only jobs to list, if there are any. It needs `features.QUEUE`."""
+    """The ids of the only jobs to list, if there are any."""
 
 
 @dataclass
@@ -206,10 +202,8 @@ class JobAnswers:
         # 3. If the job is not here, fail with a code that guides the asker's search.
         if known_job is None and self.jobs.was_removed(job):
             error = removed_error(self.rows, job)
-            # Older releases don't know the error code "removed". Such a release gives up if a
-            # leader sends that code, although a replica may still have the job. Questions meant for
-            # a leader are therefore answered with "unknown-job", which makes the asker try the
-            # replicas.
+            # A replica may still have the job. Questions meant for a leader are therefore answered
+            # with "unknown-job", which makes the asker try other peers.
             if not params.get("replica") and method not in ("cancel", "credentials", "forget"):
                 raise ControlError("unknown-job", error.message, error.hint)
             raise error
@@ -249,7 +243,7 @@ class JobAnswers:
             case "show":
                 return self._show(job), b""
             case "files":
-                return _files(outcome, int(params.get("index", -1)))
+                return _files(outcome, int(params.get("index", 0)))
             case "finished_files":
                 return _finished_files(run, int(params["index"])), b""
             case "task_log":
@@ -277,11 +271,7 @@ class JobAnswers:
             case "programs":
                 notes = hosted.notes if hosted else keeping.programs(self.jobs.folders.of(job))
                 return None, codec.encode((known_job.spec.cwd, [*notes_in(notes).values()]))
-        raise ControlError(
-            "unknown-method",
-            f"{method!r} is not a known question about a job",
-            "update peergrid on the job's machines",
-        )
+        raise ControlError("unknown-method", f"{method!r} is not a known question about a job")
 
     def _show(self, job: JobId) -> Description:
         """Return a job's description, with names for the machines that the asker has never met."""
@@ -622,14 +612,8 @@ def _files(outcome: Outcome | None, first: int) -> Reply:
     """Return the job's output files from index `first` on, as many as fit into a message.
 
     The body of the reply is b"more" if further files remain, and b"end" otherwise.
-
-    Older releases don't split the list. A question from such a release arrives with `first` = -1,
-    and the reply is the whole list with an empty body. A peer that runs an older release also
-    replies in that form.
     """
     files = outcome.files if outcome else ()
-    if first < 0:
-        return [listing.entry_of(file) for file in files], b""
     part: list[File] = []
     size = 0
     for file in files[first:]:

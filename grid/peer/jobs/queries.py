@@ -54,7 +54,7 @@ from grid.peer.jobs.job_answers import (
     Reply,
     removed_error,
 )
-from grid.protocol import answers, codec, features, limits
+from grid.protocol import answers, codec, limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.gossip import announcements
 from grid.protocol.gossip.job_board import Entry
@@ -91,15 +91,14 @@ TRY_ELSEWHERE: Final = frozenset(
     {
         "not-leader",
         "unknown-job",
-        "unknown_job",  # The first release defined this spelling too.
         "not-here",
         "fenced",
         "leader-unreachable",
         "internal",
         "busy",
         "shutting-down",
+        REMOVED,
     }
-    | {REMOVED}
 )
 """If a peer fails with one of these error codes, another peer may still have the answer.
 
@@ -353,8 +352,7 @@ class _Search:
             return self._error
         if entry is not None and not entry.live and self._error.code == "unknown-job":
             # Every peer that was asked says that it doesn't know the job. We conclude that the job
-            # was removed, even without a record of the removal. Older releases keep no such
-            # records, and this release doesn't keep them forever.
+            # was removed, even without a record of the removal. Such records are not kept forever.
             text = (
                 f"job {short_id(self._job)} ({entry.spec.name}) has ended and was removed: no "
                 "machine keeps it"
@@ -423,7 +421,7 @@ class _Search:
         if not self._jobs.hosts(self._job):
             return None
         answer = await self._answer_here(self._current_params(RETRY_S))
-        return answer if answer is not None and self._is_useful(answer, self._jobs.me) else None
+        return answer if answer is not None and self._is_useful(answer) else None
 
     async def _ask_replicas(self) -> Reply | None:
         return await self._ask_concurrently(self._queries.replicas(self._job)[:HOLDERS_ASKED])
@@ -474,7 +472,7 @@ class _Search:
                         )
                         return
                     else:
-                        if not self._is_useful(answer, peer):
+                        if not self._is_useful(answer):
                             return
                         useful_answers.append(answer)
                     nursery.cancel_scope.cancel()
@@ -561,17 +559,15 @@ class _Search:
             params |= {"replica": True, "wait_s": min(params.get("wait_s", 0.0), replica_wait_s)}
         return params
 
-    def _is_useful(self, answer: Reply, peer: PeerId) -> bool:
+    def _is_useful(self, answer: Reply) -> bool:
         """Return whether a replica's answer should be passed to the caller.
 
         An empty answer to a poll is passed on only if the job has ended or the poll's time is up.
         """
         # A replica that has missed the job's end answers with no files and an empty body, whereas a
-        # real list has the body b"end" or b"more". Releases before 0.10.0, which lack the feature
-        # `MINIMUM_VERSION`, may send a real list without a body, so their empty answer is believed.
-        if self._method == "files" and self._params.get(HAS_ENDED) and answer == ([], b""):
-            hello = self._queries.mesh.hello(peer)
-            return hello is not None and features.MINIMUM_VERSION not in hello.features
+        # real list has the body b"end" or b"more".
+        if self._method == "files" and self._params.get(HAS_ENDED):
+            return bool(answer[1])
         if self._method != "poll":
             return True
         entry = self._entry

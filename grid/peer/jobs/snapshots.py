@@ -70,12 +70,7 @@ async def send_all(call: Call, queries: JobQueries, job: JobId) -> None:
         try:
             snapshot, page = await queries.ask_peer(peer, job, "snapshot", params)
         except ControlError as error:
-            is_old = error.code in ("unknown-method", "unknown-job", "not-leader")
-            why = (
-                "it runs a release before 0.11.0. Update peergrid there"
-                if is_old
-                else f"{error.message}. Try again, or without --now when the job has ended"
-            )
+            why = f"{error.message}. Try again, or without --now when the job has ended"
             await call.note(f"the job's files on {names([peer])} are left out: {why}")
             return []
         await call.event("snapshot", snapshot, page)

@@ -24,7 +24,6 @@ import trio
 from dht.core.identity import PeerId
 from grid.peer.archive.archive import Archive, pins_of
 from grid.peer.asking import for_each, try_request
-from grid.protocol import features
 from grid.protocol.job import JobId
 from grid.protocol.messages import PARTS_ASKED_MAX, Parts, PartsWanted
 from grid.replication import placement
@@ -49,8 +48,6 @@ ASK_S: Final = 10.0
 """The time limit for a connected machine's answer."""
 MACHINES_MAX: Final = 128
 """The number of machines that are asked about one job."""
-LOOKS_MAX: Final = 1_000
-"""The number of blobs for which the peers of earlier releases are asked, one request each."""
 
 Part: TypeAlias = tuple[JobId, bytes]
 """A job, and the name of one of its blobs or of its record."""
@@ -146,12 +143,8 @@ class Holdings:
             await self.mesh.connect(peer)
         return self.mesh.hello(peer) is not None
 
-    def understands(self, peer: PeerId) -> bool:
-        """Return True for a connected peer whose release can report and adopt parts of jobs."""
-        return self.mesh.supports(peer, features.KEEPING)
-
     async def _ask_connected(self, parts: Sequence[Part]) -> Census:
-        """Ask this machine and each connected one that supports it, in batches of parts."""
+        """Ask this machine and each connected one, in batches of parts."""
         census = Census({part: {} for part in parts})
 
         async def ask(peer: PeerId) -> None:
@@ -178,24 +171,5 @@ class Holdings:
                 census.is_borrowed[peer] = tenure == placement.Tenure.BORROWED
                 census.owners[peer] = self.mesh.owner_of(peer)
 
-        await for_each(ask, [self.mesh.id, *filter(self.understands, self.mesh.connected())])
+        await for_each(ask, [self.mesh.id, *self.mesh.connected()])
         return census
-
-    def earlier_peers(self) -> list[PeerId]:
-        """Return the connected peers whose release takes no part in a census."""
-        return [peer for peer in self.mesh.connected() if not self.understands(peer)]
-
-    async def on_earlier_peers(self, blobs: Sequence[bytes]) -> dict[bytes, PeerId]:
-        """Return a peer of an earlier release for each of these blobs that one of them has."""
-        holder_by_blob: dict[bytes, PeerId] = {}
-
-        async def look(peer: PeerId) -> None:
-            for blob in blobs[:LOOKS_MAX]:
-                if (
-                    blob not in holder_by_blob
-                    and (await self.fetcher.look(peer, BlobId(blob))).size
-                ):
-                    holder_by_blob[blob] = peer
-
-        await for_each(look, self.earlier_peers(), ASK_S)
-        return holder_by_blob

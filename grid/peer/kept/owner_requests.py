@@ -6,10 +6,9 @@ The owner is the user who submitted the job. There are two requests, both about 
 - "fetched" reports that the owner has downloaded the job's results. The job may then expire, and is
   evicted before other jobs when disk space is short.
 
-Each request is an `Ask` message with that method name, and is sent only to peers that announce the
-feature `FORGET`. Each receiver checks for itself that the sender's certificate names the job's
-owner. "forget" comes with a signed order, which later reaches the machines that are off (see
-`grid.peer.kept.removals`). Earlier releases neither send nor read that order.
+Each request is an `Ask` message with that method name. Each receiver checks for itself that the
+sender's certificate names the job's owner. "forget" comes with a signed order, which later reaches
+the machines that are off (see `grid.peer.kept.removals`).
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
 from grid.peer.asking import for_each
 from grid.peer.kept.removals import INVALID, Removals
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.protocol.job import FINAL, JobId
 from grid.protocol.messages import Notice
 
@@ -78,13 +77,17 @@ class OwnerRequests:
         else:
             self._check_owner(self.jobs.me, job, description.owner, description.owner_name)
             if description.state not in FINAL:
-                raise _still_running_error(job)
+                raise ControlError(
+                    "not-ended",
+                    f"job {short_id(job)} is still running",
+                    f"end it first: grid cancel {short_id(job)}",
+                )
             replicas = description.replicas
         known_holders = [peer_from_hex(peer) for peer in replicas]
         if not archive.was_removed(job):
             known_holders += self.queries.replicas(job)
         await self.removals.holdings.connect(known_holders)
-        order = await self.removals.order(job)
+        order = codec.encode(await self.removals.order(job)).hex()
         # These jobs have yet to start, and depend on this one. They are only reported.
         dependent_jobs = self.jobs.awaited().get(job, {})
         # `queries.holders` adds all connected peers, since any of them may have the job's data.
@@ -96,7 +99,7 @@ class OwnerRequests:
 
         async def ask(peer: PeerId) -> None:
             try:
-                await self._forget_on(peer, job, order)
+                await self.queries.ask_peer(peer, job, "forget", {"notice": order})
                 removed_from.append(peer)
             except ControlError as error:
                 # Despite its name, this code says that `peer` can't be reached.
@@ -125,29 +128,11 @@ class OwnerRequests:
             [Named(job_id.hex(), spec.name) for job_id, spec in dependent_jobs.items()],
         )
 
-    async def _forget_on(self, peer: PeerId, job: JobId, order: Notice) -> None:
-        """Have one machine remove the job. Raises ControlError if it doesn't."""
-        # `understands` is true only for a connected peer of a recent release.
-        if peer != self.jobs.me and not self.removals.holdings.understands(peer):
-            # First find out whether the peer has the job. We use the "credentials" request for
-            # that, because peers of every release answer it if they have the job. The request also
-            # opens a connection, whose handshake shows which features the peer has.
-            await self.queries.request_unproved(peer, job, "credentials", {})
-            if not self._supports_forget(peer):
-                raise ControlError(
-                    "too-old",
-                    "it runs an older release, which can't forget jobs: update peergrid there",
-                )
-        await self.queries.ask_peer(peer, job, "forget", {"notice": codec.encode(order).hex()})
-
-    def _supports_forget(self, peer: PeerId) -> bool:
-        return self.queries.mesh.supports(peer, features.FORGET)
-
     def report_fetched(self, job: JobId) -> None:
         """Tell the job's holders, in the background, that the user has all of its results."""
         # Large output files are also kept by machines that are not replicas.
         holders = self.queries.holders(job)[:MACHINES_ASKED_MAX]
-        for peer in (self.jobs.me, *filter(self._supports_forget, holders)):
+        for peer in (self.jobs.me, *filter(self.queries.mesh.hello, holders)):
             self.nursery.start_soon(self._send_fetched, peer, job)
 
     async def _send_fetched(self, peer: PeerId, job: JobId) -> None:
@@ -160,29 +145,21 @@ class OwnerRequests:
     async def answer(self, job: JobId, method: str, asker: PeerId, notice: str) -> None:
         """Carry out "forget" or "fetched". Raises ControlError.
 
-        This peer must have the job, unless "forget" comes with the owner's order in `notice`.
+        "forget" comes with the owner's order in `notice`. "fetched" needs the job to be here.
         """
-        if notice and method == "forget":
+        if method == "forget":
             try:
                 await self.removals.obey(codec.decode(bytes.fromhex(notice), Notice))
             except (ValueError, *INVALID) as error:
                 raise ControlError("not-owner", str(error)) from None
             return
-        # This is "fetched", or "forget" from an earlier release. `known_job` is this peer's own
-        # record. The board has what gossip says, and may know of an end that the record lacks.
         known_job = self.jobs.get(job)
-        board_entry = self.jobs.announced(job)
         assert known_job is not None
         self._check_owner(asker, job, known_job.spec.owner.hex(), known_job.spec.owner_name)
-        if method == "fetched":
-            # A minority failure may yet give way to the job's real outcome, which nobody has.
-            outcome = known_job.life.outcome
-            if outcome is None or not outcome.is_minority_failure:
-                self.removals.holdings.archive.mark_fetched(job, is_recent=True)
-        elif known_job.life.outcome is None and (board_entry is None or board_entry.live):
-            raise _still_running_error(job)
-        else:
-            await self.removals.remove(job, None)
+        # A minority failure may yet give way to the job's real outcome, which nobody has.
+        outcome = known_job.life.outcome
+        if outcome is None or not outcome.is_minority_failure:
+            self.removals.holdings.archive.mark_fetched(job, is_recent=True)
 
     def _check_owner(self, asker: PeerId, job: JobId, owner: str, owner_name: str) -> None:
         """Raise ControlError unless `asker` is a machine of `owner` that may submit jobs."""
@@ -198,11 +175,3 @@ class OwnerRequests:
         if not certificate.roles & Role.SUBMIT:
             text = "this machine's membership doesn't let it forget jobs"
             raise ControlError("role", text, "type this on the machine where the job was submitted")
-
-
-def _still_running_error(job: JobId) -> ControlError:
-    return ControlError(
-        "not-ended",
-        f"job {short_id(job)} is still running",
-        f"end it first: grid cancel {short_id(job)}",
-    )

@@ -41,16 +41,12 @@ async def add_reach(shown: Description, holdings: Holdings, held_files: HeldFile
     # The job's id, in place of a blob's, stands for its outcome and its printed output.
     parts = [(job, name) for name in (job, *blobs)]
     census = await holdings.census(parts, lambda found: not missing(found), machines_in(shown))
-    on_older_releases = await holdings.on_earlier_peers(missing(census))
     holders = {peer for states in census.states.values() for peer in states}
-    holders.update(on_older_releases.values())
-    holders.update(peer for peer in holdings.earlier_peers() if peer.hex() in shown.replicas)
     shown.kept_on = sorted(peer.hex() for peer in holders)
     if files_by_blob is None:
         shown.unreachable_files = shown.files
     else:
-        lost = (blob for blob in missing(census) if blob not in on_older_releases)
-        shown.unreachable_files = sum(map(files_by_blob.__getitem__, lost))
+        shown.unreachable_files = sum(map(files_by_blob.__getitem__, missing(census)))
 
 
 async def _files_by_blob(job: JobId, held_files: HeldFiles) -> Counter[bytes] | None:

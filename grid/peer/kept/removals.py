@@ -116,8 +116,7 @@ class Removals:
         jobs_with_copies = self.hosted.copy_holder.jobs()
         hosted_jobs = [hosted.job for hosted in self._jobs.hosted_jobs()]
         jobs = list(dict.fromkeys([*hosted_jobs, *jobs_with_copies, *self.holdings.archive]))
-        # `understands` is False once the peer has disconnected, or if its release is too old.
-        while jobs and self.holdings.understands(peer):
+        while jobs and self.holdings.mesh.hello(peer):
             batch = jobs[:PARTS_ASKED_MAX]
             jobs = jobs[PARTS_ASKED_MAX:]
             running = tuple(job for job in batch if not self._jobs.is_archived(job))

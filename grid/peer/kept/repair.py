@@ -199,12 +199,7 @@ class Repair:
         await self.adoption.settled()
         only_here = await self._meet(HANDED_OVER, list(self.holdings.archive), note)
         # A part that is named by its job's id is the record, and holds no output files.
-        file_parts = [(job, blob) for job, blob in only_here if blob != job]
-        # Peers of earlier releases take no part in a census, but may have the blobs all the same.
-        on_older_releases = await self.holdings.on_earlier_peers([blob for _, blob in file_parts])
-        jobs_at_risk = dict.fromkeys(
-            job for job, blob in file_parts if blob not in on_older_releases
-        )
+        jobs_at_risk = dict.fromkeys(job for job, blob in only_here if blob != job)
         if not jobs_at_risk:
             return
         rows = self.holdings.archive.rows(jobs_at_risk).values()

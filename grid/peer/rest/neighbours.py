@@ -1,8 +1,7 @@
 """Tells the connected peers whether this machine rests (runs no tasks), and tracks which do.
 
 A peer's hello says whether it is a workstation or borrowed (joined with `--until`), which does not
-change while it runs. The message `Resting` follows each change of its state. A peer of an earlier
-release sends neither, and counts as a machine that always works.
+change while it runs. The message `Resting` follows each change of its state.
 
 From these facts, `reluctance` ranks the machines as places for a job's script. From best to worst,
 they are: an ordinary machine, a workstation (joined with `--when-idle` or `--hours`), a borrowed
@@ -16,7 +15,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from dht.core.identity import PeerId
-from grid.protocol import features
 from grid.protocol.job import JobSpec, first_leader
 from grid.protocol.messages import Resting
 from grid.replication import placement
@@ -74,7 +72,7 @@ class Neighbours:
             self._tell(peer, state)
 
     def _tell(self, peer: PeerId, state: Resting) -> None:
-        if self.mesh.supports(peer, features.REST):
+        if self.mesh.hello(peer):
             self.outgoing.post(peer, state)
 
     def tenure(self, peer: PeerId) -> Tenure | None:

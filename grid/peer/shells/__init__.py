@@ -6,7 +6,7 @@
 The *host* is the machine that runs the job's script, or the chosen task. The peers only copy bytes,
 which `grid.transport.streams` carries between them, and `grid.worker.child.shell` serves.
 
-- `locating.py` runs on the job's leader, which says where the host is and notes who has entered.
+- `locating.py` runs on the job's leader, which says where the host is.
 - `hosting.py` runs on the host, which decides who gets in.
 - `entering.py` runs on the user's machine, and handles the two commands.
 - `copying.py` copies the bytes.

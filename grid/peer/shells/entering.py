@@ -23,7 +23,6 @@ from grid.ipc.answers.following import Listening
 from grid.ipc.answers.watching import Place
 from grid.ipc.control_client import ControlError
 from grid.ipc.ports import listen_on
-from grid.ipc.release import upgrade_command
 from grid.peer import asking
 from grid.peer.control import Call, job_in
 from grid.peer.shells.copying import copy_both_ways
@@ -32,7 +31,6 @@ from grid.peer.shells.locating import NOT_RUNNING, not_running
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL, JobId
 from grid.protocol.messages import Enter, Locate, Located, encode
-from grid.protocol.traits import Trait
 from grid.transport.errors import RemoteError, TransportError
 
 if TYPE_CHECKING:
@@ -174,7 +172,7 @@ class Entering:
         answer = None
         if leader:
             with self._reaching(leader):
-                await self._require_feature(leader, "leads")
+                await self.mesh.connect(leader)
                 answer = await asking.request(self.mesh, leader, request, ANSWER_S)
         if not isinstance(answer, Located):
             raise not_running(job, request.task)
@@ -190,20 +188,10 @@ class Entering:
             user = self.hosting.access.membership.certificate
             return await stack.enter_async_context(self.hosting.entered(user, request))
         with self._reaching(host):
-            await self._require_feature(host, "runs")
+            await self.mesh.connect(host)
             stream = await self.mesh.open_stream(host, encode(request))
         stack.callback(stream.close)
         return partial(copy_both_ways, job=stream)
-
-    async def _require_feature(self, peer: PeerId, verb: str) -> None:
-        await self.mesh.connect(peer)
-        if (hello := self.mesh.hello(peer)) and Trait.SHELLS not in hello.features:
-            raise ControlError(
-                "outdated",
-                f"{self._name(peer)} {verb} the job, and has a release before 0.14.0, which lets "
-                "nobody enter a job",
-                f"to upgrade it, type: {upgrade_command([hello.name])}",
-            )
 
     @contextlib.contextmanager
     def _reaching(self, peer: PeerId) -> Iterator[None]:

@@ -16,15 +16,14 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import trio
 from msgspec.structs import replace
 
-from dht.core.identity import PeerId, peer_id
+from dht.core.identity import PeerId
 from dht.core.membership import Certificate, Role
 from grid.ipc.control_client import ControlError
 from grid.peer.shells.copying import End, copy_both_ways
 from grid.peer.shells.locating import Locating, not_running
 from grid.protocol.job import JobId, JobSpec, why_nobody_enters
-from grid.protocol.messages import Enter, Entered
+from grid.protocol.messages import Enter
 from grid.protocol.policy import Refusal
-from grid.protocol.traits import Trait
 from grid.worker.processes.fork_server import WorkerStartError
 
 if TYPE_CHECKING:
@@ -99,7 +98,6 @@ class Hosting:
             return is_whole
 
         with connection.socket:
-            self._report(Entered(job, peer_id(user.key)))
             yield carry
 
     def _check(self, user: Certificate, spec: JobSpec) -> None:
@@ -135,15 +133,6 @@ class Hosting:
                 self._check(user, spec)
                 await trio.sleep(RECHECK_S)
         scope.cancel()
-
-    def _report(self, entered: Entered) -> None:
-        """Tell the job's leader, which keeps the log."""
-        access = self.access
-        entry = access.jobs.announced(JobId(entered.job))
-        if entry is None or entry.leader == access.jobs.me:
-            self.locating.note(access.jobs.me, entered)
-        elif access.mesh.supports(entry.leader, Trait.SHELLS):
-            access.outgoing.post(entry.leader, entered)
 
 
 async def _server_of(workspaces: list[Workspace], request: Enter) -> ShellServer | None:

@@ -1,4 +1,4 @@
-"""On a job's leader, says where the job's program runs, and notes in its log who has entered."""
+"""On a job's leader, says where the job's program runs."""
 
 from __future__ import annotations
 
@@ -34,9 +34,10 @@ class Locating:
     jobs: JobRegistry
 
     def declare(self, wiring: Wiring) -> None:
-        """Handle the questions of users' machines, and the reports of hosts."""
+        """Handle the questions of users' machines."""
         wiring.request(Locate, self.locate)
-        wiring.message(Entered, self.note)
+        # Machines of release 0.14.0 report each entry into a job.
+        wiring.message(Entered, lambda host, entered: None)
 
     def locate(self, peer: PeerId, request: Locate) -> Located:
         """Return the machine of the job's script, its only command, or the task asked for.
@@ -65,16 +66,6 @@ class Locating:
         if (host := _holder(scheduler, task)) is None:
             raise not_running(job, request.task)
         return Located(host, task)
-
-    def note(self, host: PeerId, entered: Entered) -> None:
-        """Add a line to the job's log, once for each pair of the user's machine and a host."""
-        run = self.jobs.running(JobId(entered.job))
-        if run is None or (scheduler := run.scheduler) is None:
-            return
-        if host == self.jobs.me or scheduler.claims.total(host):
-            user, machine = (self.jobs.names([peer]) for peer in (PeerId(entered.user), host))
-            text = f"the job's owner has entered it on {machine}, from {user}"
-            scheduler.recorder.tell(f"entered {short_id(host)} {short_id(entered.user)}", text)
 
 
 def _holder(scheduler: Scheduler, task: Task) -> PeerId | None:

@@ -97,7 +97,7 @@ class Leftovers:
             # A retry that has never started has only the snapshots of the job that it repeats.
             if shown.reuses and not self._unfinished:
                 await self._add_snapshots(shown.reuses)
-            # The snapshots may have been dropped for lack of room, or be kept by an older release.
+            # The snapshots may have been dropped for lack of room.
             if not self._unfinished:
                 self.files = set_aside | self.files
             if not self.files:

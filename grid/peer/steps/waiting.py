@@ -462,10 +462,6 @@ class _Wait:
             # known machines are asked next.
             census = await self._holdings.census(parts, lambda each: all(each.states.values()), ())
             holders = {blob: [*peers] for (_, blob), peers in census.states.items() if peers}
-            unseen = [blob for blob in missing if blob not in holders]
-            # Machines that run an earlier release are asked separately.
-            for blob, peer in (await self._holdings.on_earlier_peers(unseen)).items():
-                holders[blob] = [peer]
             # Once the result is logged, there is no more waiting. All blobs are then registered in
             # the first round, even those without a known holder.
             for blob in [*(holders if is_first else missing)]:

@@ -30,7 +30,7 @@ from grid.peer.asking import for_each, try_request
 from grid.peer.home import Home
 from grid.peer.members.profile import Profile, user
 from grid.peer.usage.ledger_store import LedgerStore
-from grid.protocol import features, messages
+from grid.protocol import messages
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
 from grid.protocol.reports import usage
@@ -121,7 +121,7 @@ class LedgerExchange:
         ranks = {
             peer: placement.rank(hello.info, now_s)
             for peer in self.mesh.connected()
-            if (hello := self.mesh.hello(peer)) and features.USAGE in hello.features
+            if (hello := self.mesh.hello(peer))
         }
         self._sent = {peer: self._sent.get(peer) for peer in placement.by_rank(ranks)[:HOLDERS]}
 
@@ -159,7 +159,7 @@ class LedgerExchange:
         now_s = self.wall_s()
         period_s = min(call.params["period_s"], usage.AGE_S_MAX, now_s)
         since_s = usage.period_start(now_s - period_s, now_s)
-        answers, outdated = await self._ask_all(since_s)
+        answers = await self._ask_all(since_s)
 
         # A machine's own ledger sorts after all copies of it, and so replaces them.
         def preference(sent: tuple[PeerId, Ledger]) -> tuple[bool, float]:
@@ -179,7 +179,7 @@ class LedgerExchange:
         uncounted = []
         for name, peer in sorted((name, peer) for peer, name in names.items()):
             if peer not in answers:
-                why = "outdated" if peer in outdated else "silent"
+                why = "outdated" if peer in self.mesh.incompatible() else "silent"
                 at_s = ledgers[peer].at_s if peer in ledgers else None
                 uncounted.append(Uncounted(peer.hex(), name or short_id(peer), why, at_s))
         rows = _by_owner(ledgers.values())
@@ -187,20 +187,17 @@ class LedgerExchange:
             row.owner_label = self.profile.jobs.owners.label(row.owner, row.owner_name)
         return Usage(since_s, rows, uncounted)
 
-    async def _ask_all(self, since_s: float) -> tuple[dict[PeerId, Sequence[Ledger]], set[PeerId]]:
-        """Return the machines' answers, and the machines whose release is too old to answer."""
+    async def _ask_all(self, since_s: float) -> dict[PeerId, Sequence[Ledger]]:
+        """Return the ledgers that each reachable machine has, including this one."""
         mesh = self.mesh
         answers: dict[PeerId, Sequence[Ledger]] = {mesh.id: self._answer(since_s).ledgers}
-        outdated = set(mesh.incompatible())
 
         async def ask(peer: PeerId) -> None:
             with suppress(TransportError):
                 await mesh.connect(peer, addresses[peer])
-            if (hello := mesh.hello(peer)) is None:
+            if mesh.hello(peer) is None:
                 return
-            if features.USAGE not in hello.features:
-                outdated.add(peer)
-            elif (ledgers := await self._request(peer, messages.UsageWanted(since_s))) is not None:
+            if (ledgers := await self._request(peer, messages.UsageWanted(since_s))) is not None:
                 answers[peer] = ledgers
 
         addresses: dict[PeerId, list[Address]] = {peer: [] for peer in mesh.connected()}
@@ -210,7 +207,7 @@ class LedgerExchange:
             if contact.id != mesh.id
         }
         await for_each(ask, list(addresses)[:ASKED_MAX], ASK_S)
-        return answers, outdated
+        return answers
 
 
 def _by_owner(ledgers: Iterable[Ledger]) -> list[OwnerUsage]:

@@ -24,7 +24,7 @@ from grid.ipc.control_client import ControlError
 from grid.peer.control import job_in
 from grid.peer.jobs.queries import recently_live
 from grid.peer.members.inventory import Inventory, change_of, held_by_job
-from grid.protocol import answers, features
+from grid.protocol import answers
 from grid.protocol.job import RUNNING, JobId
 from grid.protocol.occupancy import Holder
 from grid.scheduler.summary import summary
@@ -140,15 +140,16 @@ class Polls:
             # Add to each waiting job's row why it waits, and its position in the queue.
             await self.queries.local.reasons.add(local_rows)
             return local_rows.values()
-        if self.queries.mesh.supports(peer, features.QUEUE):
-            job_ids = [job.hex() for job in jobs]
-            # The request needs some job's id, but "only" selects the rows. "Unproved" means that
-            # the peer need not show that it has a replica of that job.
-            rows, _ = await self.queries.request_unproved(peer, jobs[0], "jobs", {"only": job_ids})
-            return list(rows)
-        # An earlier release ignores "only" and would send its whole list, so ask about each job.
-        # `show` also reaches a job's replicas if its leader is lost.
-        return filter(answers.valid_row, [summary(await self.queries.show(job)) for job in jobs])
+        if self.queries.mesh.hello(peer) is None:
+            # `show` connects to the leader, and also reaches a job's replicas if that is lost.
+            return filter(
+                answers.valid_row, [summary(await self.queries.show(job)) for job in jobs]
+            )
+        job_ids = [job.hex() for job in jobs]
+        # The request needs some job's id, but "only" selects the rows. "Unproved" means that the
+        # peer need not show that it has a replica of that job.
+        rows, _ = await self.queries.request_unproved(peer, jobs[0], "jobs", {"only": job_ids})
+        return list(rows)
 
     async def tail(self, call: Call) -> Tail:
         """Return the last "size" bytes of a job's "stream" (stdout or stderr), and their offset.

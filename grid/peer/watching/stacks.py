@@ -20,7 +20,7 @@ from grid.ipc.answers.jobs import Description, Tally
 from grid.ipc.answers.watching import Place, Stacked, Unstacked
 from grid.peer.asking import try_request
 from grid.peer.control import job_in
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.protocol.job import FINAL, JobId
 from grid.protocol.messages import MachineStacks, StacksWanted
 from grid.protocol.reports.stacks import Stack
@@ -42,9 +42,8 @@ ANSWER_S: Final = 4.0
 """The time that a machine has to answer. It gives each of its processes half as much."""
 ANSWER_BYTES_MAX: Final = 1 << 20
 """The size of the stacks in one machine's answer, which must fit into a message."""
-OUTDATED: Final = "outdated"
 SILENT: Final = "silent"
-"""The reasons why a machine's stacks are missing."""
+"""The reason why a machine's stacks are missing."""
 
 
 @dataclass(eq=False)
@@ -168,9 +167,6 @@ class Stacks:
             return await self.answer(peer, StacksWanted(job))
         with trio.move_on_after(ANSWER_S), suppress(TransportError, trio.TooSlowError):
             await self.mesh.connect(peer)
-            hello = self.mesh.hello(peer)
-            if hello is not None and features.TRACE not in hello.features:
-                return OUTDATED
             answer = await try_request(self.mesh, peer, StacksWanted(job), ANSWER_S, MachineStacks)
             if answer is not None:
                 return answer

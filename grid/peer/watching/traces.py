@@ -7,8 +7,7 @@ that says which versions the asker already has:
 - A job's leader pulls from the machines that run its tasks.
 - The other replicas pull from the leader, so that the leader's own lane survives its death.
 - A command's peer pulls from the leader too. It asks the leader to pull first, to get current data.
-- If the leader doesn't answer, or its release has no traces, the asker pulls from the job's other
-  machines itself.
+- If the leader doesn't answer, the asker pulls from the job's other machines itself.
 
 Nothing waits for any of this, and a pull that fails is covered by the next. Only machines that are
 connected already are asked. Pulls become rarer as a job gets older or its trace larger. After the
@@ -40,7 +39,7 @@ from grid.ipc.answers.watching import Traced
 from grid.peer.archive import folders
 from grid.peer.asking import for_each, try_request
 from grid.peer.control import job_in
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL, JobId
 from grid.protocol.lifecycle import ASLEEP, WAITING
@@ -227,7 +226,7 @@ class Traces:
         Return True if the job has ended and its trace needs no further pull. With `fresh`, the
         leader is asked to pull from the other machines before it answers.
         """
-        if sources.leader is not None and self._can_ask(sources.leader):
+        if sources.leader is not None and self._mesh.hello(sources.leader):
             part = await self._pull(job, loaded, sources.leader, keeps_job=True, fresh=fresh)
             if part is not None and (part.is_final or not sources.has_ended):
                 return part.is_final
@@ -243,11 +242,8 @@ class Traces:
         # A machine that has sent a lane before is asked even if the job doesn't name it any more.
         earlier_sources = (PeerId(peer) for peer, _ in loaded.trace.lanes)
         machines = sorted({*sources.replicas, *sources.helpers, *earlier_sources})
-        await for_each(pull, filter(self._can_ask, machines))
+        await for_each(pull, filter(self._mesh.hello, machines))
         return sources.has_ended and None not in answers
-
-    def _can_ask(self, peer: PeerId) -> bool:
-        return self._mesh.supports(peer, features.TRACE)
 
     async def _pull(
         self, job: JobId, loaded: _Loaded, peer: PeerId, keeps_job: bool, fresh: bool
@@ -347,8 +343,8 @@ class Traces:
     async def command(self, call: Call) -> Traced:
         """Send the lanes of a job that are newer than the client's "known", each as an event.
 
-        Return the job's description, and those of its machines whose release records no trace.
-        With `within_s`, the answer waits only that long for other machines.
+        Return the job's description. With `within_s`, the answer waits only that long for other
+        machines.
         """
         job = job_in(call.params)
         description = await self._queries.show(job)
@@ -371,9 +367,8 @@ class Traces:
         for lane in self._load(job).trace.newer_than(client_versions):
             await call.event("lane", body=codec.encode(lane))
         if all(peer != sources.leader for peer, _ in self._load(job).trace.lanes):
-            # A leader of an older release records no failures, but the job's log has them.
+            # The leader's lane, which lists the failures, is missing. The job's log has them too.
             description.errors = self._jobs.errors(job)
         machines = sorted({*sources.replicas, *sources.helpers, *filter(None, [sources.leader])})
         description.names = {peer.hex(): self._jobs.names([peer]) for peer in machines}
-        outdated = [peer for peer in machines if self._mesh.hello(peer) and not self._can_ask(peer)]
-        return Traced(description, [peer.hex() for peer in outdated])
+        return Traced(description)

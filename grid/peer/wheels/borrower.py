@@ -57,7 +57,7 @@ from grid.peer.wheels.cache import (
     sha256_of,
 )
 from grid.peer.wheels.index import IMPATIENT
-from grid.protocol import features, limits
+from grid.protocol import limits
 from grid.protocol.codec import CodecError
 from grid.protocol.job import WHEELS_MAX, JobId, JobSpec, WheelRef, first_leader
 from grid.protocol.messages import Wheels, WheelsWanted
@@ -334,8 +334,6 @@ class Borrower:
         try:
             with trio.fail_after(limits.STEAL_TIMEOUT_S):
                 await self.mesh.connect(member)
-            if not self.mesh.supports(member, features.SUPPLY):
-                return "its release of peergrid can't supply wheels"
             answer = await request(self.mesh, member, question, ANSWER_S_MAX)
         except RemoteError:
             return "it has refused the request"

@@ -380,7 +380,7 @@ class Actors:
         self.fail(
             f"{self._name(message.caller)} ran again, but the answer to its call number "
             f"{message.first + 1} to an actor was dropped, as earlier releases do when they lack "
-            "room. Upgrade all machines, and submit the job again"
+            "room. Submit the job again"
         )
 
     # ---- callers ----

@@ -7,17 +7,13 @@ only when its command is queued again or begins again. A retry is told at once.
 
 The leader may be lost too, often together with a command. It therefore keeps the runs in a note in
 the job's log. Its successor treats them as ended, until their machines list them again.
-
-A helper of an earlier release lists no commands. They are known to have begun only while it holds
-no more of them than it has slots.
 """
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
-from itertools import islice
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -29,7 +25,7 @@ from grid.scheduler.restart_record import RestartRecord
 
 if TYPE_CHECKING:
     from grid.ipc import wire
-    from grid.ipc.ranges import RangeSet, TaskRange
+    from grid.ipc.ranges import TaskRange
     from grid.scheduler.helpers.machines import MachineFacts
     from grid.scheduler.helpers.retries import MachinePreferences
     from grid.scheduler.scheduler import Scheduler
@@ -137,14 +133,6 @@ class CommandRuns:
                     self._tell_interruption(earlier)
             if task not in self._runs:
                 self._runs[task] = _Run(peer, task, time.time())
-
-    def infer(self, peer: PeerId, held: Mapping[int, RangeSet], are_all_running: bool) -> None:
-        """Do what `heard` does for a helper that lists only the commands that it holds."""
-        tasks = [run.task for run in self._runs_on(peer)]
-        if are_all_running:
-            every = ((stage, each) for stage, ranges in held.items() for each in ranges.indexes())
-            tasks = list(islice(every, NOTED_MAX))
-        self.heard(peer, [(stage, each, 0) for stage, each in tasks if each in held.get(stage, ())])
 
     def wrote_files(self, task: Task) -> None:
         """Note that a command which has run for long has written files."""

@@ -102,7 +102,7 @@ from grid.scheduler.helpers.remote_calls import RemoteCalls
 from grid.scheduler.helpers.retries import MachinePreferences
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.tasks.dispatcher import HelperHooks, NeedHandler, allow_feature
-from grid.scheduler.tasks.reruns import NOTED_MAX, Run
+from grid.scheduler.tasks.reruns import NOTED_MAX
 from grid.scheduler.tasks.result_gate import GateContext, ResultGate
 from grid.scheduler.tasks.speculation import Speculator
 from grid.storage.copies import CopyManager
@@ -461,16 +461,7 @@ class Helpers:
         counts = Counter[int]()
         for peer in claims.peers():
             counts.update(stage for stage, _, _ in self._speculator.running_on(peer))
-            # An earlier release doesn't say which commands run, so assume one for each slot.
-            if self._hides_commands(peer):
-                for stage, held in claims.table(peer).items():
-                    counts[stage] += min(held.count, self._slots_of(peer))
         return counts
-
-    def _hides_commands(self, peer: PeerId) -> bool:
-        """Return True if the peer's heartbeats don't list the commands that it runs."""
-        runs_commands = self.scheduler.runner.runs_commands
-        return runs_commands and not self._policy.machines.reports_commands(peer)
 
     def _surplus(self, peer: PeerId) -> int:
         """Return how many more tasks the peer holds than it can run at once."""
@@ -687,7 +678,7 @@ class Helpers:
         self._speculator.heard(peer, running)
         self.scheduler.claims.claim(peer, dict(held), trio.current_time())
         if self.scheduler.runner.runs_commands:
-            self._hear_commands(peer, running, message.slots)
+            self._command_runs.heard(peer, running)
         if message.returned:
             self._requeue(previous_claims, message.returned)
         # 2. Update the peer's slots and whether it seeks work. The interval between heartbeats
@@ -716,14 +707,6 @@ class Helpers:
         self._record_blobs(peer, message.have[: limits.HAVE_MAX])
         if tasks_to_drop := (*self._finished_tasks(message), *unproven):
             self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, tasks_to_drop))
-
-    def _hear_commands(self, peer: PeerId, running: list[Run], slots: int) -> None:
-        """Pass on the commands that a helper runs, or infer them if it doesn't list them."""
-        if self._hides_commands(peer):
-            claims = self.scheduler.claims
-            self._command_runs.infer(peer, claims.table(peer), claims.total(peer) <= slots)
-        else:
-            self._command_runs.heard(peer, running)
 
     def _requeue(self, claimed: Mapping[int, RangeSet], returned: Iterable[StageRange]) -> None:
         """Queue the tasks that a helper had `claimed` and has `returned`.

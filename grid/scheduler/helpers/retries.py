@@ -287,13 +287,11 @@ class MachinePreferences:
 
     def completed(self, peer: PeerId, stage: int, lo: int, hi: int) -> None:
         """Take the results of tasks [lo, hi), and ban the machines on which those had crashed."""
-        # A command's failure is a result too, and an earlier release doesn't announce that.
-        is_success = not self._runner.runs_commands or self._facts.reports_commands(peer)
         for task in self._within(TaskRange(stage, lo, hi)):
             preference = self._preferences.pop(task)
             self.parked.pop(task, None)
             crashed_on = [] if preference.has_failed else preference.crashed_on
-            if is_success and peer not in crashed_on and peer not in self.banned:
+            if peer not in crashed_on and peer not in self.banned:
                 for machine in crashed_on:
                     self._ban(machine)
 

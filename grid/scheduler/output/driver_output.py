@@ -338,8 +338,7 @@ class DriverOutput(Extension):
                 if self._missing_bytes()
                 else "printed different output than before"
             )
-            # `tell` shows one notice for each key in a job. The key is "stdout" for both streams,
-            # because an earlier leader of an older release may have used that key already.
+            # `tell` shows one notice for each key in a job. The key is "stdout" for both streams.
             self._recorder.tell(
                 "stdout",
                 f"the script was run again after the job's leader was lost, and {what}, "

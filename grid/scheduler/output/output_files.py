@@ -71,9 +71,7 @@ PACKED_BYTES_MAX = 1 << 20
 """A file that is larger than this gets a blob of its own."""
 PACKED_FILES_MAX = 2_000
 NAMED_FILES_MAX: Final = 10_000
-"""An outcome lists up to this many files directly. A longer list is stored in blobs. A peer can
-download the files on such a list only if it supports the protocol feature `listing`.
-"""
+"""An outcome lists up to this many files directly. A longer list is stored in blobs."""
 REST_OF_OUTCOME_BYTES: Final = 16 << 10
 """The space that is reserved for an outcome's fields other than its list of files. The whole
 outcome must fit into one entry of the job's log, and into one answer to a command.

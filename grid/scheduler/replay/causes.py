@@ -29,8 +29,6 @@ class Causes:
 
     first_parts: dict[str, dict[str, int]]
     """Maps a recorded function's name to the checksums of its dependencies, by their names."""
-    not_kept: int = 0
-    """The number of finished tasks that ran again because no machine had their results."""
     lacks_arguments: bool = False
     """True if recorded arguments were needed for a comparison, but no machine had them."""
     _value: str = field(default="", init=False)
@@ -58,34 +56,19 @@ class Causes:
         self._outdated += count
         self._file = self._file or file
 
-    def not_kept_line(self) -> str:
-        """Return the notice about `not_kept`."""
-        return (
-            f"{plural(self.not_kept, 'finished call')} ran again when the script was restarted, "
-            "because the results were lost with a machine or were faster to compute than to copy. "
-            "No action is needed"
-        )
-
     def line(self, unused: int) -> str:
         """Return the notice for a script that has left `unused` results unclaimed, or ""."""
+        # Without their recorded arguments, the unused results may well be those of the same calls.
+        if self.lacks_arguments:
+            unused = 0
         if not (count := unused + self._outdated):
             return ""
         text = (
             "the script made different calls when it was restarted after the loss of its leader: "
             f"{plural(count, 'result')} from the earlier run could not be used"
         )
-        if unused and self.lacks_arguments:
-            return (
-                f"{text}. Some may be the same calls, but their recorded arguments were lost. "
-                "Those ran again, so no action is needed"
-            )
         if unused and self._value:
             return f"{text}, because {self._value} differs. {_FOR_VALUES}"
-        return (
-            f"{text}, because {self._file} differs. {_FOR_FILES}"
-            if self._file
-            else (
-                f"{text}. The new calls ran instead, so no action is needed. "
-                "To keep the results next time, make the same calls in each run"
-            )
-        )
+        if self._file:
+            return f"{text}, because {self._file} differs. {_FOR_FILES}"
+        return f"{text}. To keep the results next time, make the same calls in each run"

@@ -387,7 +387,6 @@ class Replayer:
             # `bare` finds the tasks that the log lists as done, but whose values it has not kept.
             for redo_lo, redo_hi in self._replay.bare(*work):
                 self._recorder.record(Redo(stage.index, redo_lo, redo_hi))
-                self._causes.not_kept += redo_hi - redo_lo
         if self._after_grace is None:
             return [part for work in runnable for part in self._unclaimed(stage, work)]
         self._after_grace += runnable
@@ -506,9 +505,9 @@ class Replayer:
                     body = (
                         await copies.fetch(location) if isinstance(location, Stored) else location
                     )
-            if body is None:
-                self._causes.not_kept += reuse.hi - reuse.lo
-            elif changed_file := self.files.objection(stage.index, reuse.lo, body):
+            if body is not None and (
+                changed_file := self.files.objection(stage.index, reuse.lo, body)
+            ):
                 self._causes.outdated(reuse.hi - reuse.lo, changed_file)
                 payloads.release(body)
                 body = None
@@ -519,7 +518,6 @@ class Replayer:
                 "No action is needed: its tasks run again",
                 error,
             )
-            self._causes.not_kept += reuse.hi - reuse.lo
             body = None
         work = self._fetching.pop(fetch_id)
         if body is not None:
@@ -605,8 +603,6 @@ class Replayer:
             self.forget(stage)
         if line := self._causes.line(self._replay.unused()):
             self._recorder.tell("calls", line)
-        if self._causes.not_kept:
-            self._recorder.tell("repeats", self._causes.not_kept_line())
 
     def stop(self) -> None:
         """End the replay, because the script is saving a checkpoint, which replaces the record."""

@@ -106,7 +106,6 @@ class Marker:
             mode = stat.S_IMODE(os.fstat(folder).st_mode) & ~stat.S_ISVTX
             with _create_folder(folder, self._name, mode) as marker:
                 _write(marker, ".gitignore", b"*\n")
-                # A peer of an earlier release can't remove a marker that has a subfolder.
                 if has_records:
                     with _create_folder(marker, patterns.RECORDS, mode):
                         pass

@@ -4,8 +4,7 @@ The peer starts it for every sandbox, with the command line that `sandbox.py` bu
 
     python -I -S launcher.py PARENT PID_MAX [DEVICE...] [PLAN...] -- BWRAP...
 
-PLAN lists the sandbox's mounts for `mount_guard.py`, such as `r/usr` for a read-only /usr. A peer
-of an earlier release may start this file after an upgrade, and gives no PLAN.
+PLAN lists the sandbox's mounts for `mount_guard.py`, such as `r/usr` for a read-only /usr.
 
 The script does the following, partly in a forked *helper* process that stays outside the sandbox:
 

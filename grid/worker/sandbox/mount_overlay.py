@@ -22,8 +22,7 @@ else:
 
 def mount(init: str, snapshot: str, root: str, staging: str) -> None:
     """Create the two folders and mount the overlay, unless the job needs copies. Raises OSError."""
-    # This is `overlays.refused_path`. The test is made here and not in the peer, because a peer of
-    # an earlier release may still be running after an upgrade.
+    # This is `overlays.refused_path`.
     if os.path.exists(f"{os.path.dirname(root)}/.overlay-refused"):
         return
     os.mkdir(root)

@@ -61,7 +61,7 @@ def test_bash_has_the_jobs_folder_and_variables_and_a_real_terminal(desk: Desk, 
     assert laptop.show(job)["state"] == "running"
     release(laptop, job)
     log = laptop("logs", job)
-    assert log.err.count("the job's owner has entered it on ws, from lap") == 1
+    assert "entered" not in log.err
     assert "teal" not in log.out + log.err
 
 

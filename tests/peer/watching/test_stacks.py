@@ -7,7 +7,6 @@ import trio
 
 from grid.peer.watching.stacks import ANSWER_S, DESCRIBE_S
 from tests.simulations.test_takeover import play
-from tests.simulations.test_traces import pretend_older
 
 pytestmark = pytest.mark.slow
 
@@ -33,18 +32,4 @@ def test_helpers_answer_while_the_leader_is_silent():
         assert missing == {laptop.name: ("silent", True)}
         await story.finishes(desk)
 
-    play(plot, 3)
-
-
-def test_a_helper_of_an_older_release_is_named(monkeypatch):
-    async def plot(story, laptop, desk, spot):
-        await story.detach()
-        await trio.sleep(2)
-        assert await ask(story, desk) == (
-            {laptop.name, desk.name},
-            {spot.name: ("outdated", False)},
-        )
-        await story.finishes(desk)
-
-    pretend_older(monkeypatch, "h2")
     play(plot, 3)

@@ -18,7 +18,6 @@ from dht.core.identity import PeerId
 from grid.peer.wheels import own_package
 from grid.peer.wheels.cache import StoredWheel, sha256_of
 from grid.peer.wheels.exchange import WheelExchange
-from grid.protocol import features
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import BlobRef, JobId, JobSpec, WheelRef
 from grid.protocol.messages import Wheels, WheelsWanted, decode, encode
@@ -45,7 +44,7 @@ class Member:
     def __init__(self, group: Group, name: str, peer: bytes = b"") -> None:
         self.id = PeerId(peer or name.encode().ljust(20))
         self.group, self.name, self.folder = group, name, group.folder / name
-        self.features, self.owner = features.SUPPORTED, bytes(self.id)
+        self.owner = bytes(self.id)
         self.asked = 0
         self.attempts: list[Mapping[str, str]] = []
         self.lie: Wheels | None = None
@@ -117,9 +116,6 @@ class Group:
 
     async def connect(self, peer: PeerId) -> None:
         await trio.lowlevel.checkpoint()
-
-    def supports(self, peer: PeerId, feature: str) -> bool:
-        return feature in self.members[peer].features
 
     def owner_of(self, peer: PeerId) -> bytes:
         return self.members[peer].owner
@@ -234,19 +230,16 @@ async def test_later_jobs_skip_a_dead_index_and_reuse_wheels_after_a_restart(
 async def test_failure_names_the_package_and_each_members_reason(
     group: Group, tmp_path: Path
 ) -> None:
-    node, old = Member(group, "node"), Member(group, "old")
-    old.features = ()
+    node = Member(group, "node")
     await group.submit(packages.pin(packages.wheel(tmp_path, "rare")))
     with pytest.raises(EnvironmentFailed) as caught:
         await node.obtain()
     for words in (
         "rare 1.0 can't be obtained: this machine's index can't be reached",
         "laptop: its index has no wheel of it",
-        "old: its release of peergrid can't supply wheels",
         "Keep a member online",
     ):
         assert words in str(caught.value)
-    assert old.asked == 0
     assert node.attempts[1:] == [{}], "the index gets uv's usual retries once"
 
 
@@ -257,7 +250,7 @@ async def test_own_package_comes_only_from_those_who_could_run_code_in_the_job(
     node, stranger = Member(group, "node"), Member(group, "stranger")
     # This process's own installation fits, so the node must be kept from packing that.
     node.exchange._supplier.supply = lambda *_: _nothing()  # type: ignore[method-assign]
-    group.submitter.features = ()
+    group.submitter.exchange._supplier.supply = lambda *_: _nothing()  # type: ignore[method-assign]
 
     async def unpack(job: JobId = JOB) -> Path:
         site = node.folder / os.urandom(4).hex()

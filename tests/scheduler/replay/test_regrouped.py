@@ -77,9 +77,7 @@ async def test_full_segment_is_split_into_its_calls_without_any_blob(
     assert second.driver.values() == values(0, 24)
 
 
-async def test_results_that_were_not_kept_are_reported(job: Job, autojump_clock: Any) -> None:
+async def test_results_that_were_not_kept_run_again(job: Job, autojump_clock: Any) -> None:
     job.job_state = fold(opened(0, DIGEST), cut(0, 0, 2, segment(0, 1)), done(0, 0, 2, None))
     submit(led := job.lead(), [0, 1], [])
-    queued, told = await repeats(led)
-    assert queued == {0, 1}
-    assert "2 finished calls ran again" in told
+    assert await repeats(led) == ({0, 1}, "")

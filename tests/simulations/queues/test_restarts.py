@@ -216,23 +216,6 @@ def test_command_that_outlives_its_leader_is_not_told(told):
     tell(plot, [LAPTOP, NEW, NEW], [replace(COMMAND, script_on="here")], drains=False)
 
 
-def test_restart_on_a_helper_of_an_earlier_release_is_inferred(monkeypatch, told):
-    monkeypatch.setattr(
-        MachineFacts, "reports_commands", property(lambda _: lambda peer: False, lambda *_: None)
-    )
-
-    async def plot(world, laptop, helper):
-        await world.submit()
-        await trio.sleep(8)
-        await helper.ask("pause", {})
-        await trio.sleep(5)
-        await helper.ask("resume", {})
-        await finish(world)
-        assert [each.why for each in told] == [Cause.RESTED]
-
-    tell(plot, [LAPTOP, NEW], [replace(COMMAND, script_on="here")], drains=False)
-
-
 def test_command_that_rests_have_stopped_twice_waits_for_a_steady_machine(monkeypatch, told):
     async def plot(world, desk, server):
         is_steady = property(lambda _: lambda peer: peer == server.identity.id, lambda *_: None)
