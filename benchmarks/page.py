@@ -73,7 +73,7 @@ def report_of(packed: list[PackedLane], tasks: int) -> str:
     stage = {"index": 0, "name": "all", "total": tasks, "done": tasks, "failed": 0, "open": False}
     job = {"id": "0" * 40, "name": "million.py", "state": "finished", "owner_name": "you@laptop"}
     job |= {"submitted_s": time.time(), "leader": lanes[0].peer, "peers": {}, "stages": [stage]}
-    view = job_view(JobTrace(typed(Description, job), lanes, []))
+    view = job_view(JobTrace(typed(Description, job), lanes))
     return report_html(view, {"stdout": "", "stderr": ""}, {"files": [], "total": 0})
 
 

@@ -723,9 +723,6 @@ class Packs:
 
     def bodies(self, file: File) -> Iterable[bytes]:
         """Return the file's content as an iterable of chunks."""
-        # A peer of the early 0.1.0 tells only the file's name and size.
-        if not file.blob:
-            return self._fetch(name=file.name)
         blob = file.blob
         start = file.start
         size = file.size

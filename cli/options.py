@@ -6,11 +6,10 @@ It also connects commands to this machine's peer.
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
-from cli.display.console import console, is_terminal
+from cli.display.console import console
 from cli.display.text import clean, short
 from cli.errors import Exit, UsageError
 from cli.parameters import argument, option
@@ -38,13 +37,6 @@ def requirements_option(panel: str | None = None) -> Any:
 JSON = option(help="Print the output as JSON.")
 MODULE = option("--module", "-m", help="Run the named module in place of a file, like python -m.")
 """This is a flag, and the name takes the script's place. Options after it thus go to the module."""
-OVERWRITE = option(hidden=is_terminal(sys.stdout), help="Ignored, but accepted for older programs.")
-"""A flag that has no effect. Programs written for the first release still pass this flag, so it is
-accepted. It does not disable the safety checks in `cli.destination`.
-
-Only the help on a terminal omits it. A program that reads the help to learn which flags exist, as a
-check of upgrades does, must still find it.
-"""
 
 
 def complete_job(incomplete: str) -> list[tuple[str, str]]:

@@ -5,7 +5,7 @@ rules of `grid.ipc.answers` apply here too: a field is never removed, renamed or
 and its docstring is the meaning of its key in `docs/reference/json.md`.
 
 A field that holds answers of the peer is given them as they arrived, and not as structs. A struct
-would add defaults to an older peer's answer, and drop the keys that only a newer peer knows.
+would add its defaults to the record of a job that an earlier release has stored.
 
 `UnsetType` in a field's type marks an optional key. Its alias `Later` marks a key that may be unset
 at first but is filled in before it is printed, so the manual doesn't call it optional.
@@ -235,7 +235,7 @@ class Advice(Struct):
     """A sentence for the user, with the machine and the task that it is about, if any."""
 
     code: str
-    """`slow_task`, `serial_script`, `slow_link`, `slow_machine`, `memory` or `install`."""
+    """`serial_script`, if the script ran alone for much of the job's time."""
     text: str
     """The sentence, for people."""
     peer: str | None = None
@@ -253,8 +253,8 @@ class Untraced(Struct):
     """The machine's name."""
     tasks: int
     """The number of tasks that it finished."""
-    reason: str
-    """`outdated` if it is known to run a release without traces, and otherwise `unknown`."""
+    reason: str = "unknown"
+    """This is always `unknown`."""
 
 
 class Findings(Struct):

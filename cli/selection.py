@@ -26,6 +26,7 @@ from grid.ipc.control_client import Client, ControlError, typed
 from grid.ipc.phrases import plural
 from grid.ipc.sweeps import rest_of_sweep
 from grid.peer.home import Home
+from grid.protocol.traits import Trait
 
 UNSUCCESSFUL = "failed", "cancelled"
 LIVE = "pending", "running"
@@ -107,12 +108,7 @@ class Selection:
         """
         self.is_many = every or len(words) > 1
         if self.is_many or _has_wildcard(words[0]) or self._command == "jobs":
-            try:
-                self._list()
-            except ControlError as error:
-                # A peer of an earlier release can still look up names and ids.
-                if every or error.code != "unknown-method" or self._command == "jobs":
-                    raise
+            self._list()
         # Without a word, all of the user's names are searched.
         searched_names = set() if words else set(self._own)
         # A name or a pattern may miss jobs if the list is incomplete. A command line that has only
@@ -253,7 +249,7 @@ class Selection:
         import shlex
 
         for name, rest in self.names.items():
-            if count := len(set(rest).difference(chosen)):
+            if (count := len(set(rest).difference(chosen))) and not self._is_shell(rest[0]):
                 if self._command == AFTER:
                     advice = f"write {shlex.quote(glob.escape(name) + '*')} in place of the name"
                 else:
@@ -262,6 +258,12 @@ class Selection:
                     f"only the newest job named {name} is selected, and not the "
                     f"{plural(count, 'other job')} of its sweep. For all of yours, {advice}"
                 )
+
+    def _is_shell(self, job: str) -> bool:
+        """Return True for a shell. Shells share a name, but have nothing to do with each other."""
+        with suppress(ControlError):
+            return Trait.SHELLS in self.client.ask(Description, "show", job=job).needs
+        return False
 
     def mention_namesakes(
         self, rows: Collection[JobRow], states: Collection[str], what: str

@@ -53,7 +53,7 @@ class Staging:
 
     def begin(self, client: Client) -> None:
         """Have the peer download finished files for as long as `client` stays connected."""
-        # The answer is never read. A peer of an earlier release refuses, which does no harm.
+        # The answer is never read. After a failure, `complete` downloads the files.
         if self._is_usable():
             client.stream("download_early", job=self._job, folder=os.fsencode(self.folder))
 
@@ -62,7 +62,7 @@ class Staging:
 
         `blobs` maps hashes to sizes, and `files_bytes` is the size of all files that are still to
         be written. Raises ControlError if they don't fit on the disk. A blob may also be absent
-        afterwards because the peer is too old, or can't write to the folder.
+        afterwards because the peer can't write to the folder.
         """
         lost: set[str] = set()
         if not self._is_usable():
@@ -93,13 +93,8 @@ class Staging:
             stream = client.stream(
                 "download", job=self._job, folder=os.fsencode(self.folder), blobs=batch
             )
-            try:
-                for _, data, _ in stream:
-                    progress.show(unrequested_bytes + typed(Copying, data).missing)
-            except ControlError as error:
-                if error.code == "unknown-method":
-                    break
-                raise
+            for _, data, _ in stream:
+                progress.show(unrequested_bytes + typed(Copying, data).missing)
             lost.update(typed(list[str], stream.result))
         return lost
 

@@ -103,8 +103,7 @@ def commands_page() -> Iterator[str]:
 def parameter_rows(command: Any) -> dict[Row, Any]:
     """Return a command's visible parameters, by their rows in its list."""
     hints = typing.get_type_hints(inspect.unwrap(command.callback))
-    # `--overwrite` is hidden only on a terminal, and the page must not depend on that.
-    shown = (each for each in command.params if not each.hidden and each.name != "overwrite")
+    shown = (each for each in command.params if not each.hidden)
     return {(f"`{spelling(each)}`", meaning(each, hints.get(each.name))): each for each in shown}
 
 

@@ -60,6 +60,6 @@ def _report(result: Forgotten, label: str) -> None:
         console.alert(f"{clean(machine.name)} still keeps job {job}: {clean(machine.reason)}")
     if any(machine.reason == IS_UNREACHABLE for machine in result.kept_on):
         console.say(
-            "A machine that is off removes the job when it is back, if its peergrid is current. "
+            "A machine that is off removes the job when it is back. "
             f"To try again yourself, type: grid forget {job}"
         )

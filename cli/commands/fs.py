@@ -93,7 +93,7 @@ def _warn_if_stale(listing: fs.Listing) -> fs.Listing:
 
 def name_unreachable() -> None:
     """Warn the user of the machines that are running but can't be reached, if there are any."""
-    # A peer of an earlier release doesn't know this request.
+    # This only adds to another message, which must not be lost if the peer has stopped.
     with suppress(OSError):
         _say_unreachable(typed(list[CutOff], fs_link.ask(file_requests.Unreachable())))
 
@@ -285,7 +285,7 @@ def fsck(
 
 
 def _cache_use(peer: Store) -> str:
-    """Describe a machine's cache of the files that it has read. Earlier releases report none."""
+    """Describe a machine's cache of the files that it has read."""
     used = peer.cache_bytes
     limit = peer.cache_limit_bytes
     return "-" if used is None or limit is None else f"{format_size(used)} of {format_size(limit)}"

@@ -27,7 +27,6 @@ from msgspec import UNSET, UnsetType
 from cli.commands.fs import NO_CLOBBER, URLS, is_folder, matches, name_unreachable, remote
 from cli.destination import written_whole
 from cli.display.console import console
-from cli.display.text import clean
 from cli.errors import UsageError
 from cli.local_names import LocalNames
 from cli.options import JSON
@@ -49,10 +48,8 @@ GETS_AT_ONCE = 4
 """The number of parallel downloads. Running several at once hides the latency of small files."""
 PACKED_FROM = 1_000
 """The number of files from which `put` stores the small ones in packs. Fewer files remain blobs of
-their own, which every release can read, and whose space is freed as soon as each is removed.
+their own, whose space is freed as soon as each is removed.
 """
-UNPACKED_MAX = 200_000
-"""About this many files fit into grid:// without packs."""
 
 _Download = tuple[Path, fs.Info]
 """A local path, and the file to save there."""
@@ -195,7 +192,7 @@ def _store(files: dict[str, str], folders: list[str], progress: _Progress, overw
     there. Nothing is skipped without `overwrite`, because an existing file must then be an error.
     """
     # `fs.put` makes packs only if it is given a hash function for them.
-    pack_with = blob_id if len(files) >= PACKED_FROM and _can_pack(len(files)) else None
+    pack_with = blob_id if len(files) >= PACKED_FROM else None
     # These are the files that the grid has. A stale listing can't prove that, and is ignored.
     stored: dict[str, fs.Info] = {}
     for folder in folders if overwrite else ():
@@ -221,22 +218,6 @@ def _store(files: dict[str, str], folders: list[str], progress: _Progress, overw
         copies.add(fs.put(changed(hashes), overwrite, progress.add, pack_with=pack_with))
     # `fs.put` returns 0 if it had nothing to upload.
     return min(copies - {0})
-
-
-def _can_pack(count: int) -> bool:
-    """Return whether the grid accepts packs. Raises OSError if `count` files don't fit without."""
-    try:
-        fs.check_packs()
-    except OSError as error:
-        # ENOTSUP means that a machine's release is too old for packs. Its text says what to do.
-        if error.errno != errno.ENOTSUP:
-            return False
-        if count > UNPACKED_MAX:
-            text = f"to store more than {UNPACKED_MAX:,} files, {error.strerror}"
-            raise OSError(error.errno, text) from None
-        console.alert(clean(f"To store many files faster, {error.strerror}"))
-        return False
-    return True
 
 
 def _digest(local: str, hashes: HashCache) -> str:

@@ -280,7 +280,7 @@ def cancel(
         for other in selection.jobs[position + 1 : position + CANCELS_AT_ONCE_MAX]:
             if other not in begun:
                 begun.add(other)
-                # A peer of an earlier release lacks this method, and stops programs at once.
+                # A refusal is reported when it is that job's turn.
                 with suppress(ControlError):
                     selection.client.call("begin_cancel", job=other, force=force)
 
@@ -353,7 +353,7 @@ def start(
 
 
 def explain(job: str = LAST_JOB, json: bool = JSON) -> None:
-    """Say why a job's tasks are waiting or how it ended, and where its time went."""
+    """Say why a job's tasks are waiting or how it ended."""
     with open_job(job) as (_, client, job_id):
         answer = client.call("explain", job=job_id)
         description = client.ask(Description, "show", job=job_id)

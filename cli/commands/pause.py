@@ -30,11 +30,9 @@ def pause(
     """
     until_s = None if until is None else parse_end(until, time.time(), "the pause's end")
     rest = unless_json(Rest, call_peer("pause", until_s=until_s, finish=finish))
-    # A peer of an earlier release doesn't tell tasks from scripts.
-    slots = rest.busy if rest.task_slots is None else rest.task_slots
     when = "" if until_s is None else f" until {in_words(until_s, time.time())}"
     doing = "run to their end" if finish else "are ending"
-    busy = f" Tasks {doing} in {plural(slots, 'slot')}." if slots else ""
+    busy = f" Tasks {doing} in {plural(rest.task_slots, 'slot')}." if rest.task_slots else ""
     console.say(f"This machine is paused{when}.{busy} To continue: grid resume")
     for script in rest.scripts:
         console.say(

@@ -27,7 +27,6 @@ from cli.options import (
     JSON,
     LAST_JOB,
     LAST_JOBS,
-    OVERWRITE,
     STATE,
     listed_jobs,
     open_job,
@@ -35,7 +34,6 @@ from cli.options import (
 )
 from cli.parameters import Repeated, option
 from cli.records import LogPiece, NamedFile, OfJob, Output
-from cli.submitting import in_place_hint
 from grid.ipc import patterns
 from grid.ipc.answers.following import Ending, Logs, Piece, Result
 from grid.ipc.answers.jobs import SNAPSHOT_REMARK, Description, time_taken
@@ -213,7 +211,6 @@ def result(
     now: bool = option(
         "--now", help="With -o, don't wait: download a running job's files as they are now."
     ),
-    overwrite: bool = OVERWRITE,
     json: bool = JSON,
 ) -> None:
     """Wait for a job, print its stdout, and download its files if -o is given."""
@@ -380,9 +377,6 @@ def report_end(
     console.say_line(
         end_line(label or description.name or f"job {short(job)}", outcome, description)
     )
-    # There is advice if the job has failed on a path in the user's folder or in a shared one.
-    if advice := in_place_hint.hint(client, description):
-        console.alert(advice)
     if output:
         _point_to_stderr(job, outcome)
         point_to_results(job, description)
@@ -462,8 +456,6 @@ def ending_lines(client: Client, job: str, description: Description) -> Lines:
         lines.append([(f"{tasks} failed", "")])
     if has_failed and not error and (stderr := _end_of_stderr(client, job)):
         lines.append([(f"its stderr ends with:\n{stderr}", "")])
-    if advice := in_place_hint.hint(client, description):
-        lines.append([(advice, "yellow")])
     lines += [
         [(f"{name_in(description, peer)} was left out: {why}", "")]
         for peer, why in (description.left_out or {}).items()
@@ -475,6 +467,8 @@ def ending_lines(client: Client, job: str, description: Description) -> Lines:
 def _end_of_stderr(client: Client, job: str) -> str:
     """Return the last lines of an ended job's stderr, or "" if no machine has them."""
     tail = b""
-    for body in in_place_hint.stderr_of(client, job):
-        tail = (tail + body)[-STDERR_BYTES_MAX:]
+    with suppress(ControlError):
+        for event, _, body in client.stream("follow", job=job, from_stdout=-1, prints=False):
+            if event == "stderr":
+                tail = (tail + body)[-STDERR_BYTES_MAX:]
     return "\n".join(tail.decode(errors="replace").strip().splitlines()[-STDERR_LINES:])

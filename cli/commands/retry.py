@@ -69,7 +69,10 @@ def retry(
         to_retry = pipeline.repairs(job_id)
         # All jobs are checked before any is submitted, so that a missing variable or an edited file
         # doesn't leave half a pipeline running.
-        variables = {each.id: _check(home, client, each) for each in to_retry}
+        variables = {
+            each.id: _check(home, client, each, has_later_jobs=each is not to_retry[-1])
+            for each in to_retry
+        }
         needed_names = {name for names in variables.values() for name in names}
         if missing := sorted(needed_names - env_values.keys()):
             options = " ".join(f"--env {clean(name)}=VALUE" for name in missing)
@@ -137,7 +140,7 @@ def retry(
     raise Exit(selection.status)
 
 
-def _check(home: Home, client: Client, job: Description) -> list[str]:
+def _check(home: Home, client: Client, job: Description, *, has_later_jobs: bool) -> list[str]:
     """Return the names of a job's `--env` variables, and warn if its files were edited here.
 
     For a job with `--in-place`, an edited file raises UsageError instead.
@@ -150,8 +153,8 @@ def _check(home: Home, client: Client, job: Description) -> list[str]:
         line = reruns.line_of(home, job.id) or f"its grid submit line, with --reuse {short(job.id)}"
         console.warn(
             f"{label(job)} runs with the files that were sent with it, and not with your newer "
-            f"{first_few(answer.edited, 3)}. To send those, cancel the new job and type: {line}. "
-            "Then grid retry repeats the later jobs"
+            f"{first_few(answer.edited, 3)}. To send those, cancel the new job and type: {line}"
+            + (". Then grid retry repeats the later jobs" if has_later_jobs else "")
         )
     return answer.variables
 

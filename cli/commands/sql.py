@@ -38,7 +38,6 @@ from grid.ipc.errors import PackError
 from grid.ipc.temporary import TemporaryFolder
 from grid.packing.terms import OptionValues
 from grid.peer.home import Home, parse_size
-from grid.protocol import features
 from grid.protocol.job import JobKind
 from grid.protocol.traits import Trait
 
@@ -199,16 +198,13 @@ def run(
                 raise
             status = _run_here(script, env, deliver)
         else:
-            needs = [features.WRITES_TABLES] if layout else []
             with client:
                 options = {
                     "files": tables.files,
                     "env": env,
                     "name": " ".join(query.split())[:NAME_CHARS],
                 }
-                status = _run_on_grid(
-                    home, client, script, options | tables.options, deliver, needs
-                )
+                status = _run_on_grid(home, client, script, options | tables.options, deliver)
     return status if status in (0, DETACHED) else FAILED
 
 
@@ -280,7 +276,6 @@ def _run_on_grid(
     script: Path,
     options: OptionValues,
     deliver: Deliver,
-    needs: list[str],
 ) -> int:
     """Run the script as a job, deliver its result file, and return the exit status."""
     from cli.commands.results import report_end
@@ -298,7 +293,7 @@ def _run_on_grid(
                     "lay_out": False,
                     "kind": JobKind.QUERY,
                 }
-            submission["needs"] += [Trait.TABLES, *needs]
+            submission["needs"].append(Trait.TABLES)
             console.busy("Handing the query to the grid")
             outcome = output_stream.run(
                 client.stream("submit", submission=submission, detach=False), home.remember_job

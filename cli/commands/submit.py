@@ -223,8 +223,8 @@ def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> J
         after=[*map(dependencies.Wanted, flags.after or ())],
         typed=line,
     )
-    if flags.dependency is not None:
-        job.after.extend(dependencies.parse(flags.dependency))
+    if flags.dependency:
+        job.after.extend(dependencies.parse(flags.dependency[0]))
     if flags.module:
         return _as_module(job, words[0], bool(flags.sources))
     if flags.as_is and words and not (flags.sources or flags.resumable):
@@ -366,7 +366,7 @@ def _peers_index(client: Client) -> str:
 
 
 def _shared_folders(client: Client) -> list[str]:
-    """Return the folders that any member shares. A peer of an earlier release names none."""
+    """Return the folders that any member shares."""
     return client.ask(Members, "capacities").shares
 
 
@@ -407,8 +407,7 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
                 remaining = transfer.text(typed(Copying, data).missing)
                 console.busy(f"Copying {job.called} to other machines: {remaining}")
             elif name == "preparing":
-                # A peer of an earlier release names no machines.
-                machines = typed(Note, data).text if data else "another machine"
+                machines = typed(Note, data).text
                 console.busy(f"Preparing the Python and packages of {job.called} on {machines}")
             elif name == "note":
                 warning = typed(Note, data).text
@@ -436,8 +435,8 @@ def detached(job: Job, home: Home, stream: Stream, on_accepted: OnAccepted) -> i
             raise
         id_ = short(job_id)
         console.say(
-            f"Interrupted: {job.called} ({id_}) was accepted, but leave this machine on: "
-            "no other machine is ready to take over the job"
+            f"Interrupted: {job.called} ({id_}) was accepted, but leave this machine on until it "
+            "has ended: no other machine is ready to take over the job"
         )
         console.say(f"Follow: grid logs -f {id_}. To cancel it: grid cancel {id_}")
         return DETACHED
@@ -452,6 +451,9 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
     """Print a detached job's id and state, and whether this machine can be switched off."""
     id_ = accepted.job
     copies = accepted.copies
+    # A job that has ended needs this machine no more.
+    if accepted.state in ENDED:
+        warning = ""
     if console.json:
         console.record(Submitted(id_, accepted.can_close))
         if warning:
@@ -465,6 +467,9 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
     if not (is_interactive and is_terminal(sys.stdout)):
         console.data(id_)
     shutdown_advice = f" {warning[:1].upper()}{warning[1:]}." if warning else ""
+    # This command ends now, and so can't withdraw the advice later.
+    if warning.startswith("leave this machine on"):
+        shutdown_advice += " Once the job has ended, you can close this machine."
     if copies:
         shutdown_advice = (
             f" {'Copies are' if len(copies) > 1 else 'A copy is'} on {listed(copies)}: "
@@ -475,9 +480,8 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
     elif accepted.state == "failed" and accepted.status:
         console.say(f"{job.called} ({short(id_)}) {accepted.status}", "red")
     elif is_interactive or shutdown_advice:
-        # A peer before 0.12.0 gives no status. If it reports neither copies nor a warning, the job
-        # has already ended.
-        state = accepted.status or (job.state if shutdown_advice else "has ended")
+        # There is no status if the peer has stopped, or has already closed the job.
+        state = accepted.status or ("has ended" if accepted.state in ENDED else job.state)
         console.say_line(
             [
                 (

@@ -234,8 +234,8 @@ def drop_common_arguments(jobs: Sequence[JobRow]) -> list[JobRow]:
 def job_state(job: JobRow) -> str:
     """Return a job's state for `plain_jobs`.
 
-    These are the words of JSON and not those of `state_word`, because scripts that were written for
-    earlier releases search a pipe for them. The state is "silent" if the job's leader has not been
+    These are the words of JSON and not those of `state_word`, because scripts search a pipe for
+    them. The state is "silent" if the job's leader has not been
     heard from for a while. "two outcomes" is appended if the job continued on both sides of a
     network split and ended on both.
     """
@@ -244,7 +244,7 @@ def job_state(job: JobRow) -> str:
 
 
 def owner_of(row: Description | JobRow | Machine | OwnerUsage) -> str:
-    """Return the label of a machine's or job's owner. A peer of an earlier release sends none."""
+    """Return the label of a machine's or job's owner. An old stored job may have none."""
     return clean(row.owner_label or row.owner_name.partition("@")[0] or short(row.owner))
 
 

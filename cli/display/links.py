@@ -1,7 +1,4 @@
-"""Describes whether each machine is reached directly, by a relay or not at all, for `grid status`.
-
-A peer of an earlier release sends no such information. Nothing is then shown.
-"""
+"""Describes whether each machine is reached directly, by a relay or not at all."""
 
 from __future__ import annotations
 

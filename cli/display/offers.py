@@ -1,7 +1,7 @@
 """Describes each machine's memory, GPUs and tags, for `grid status` and `grid top`.
 
-A column is left out if no machine has anything in it. A machine of an earlier release doesn't tell
-what it offers, and neither does one that isn't reachable. Its cells then hold a question mark.
+A column is left out if no machine has anything in it. A machine that isn't reachable doesn't tell
+what it offers. Its cells then hold a question mark.
 """
 
 from __future__ import annotations

@@ -7,6 +7,5 @@
 - `pipeline.py` finds the jobs that `grid retry` repeats, and builds the line that offers it.
 - `dependencies.py` finds the jobs of `--after`, and `folders.py` remembers where they were
   submitted.
-- `in_place_hint.py` points to `--in-place` after a job has failed on a path.
 - `notify.py` hands the command of `--notify` to the peer.
 """

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Final
 
 from cli.errors import UsageError
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import warning_note
 from grid.packing.commands import items
 from grid.packing.commands.command import Command
 from grid.packing.commands.items import Items
@@ -43,16 +42,13 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
     # takes the real patterns from `flags`.
     texts_by_option |= {"--each": [""]} if flags.each else {}
     (option, texts), *other_options = texts_by_option.items()
-    # In earlier releases the last value of these two options overrides the others, and users'
-    # scripts may rely on that. Only a placeholder such as {2} asks for the combinations.
-    overrides = option in ("--each-line", "--array") and not other_options and len(texts) > 1
-    if overrides and not any(map(LATER_COLUMN.search, program.words)):
-        del texts[:-1]
-        notes.append(
-            warning_note(
-                f"only the last {option} counts: "
-                "for every combination of the lists, write {1} and {2} in the command"
-            )
+    # Without a placeholder such as {2}, the user may mean one longer list, and not combinations.
+    is_repeated = option in ("--each-line", "--array") and not other_options and len(texts) > 1
+    if is_repeated and not any(map(LATER_COLUMN.search, program.words)):
+        raise UsageError(
+            f"{option} is given {len(texts)} times, but the command has no {{2}}",
+            f"give one {option} with all items, "
+            "or write {1} and {2} in the command to run every combination",
         )
     # Walk along the command line, and let each occurrence of an option take its next value. Other
     # words have no values, and are skipped. The options are appended in case `line` lacks one.

@@ -61,10 +61,10 @@ def command_of(
     from cli.submitting import command_items
     from grid.packing.commands import programs
 
-    if (path := flags.commands) is not None:
+    if flags.commands:
         from grid.packing.commands import shell_lines
 
-        return shell_lines.command(*command_items.read("--commands", path, flags))
+        return shell_lines.command(*command_items.read("--commands", flags.commands[0], flags))
     first_word = words[0]
     patterns = flags.each
     # These are the given options that list items, such as `--each` and `--array`. With any of them,

@@ -55,13 +55,10 @@ def notifying(
 
     A file lock keeps the command from starting while the caller saves the job's files in the block.
     A local grid ends after the block, so its job is then cancelled and the command is awaited.
-
-    Raises ControlError at the start if the peer is of a release that would never run the command.
     """
     if command is None:
         yield lambda job: None
         return
-    _tell_peer(home)
     used_variables = re.findall(r"\$\{?(\w+)", command)
     env = {
         variable: value
@@ -85,17 +82,12 @@ def notifying(
         with suppress(OSError):
             fcntl.flock(stack.enter_context(path.open("r+")), fcntl.LOCK_EX)
         # A peer that has just stopped finds the file when it starts again.
-        with suppress(ControlError):
-            _tell_peer(home, job=job)
+        # The request needs a connection of its own, since the job's is in use.
+        with suppress(ControlError), Client.open(home) as client:
+            client.call("notify", job=job)
 
     with ExitStack() as stack:
         yield accepted
-
-
-def _tell_peer(home: Path, **params: str) -> None:
-    """Send the request "notify" on a connection of its own, since the job's is in use."""
-    with Client.open(home) as client:
-        client.call("notify", **params)
 
 
 def _report(home: Path, job: str, is_local_grid: bool) -> None:

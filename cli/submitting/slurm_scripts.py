@@ -11,10 +11,9 @@ from contextlib import suppress
 from cli.submitting import dependencies
 from cli.submitting.command_jobs import CommandOrScript
 from cli.submitting.submit_options import SubmitFlags
-from grid.ipc import release
 from grid.ipc.answers.machines import Machine, Members
 from grid.ipc.answers.status import Status
-from grid.ipc.control_client import Client, ControlError, NoPeer
+from grid.ipc.control_client import Client, NoPeer
 from grid.ipc.phrases import series, warning_note
 from grid.packing.commands import programs
 from grid.packing.commands.command import Command
@@ -133,14 +132,11 @@ def _machines(local: int | None, tags: list[str]) -> list[Machine]:
                 peers = [
                     each for each in client.ask(Status, "status").peers if each.state == "alive"
                 ]
-                # A peer of an earlier release knows only the running machines.
-                with suppress(ControlError):
-                    peers += client.ask(Members, "capacities").machines
+                peers += client.ask(Members, "capacities").machines
             # A machine's `tags` don't include the automatic ones, such as "machine:desk".
             required_tags = {tag for tag in tags if not tag.startswith(("peer:", "machine:"))}
             serving = [peer for peer in peers if peer.slots.total]
-            up_to_date = [peer for peer in serving if not release.is_below_minimum(peer.version)]
-            return [peer for peer in up_to_date if required_tags <= {*(peer.tags or ())}]
+            return [peer for peer in serving if required_tags <= {*(peer.tags or ())}]
     # With --local, or without a running peer, only this machine is known.
     from grid.packing.commands.slurm.resources import local_peer
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+import shlex
 from functools import partial
 from pathlib import Path
 
 from cli.errors import UsageError
-from cli.options import OVERWRITE, complete_job, parse_grace, requirements_option
+from cli.options import complete_job, parse_grace, requirements_option
 from cli.parameters import Flags, Repeated, argument, option
 from cli.submitting import notify
 from cli.submitting.reuse import check_options
@@ -113,7 +114,7 @@ class SubmitFlags(Flags, frozen=True):
     array: Repeated = _items(
         metavar="NUMBERS", help="Each of these numbers is an item, e.g. 1-200 or 1,3,10-90:10."
     )
-    commands: str | None = _items(
+    commands: Repeated = _items(
         metavar="FILE|-", help="Run each line of this file as a shell command."
     )
     jobs: int | None = _items(
@@ -140,7 +141,7 @@ class SubmitFlags(Flags, frozen=True):
     module: bool = _rare(
         "--module", "-m", help="Run the named module in place of a file, like python -m."
     )
-    dependency: str | None = _rare(
+    dependency: Repeated = _rare(
         metavar="LIST",
         help="Wait for other jobs, as with sbatch: afterok:JOB is --after, and afterany:JOB "
         "also starts if that job fails.",
@@ -190,7 +191,6 @@ class SubmitFlags(Flags, frozen=True):
         help="If most machines with a copy of the job are unreachable, "
         "hold back its output for this long (default 2m).",
     )
-    overwrite: bool = OVERWRITE
     json: bool = _rare(help="With -d: print the job's id as JSON.")
 
     @property
@@ -214,6 +214,11 @@ class SubmitFlags(Flags, frozen=True):
         """Raise UsageError if the options don't go together, or the seed is out of range."""
         self._check_commands()
         self._check_in_place()
+        if self.dependency and self.dependency[1:]:
+            raise UsageError(
+                "--dependency is given more than once",
+                f"write: --dependency {shlex.quote(','.join(self.dependency))}",
+            )
         if self.seed is not None and not 0 <= self.seed <= SEED_MAX:
             raise UsageError(
                 f"--seed {self.seed} is not between 0 and {SEED_MAX}", "choose a seed in that range"
@@ -279,6 +284,11 @@ class SubmitFlags(Flags, frozen=True):
                 "--commands runs the lines of its file, so it takes no script, program or items",
                 "to run a program for each line, write --each-line",
             )
+        if self.commands and self.commands[1:]:
+            raise UsageError(
+                "--commands is given more than once",
+                f"write: cat {shlex.join(self.commands)} | grid submit --commands -",
+            )
         if self.null and not self.each_line and self.commands is None:
             raise UsageError("-0 needs --each-line or --commands", "write: -0 --each-line -")
         if self.gpu_memory and self.gpus is not None and not _gpus(self.gpus):
@@ -289,7 +299,12 @@ class SubmitFlags(Flags, frozen=True):
             raise UsageError("--no-header needs --each-row", "leave it out")
         if self.dry_run and self.json:
             raise UsageError("--dry-run prints commands, and no JSON", "leave out --json")
-        inputs = [self.stdin, self.commands, *(self.each_line or ()), *(self.each_row or ())]
+        inputs = [
+            self.stdin,
+            *(self.commands or ()),
+            *(self.each_line or ()),
+            *(self.each_row or ()),
+        ]
         if inputs.count("-") > 1:
             raise UsageError("two options can't both read stdin", "give one of them a file")
 

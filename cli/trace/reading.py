@@ -74,8 +74,6 @@ class JobTrace:
     """The job's description. It has `errors` if the leader has recorded no lane."""
     lanes: list[PlacedLane]
     """The lanes in the order of their beginning. A machine that has restarted has several."""
-    outdated: list[str]
-    """The machines that are known to run a release without traces."""
 
     @property
     def seconds(self) -> float:
@@ -136,12 +134,7 @@ class JobTrace:
         if self.job.leader and self.job.state != "pending":
             tasks_by_peer.setdefault(self.job.leader, 0)
         return [
-            Untraced(
-                peer,
-                self.name(peer),
-                tasks,
-                "outdated" if peer in self.outdated else "unknown",
-            )
+            Untraced(peer, self.name(peer), tasks)
             for peer, tasks in tasks_by_peer.items()
             if peer not in traced_peers
         ]
@@ -152,9 +145,7 @@ class JobTrace:
             return ""
         names = [each.name for each in missing]
         tasks = sum(each.tasks for each in missing)
-        why = "an older release of peergrid records none"
-        if any(each.reason != "outdated" for each in missing):
-            why = "the machine went away before it sent one, or ran an older release"
+        why = "the machine went away before it sent one, or the job is too old to have one"
         finished = f", which finished {plural(tasks, 'task')}" if tasks else ""
         return f"there is no trace of {listed(names)}{finished}: {why}"
 
@@ -186,8 +177,7 @@ class TraceReader:
             PlacedLane(packed_lane.key[0].hex(), packed_lane.began_s - first_began_s, lane)
             for packed_lane, lane in oldest_first
         ]
-        answer = typed(Traced, stream.result)
-        return JobTrace(answer.job, lanes, answer.outdated)
+        return JobTrace(typed(Traced, stream.result).job, lanes)
 
 
 def _row(job: JobTrace, lane: PlacedLane, task: Task, is_live: bool) -> TaskRun:

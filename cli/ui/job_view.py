@@ -12,10 +12,8 @@ from typing import Final
 import msgspec
 
 from cli.records import TaskRun
-from cli.trace.advice import SHARE_MIN, advice
-from cli.trace.growth import growths
+from cli.trace.advice import advice
 from cli.trace.reading import STALE_S, JobTrace, PlacedLane
-from cli.trace.speeds import slow_machines
 from grid.protocol.reports.trace import DONE
 
 TASKS_MAX: Final = 100
@@ -31,28 +29,13 @@ def job_view(trace: JobTrace) -> JsonObject:
     for task in trace.tasks():
         by_state.setdefault(task.state, []).append(task)
     by_state.get(DONE, []).sort(key=lambda task: -task.seconds)
-    cause = (
-        {"code": job_advice.code, "peer": job_advice.peer, "task": job_advice.task}
-        if job_advice
-        else {}
-    )
-    # Without advice, no machine was slow enough to matter, and the search is costly.
-    slow = slow_machines(trace) if job_advice else ()
-    slow_rows = [
-        {key: getattr(each, key) for key in ("peer", "function", "task_s", "others_s")}
-        for each in slow
-    ]
-    growth_rows = [each._asdict() for each in growths(trace, SHARE_MIN)]
     shown_tasks = [task for tasks in by_state.values() for task in tasks[:TASKS_MAX]]
     return {
         "job": msgspec.to_builtins(trace.job),
         "advice": job_advice.text if job_advice else "",
-        "cause": cause,
         "missing": trace.missing_text(),
         "seconds": trace.seconds,
         "stale_s": STALE_S,
-        "growths": growth_rows,
-        "slow_machines": slow_rows,
         "lanes": [_lane(each, trace) for each in trace.lanes],
         "tasks": msgspec.to_builtins(shown_tasks),
     }

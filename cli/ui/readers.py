@@ -165,22 +165,15 @@ class GridReader:
         )
 
     def _read_pulse(self, client: Client) -> Pulse:
-        """Apply the changes to the jobs, and return the pulse. An old peer's is empty."""
-        try:
-            # The rows that may have changed are those of unfinished jobs, and of jobs that were
-            # submitted after the newest that we know.
-            pulse = client.ask(
-                Pulse,
-                "pulse",
-                unfinished=[
-                    job for job, row in self._jobs.items() if row.state in (PENDING, RUNNING)
-                ],
-                newest_s=max((row.submitted_s for row in self._jobs.values()), default=0.0),
-            )
-        except ControlError as error:
-            if error.code != "unknown-method":
-                raise
-            return NO_PULSE
+        """Apply the changes to the jobs, and return the pulse."""
+        # The rows that may have changed are those of unfinished jobs, and of jobs that were
+        # submitted after the newest that we know.
+        pulse = client.ask(
+            Pulse,
+            "pulse",
+            unfinished=[job for job, row in self._jobs.items() if row.state in (PENDING, RUNNING)],
+            newest_s=max((row.submitted_s for row in self._jobs.values()), default=0.0),
+        )
         # Move each refreshed row to the end, because the peer expects the stalest jobs first.
         for row in pulse.jobs:
             self._jobs.pop(row.id, None)

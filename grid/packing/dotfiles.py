@@ -88,13 +88,11 @@ def choose(
         else:
             suggested.append(str(path))
     parts = []
-    if sent:
-        parts.append(f"settings sent with the job: {_names(sent)}")
     if withheld:
         parts.append(f"not sent, as they may hold secrets: {_names(withheld)}")
     if suggested:
         options = first_few([*map(file_option, suggested)], NAMES_MAX).replace(", --", " --")
-        parts.append(f"some dotfiles are not sent. If all members may read them, add {options}")
+        parts.append(f"some dotfiles are not sent. If they hold no secrets, add {options}")
     return sent, suggested, withheld, "; ".join(parts)
 
 

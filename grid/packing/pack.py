@@ -65,7 +65,6 @@ from grid.packing.shared_links import SharedLinks
 from grid.packing.staging import NOBODY, Recipient, stage
 from grid.packing.submission import TARBALL, Submission, assemble, with_header
 from grid.packing.terms import FileSpec, InputPaths, JobOptions, Notes, Sizes
-from grid.protocol import features
 
 __all__ = ["PackError", "Submission", "pack"]
 
@@ -255,7 +254,7 @@ def prepare(
     typed = collector.typed if module else ""
     # `grid.sql` and notebooks need packages that the script doesn't import.
     implied_packages = implied.requirements(source_files)
-    if is_notebook := script_path.suffix == ".ipynb":
+    if script_path.suffix == ".ipynb":
         implied_packages += cells.REQUIREMENTS
     wanted = Wanted(
         path, header, options, script_imports, implied_packages, typed=typed, runs_script=True
@@ -272,8 +271,6 @@ def prepare(
     submission.notes += script_imports.notes
     if not (script_imports.may_call or "as-is" in options):
         submission.queues = bool(merged_options.get("gpus") or merged_options.get("gpu-memory"))
-    if is_notebook:
-        submission.needs.append(features.NOTEBOOKS)
     return Prepared(
         text,
         collector,

@@ -65,10 +65,8 @@ class Submission:
     """True if each machine must download all input files before its first task. Otherwise a machine
     downloads only the files that its tasks receive as `grid.File` arguments.
     """
-    needs: list[str] = field(default_factory=lambda: [features.MINIMUM_VERSION])
-    """The features that a peer must have to take part in the job (see `grid.protocol.features`).
-    The minimum version is among them because a running peer of release 0.10.0 would not add it.
-    """
+    needs: list[str] = field(default_factory=list)
+    """The job's traits (see `grid.protocol.traits`)."""
     models: list[str] = field(default_factory=list)
     """The `hf://` URLs among the input files. `models.attach` adds their files afterwards."""
     wheels: list[str] = field(default_factory=list)

@@ -22,7 +22,7 @@ For example, desk/ has job.py, a.csv and a folder data/ with a million files. If
 sent, the list is ["desk/a.csv", "desk/data", "desk/data/"].
 
 A script gets an error if it merely tests for an unsent path. With the prefix "./", the first two
-forms cause at most a warning, and earlier releases ignore them. That prefix marks:
+forms cause at most a warning. That prefix marks:
 
 - a partly listed folder that the job has, where most missing names exist on no machine;
 - what is too large to send, since the user has been warned and the script may do without it;

@@ -84,9 +84,22 @@ def test_lists_are_combined_in_the_order_of_their_options(grid):
     assert commands(grid, "--array 1-2 --each t x") == ["x 1 t", "x 2 t"]
 
 
-def test_repeated_list_overrides_the_first_unless_the_command_uses_both(grid):
-    done = dry(grid, "--array 1-2 --array 3 x")
-    assert (done.stdout, "only the last --array counts" in done.stderr) == ("x 3\n", True)
+@pytest.mark.parametrize(
+    ("line", "remedy"),
+    [
+        ("--array 1-2 --array 3 x", "Give one --array with all items"),
+        ("--each-line t --each-line t x {}", "Give one --each-line with all items"),
+        ("--commands t --commands u", "cat t u | grid submit --commands -"),
+        ("--dependency afterok:a --dependency afterok:b -- x", "--dependency afterok:a,afterok:b"),
+    ],
+)
+def test_repeated_list_is_refused(grid, line, remedy):
+    done = dry(grid, line)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert remedy in done.stderr
+
+
+def test_repeated_list_gives_combinations_if_the_command_uses_both(grid):
     assert commands(grid, "--array 1-2 --array 3 x {1} {2}") == ["x 1 3", "x 2 3"]
 
 

@@ -56,8 +56,18 @@ def test_id_alone_is_on_stdout_and_what_it_is_worth_on_stderr(
     ]
     assert detached(job, home, iter(events)) == 0
     out, err = capfd.readouterr()
-    assert (out, err) == (f"{JOB}\n", f"job.py ({JOB[:8]}) is running. L{warning[1:]}.\n")
+    advice = f"L{warning[1:]}. Once the job has ended, you can close this machine."
+    assert (out, err) == (f"{JOB}\n", f"job.py ({JOB[:8]}) is running. {advice}\n")
     assert home.remembered[-1] == JOB
+
+
+def test_job_that_has_ended_does_not_keep_this_machine_on(capfd, job, home):
+    events: list[Event] = [
+        ("note", {"text": "leave this machine on: no other machine has a copy of the job"}, b""),
+        ("accepted", {"job": JOB, "state": "finished"}, b""),
+    ]
+    assert detached(job, home, iter(events)) == 0
+    assert "this machine" not in capfd.readouterr().err
 
 
 def test_a_job_that_has_failed_already_is_not_called_done(

@@ -138,3 +138,10 @@ def test_command_without_a_job_warns_of_a_sweep_but_not_of_earlier_trials(
     assert (f"grid {command} --all fit" in capfd.readouterr().err) == warns
     assert found(command, "last") == [last]
     assert not capfd.readouterr().err
+
+
+def test_shells_are_no_sweep(peer: ListedPeer, capfd: pytest.CaptureFixture[str]) -> None:
+    jobs = [peer.add("shell", arguments=program, needs=["shells"]) for program in ("bash", "top")]
+    peer.add("other")
+    assert found("wait", "shell", "other")[0] == jobs[1]
+    assert not capfd.readouterr().err

@@ -127,14 +127,6 @@ def test_help_fits_on_one_screen(terminal: Callable[..., Terminal]) -> None:
     assert ("fsck" in brief, "fsck" in full) == (False, True)
 
 
-@pytest.mark.parametrize("command", ["submit", "result"])
-def test_only_a_program_finds_the_ignored_flag_in_the_help(terminal, command):
-    piped = subprocess.check_output([sys.executable, "-m", "cli", command, "--help"], text=True)
-    shown = terminal(command, "--help").read_all()
-    assert "output" in shown
-    assert ("overwrite" in shown, "--overwrite" in piped) == (False, True)
-
-
 def test_watch(terminal: Callable[..., Terminal]) -> None:
     screen = terminal("status", "--watch")
     screen.read_until("2 of 8 cores busy")

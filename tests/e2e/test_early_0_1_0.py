@@ -12,23 +12,6 @@ from tests.e2e.grids import runs
 pytestmark = pytest.mark.slow
 
 
-def test_overwrite_replaces_a_file_of_the_user(one, tmp_path):
-    mine = tmp_path / "made.txt"
-    mine.write_text("mine")
-    done = one.job(
-        "import grid; grid.output('made.txt').write_text('new')",
-        "--overwrite",
-        "--output",
-        str(tmp_path),
-    )
-    assert (done.status, mine.read_text()) == (0, "new")
-    mine.write_text("mine again")
-    (tmp_path / "output").mkdir()
-    (tmp_path / "output/made.txt").write_text("mine")
-    assert one("result", "last", "-o", str(tmp_path), "--overwrite").status == 0
-    assert (tmp_path / "output/made.txt").read_text() == "new"
-
-
 def test_call_options_and_newline_reach_the_tasks(one):
     script = """
         import grid

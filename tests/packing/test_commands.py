@@ -227,7 +227,7 @@ def test_each_line_gets_the_files_that_it_names():
 
 def test_a_plan_keeps_the_bytes_by_which_earlier_results_are_reused():
     staging, plain = Path("../staging").resolve(), read("echo", array="1-2")
-    assert pack_command(plain, {"name": "a"}, staging).needs == ["keeping", "commands"]
+    assert pack_command(plain, {"name": "a"}, staging).needs == ["commands"]
     assert (
         (staging / "plan")
         .read_text()

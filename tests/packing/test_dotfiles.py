@@ -18,7 +18,7 @@ def line(desk, text=""):
 def test_tracked_settings_go_from_anywhere_in_the_repository(desk):
     track(desk.parent, ".editorconfig", "desk/.isort.cfg", "desk/sql/.sqlfluff", ".github/ci.yml")
     assert sent(desk) == {"../.editorconfig", ".isort.cfg", "sql/.sqlfluff"}
-    assert line(desk) == "settings sent with the job: ../.editorconfig, .isort.cfg, sql/.sqlfluff"
+    assert line(desk) == ""
 
 
 def test_unknown_untracked_and_linked_ones_are_suggested(desk):
@@ -30,7 +30,7 @@ def test_unknown_untracked_and_linked_ones_are_suggested(desk):
     assert sent(desk) == {"data"}
     names = ".flake8", ".isort.cfg", ".padrc", ".pylintrc", ".config/tool.toml"
     options = " ".join(f"--file {name}" for name in names)
-    assert line(desk) == f"some dotfiles are not sent. If all members may read them, add {options}"
+    assert line(desk) == f"some dotfiles are not sent. If they hold no secrets, add {options}"
 
 
 def test_outside_a_repository_all_are_only_suggested(desk):

@@ -16,7 +16,6 @@ from grid.ipc.phrases import format_size
 from grid.packing.models import hub, urls
 from grid.packing.pack import Submission, pack
 from grid.packing.staging import Recipient
-from grid.protocol import features
 from grid.protocol.traits import Trait
 from tests.e2e.files.hub import TOKEN, Hub
 
@@ -111,7 +110,7 @@ def test_paths_and_patterns_choose_files(server: Hub, endings: list[str], names:
     assert submission.notes == [
         f"sent with the job: hf://org/model@{commit} ({len(names)} files, {size})"
     ]
-    assert submission.needs == [features.MINIMUM_VERSION, Trait.MODELS]
+    assert submission.needs == [Trait.MODELS]
 
 
 def test_submitters_cache_folder_does_not_replace_the_jobs(server: Hub) -> None:

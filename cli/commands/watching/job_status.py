@@ -52,9 +52,7 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
     lines = state_lines(client, description, explanation, tasks)
     if advice := upgrade_line(explanation.updates or ()):
         lines.append([(advice, "yellow")])
-    # The warnings already name a slow task that is still running.
-    if not (tasks.slow_tasks and findings.advice and findings.advice.code == "slow_task"):
-        lines += remarks
+    lines += remarks
     if notify_record := notification.load(home.path / notification.FOLDER / job):
         what = one_line(notify_record.failure) or NOTIFY_STATES.get(notify_record.state)
         lines.append(

@@ -36,7 +36,7 @@ def machine_view(client: Client, text: str) -> Callable[[int], tuple[list[Any], 
         console.warn(f"{text} is also the name of {listed(others)}. See: grid status {others[0]}")
     wait_for_loads(first_snapshot)
     disk: dict[str, int] = {}
-    # A peer of an earlier release doesn't know this request.
+    # The machine may not answer.
     with suppress(ControlError):
         disk = client.call("disk", machine=matching_ids[0])
     return partial(_describe, client, reader, matching_ids[0], disk)

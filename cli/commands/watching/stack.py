@@ -99,13 +99,10 @@ def _notes(job: str, answer: Stacked, job_stacks: Stacks, attached: list[str]) -
     # The script runs on the job's leader. If that machine is missing, the loop below says so.
     elif not job_stacks.script and not any(each.leads for each in missing):
         yield f"the script is not running at the moment. To see why, type: grid explain {job}"
-    for reason, why in (
-        ("silent", "there was no answer"),
-        ("outdated", "an older release of peergrid runs there"),
-    ):
-        if machines := [each for each in missing if each.reason == reason]:
-            what = "the script and the tasks" if any(m.leads for m in machines) else "the tasks"
-            yield f"{what} on {listed([m.machine for m in machines], 10)} are not shown: {why}"
+    if missing:
+        what = "the script and the tasks" if any(each.leads for each in missing) else "the tasks"
+        machines = listed([each.machine for each in missing], 10)
+        yield f"{what} on {machines} are not shown: there was no answer"
     if job_stacks.omitted:
         yield f"the stacks of {plural(job_stacks.omitted, 'task')} are too large to be shown"
     elif not job_stacks.tasks and not missing:

@@ -7,10 +7,7 @@ task, and only counts the short ones.
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
-
-from msgspec import UNSET
 
 from cli.display.console import console, stdout_width
 from cli.display.text import Cells, Lines, cell_len, fit, fit_line, one_line, short, table_of
@@ -53,8 +50,6 @@ def tasks(
         )
     with open_job(job) as (_, client, job_id):
         trace = TraceReader(job_id).read(client)
-        if not running:
-            _ask_for_errors(client, trace)
     if failed:
         state = FAILED
     elif running:
@@ -94,38 +89,14 @@ def task_name(row: TaskRun) -> str:
 
 
 def read_notable(client: Client, reader: JobReader) -> NotableTasks:
-    """Return a job's running and failed tasks, or none if the peer is too old to have a trace."""
+    """Return a job's running and failed tasks, or none if its trace can't be had."""
     from cli.trace.advice import notable_tasks
 
     try:
         trace = reader.trace(client)
     except ControlError:
         return NotableTasks([], [], [])
-    _ask_for_errors(client, trace)
     return notable_tasks(trace)
-
-
-def _ask_for_errors(client: Client, trace: JobTrace) -> None:
-    """Add the tracebacks of the job's failed tasks to its `errors`, if the trace lacks them.
-
-    A trace says that a task raised an exception, but only the leader knows whether that was the
-    task's last try. A leader of an older release leaves this out of the trace, so our peer takes
-    `errors` from its copy of the job's log. If it has no copy, `errors` is present but empty.
-
-    We then request the output of each task that raised. Only a task that has failed for good has
-    a traceback there.
-    """
-    # `errors` is unset if the trace has the leader's own record, and filled if the log was read.
-    errors = trace.job.errors
-    if errors is UNSET or errors or not any(stage.failed for stage in trace.job.stages):
-        return
-    raised = {row.key for row in trace.tasks() if row.state == RAISED}
-    with suppress(ControlError):
-        for stage, index in sorted(raised)[:FAILURES_MAX]:
-            output = client.stream("logs", job=trace.job.id, stage=stage, index=index)
-            for name, _, body in output:
-                if name == "stderr":
-                    errors[f"{stage}:{index}"] = body.decode(errors="replace")
 
 
 def task_summary(error: str) -> str:

@@ -67,7 +67,7 @@ function jobTable(jobs) {
 /** Return the seconds from a job's submission to its end, or until now. */
 const ageOf = (job) => (job.ended_s ?? Date.now() / 1000) - (job.started_s ?? job.submitted_s);
 
-/** Return a machine's card. `load` is absent if the machine is gone or has an older release. */
+/** Return a machine's card. `load` is absent if the machine is gone or has not answered. */
 function machineCard(peer, load, self) {
   const { busy, total } = peer.slots;
   const gauge = (title, value, max, text) => [

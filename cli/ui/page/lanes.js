@@ -9,7 +9,6 @@ const AXIS_HEIGHT = 26;
 const LINE_HEIGHT = 22;
 const LABELLED_HEIGHT = 18; // A row of this height has room for text in its bars.
 const QUIET_HEIGHT = 12;
-const GROWTH_HEIGHT = 64;
 // The rows of workers share this height. Each machine gets at least the second one.
 const WORKERS_HEIGHT = 520;
 const MACHINE_HEIGHT_MIN = 24;
@@ -89,8 +88,7 @@ function machineBlock(trace, lane, isRoomy) {
       label: "memory",
       style: "memory",
       spans: ofKind(lane, "memory"),
-      isNotable: lane.growth !== null,
-      height: lane.growth ? GROWTH_HEIGHT : isRoomy ? QUIET_HEIGHT + 4 : quiet,
+      height: isRoomy ? QUIET_HEIGHT + 4 : quiet,
     },
   ];
   return { key: `${lane.peer} ${lane.offset}`, name: lane.name, facts: lane.facts, lane, rows };

@@ -201,38 +201,14 @@ class Painter {
   }
 
   memory(row, spans) {
-    const { growth } = row.block.lane;
     const full = this.trace.memoryScale;
     const bottom = row.y + row.height;
-    const growing = new Set(growth?.spans);
     for (const span of spans) {
       const [x, width] = this.extent(span);
       const height = Math.max(1, (row.height * span.size) / full);
-      const [area, line] = growing.has(span) ? ["notable", "notable-line"] : ["unknown", "mark"];
-      this.box(area, x, bottom - height, width, height);
-      this.box(line, x, bottom - height, width, growing.has(span) ? 2 : 1);
+      this.box("unknown", x, bottom - height, width, height);
+      this.box("mark", x, bottom - height, width, 1);
     }
-    if (!growth) return;
-    for (const [y, text] of [
-      [row.y, formatSize(full)],
-      [bottom, "0"],
-    ]) {
-      this.box("line", GUTTER - 4, y, this.view.width, 1);
-      this.text(
-        "faint",
-        [text],
-        GUTTER - 8,
-        clamp(y, row.y + 6, bottom - 4),
-        GUTTER,
-        FONT,
-        "right",
-      );
-    }
-    if (!spans.includes(growth?.peak)) return;
-    const [x, width] = this.extent({ start: growth.spans[0].start, end: growth.peak.end });
-    const size = formatSize(growth.peak.size);
-    const texts = [`${growth.task ? spanName(growth.peak) : "a worker"} grows to ${size}`, size];
-    this.text("on-bar", texts, x + width - 6, bottom - 9, 0.6 * width, BOLD_FONT, "right");
   }
 
   // ---- shapes ----

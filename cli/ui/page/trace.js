@@ -5,8 +5,6 @@
 //
 // A lane's summary is a list of *facts*. A fact is *notable* if it may explain why the job is slow.
 // The timeline draws notable things large and in amber, and all others small and in grey.
-// Growing memory and slow machines need statistics, and so come from the code behind the advice.
-// The *cause* that the advice names is always notable.
 "use strict";
 
 // An activity is notable if it takes this share of the job's time, and at least this long.
@@ -39,7 +37,7 @@ function groupBy(items, keyOf) {
 
 /** Return the trace in the JSON of cli/ui/job_view.py, with its sums. */
 function readTrace(view) {
-  const trace = { seconds: Math.max(view.seconds, 0.001), tasks: view.tasks, cause: view.cause };
+  const trace = { seconds: Math.max(view.seconds, 0.001), tasks: view.tasks };
   trace.isLive = isLive(view.job);
   trace.isLong = (seconds) => seconds >= Math.max(NOTABLE_S, NOTABLE_SHARE * trace.seconds);
   const byName = (a, b) => a.name.localeCompare(b.name, "en", { numeric: true });
@@ -58,13 +56,7 @@ function readTrace(view) {
     lane.isCut = lane.isOpen && lane.until < trace.seconds - lag;
     lane.sent = transferred(trace, sendsOf(lane, fetched.get(lane.peer) ?? []));
     lane.received = transferred(trace, ofKind(lane, "download", "results"));
-    // A slow link shows at both of its ends. The advice knows which of them is to blame.
-    if (trace.cause.code === "slow_link" && (trace.cause.peer ?? lane.peer) !== lane.peer) {
-      lane.sent.isNotable = lane.received.isNotable = false;
-    }
     addLongTasks(trace, lane);
-    lane.growth = growthOf(lane, view.growths, view.cause);
-    lane.slowness = view.slow_machines.find((each) => each.peer === lane.peer);
     lane.facts = [...workFacts(trace, lane), ...resourceFacts(trace, lane)].filter(Boolean);
   }
   return trace;
@@ -167,11 +159,11 @@ function sendsOf(lane, fetched) {
 }
 
 function transferred(trace, spans) {
-  // An upload includes the wait for the job's log. Only the advice can tell if its link was slow.
+  // An upload includes the wait for the job's log, and so says nothing about its link.
   const slow = spans.filter(
     (span) => span.kind !== "upload" && span.busy >= (span.count || 1) * TRANSFER_MIN_S,
   );
-  const isNotable = trace.isLong(activeTime(trace.cause.code === "slow_link" ? spans : slow));
+  const isNotable = trace.isLong(activeTime(slow));
   return { spans, size: sum(spans, (span) => span.size), seconds: activeTime(spans), isNotable };
 }
 
@@ -181,51 +173,31 @@ function transferText(size, seconds) {
   return `${formatSize(size)} at ${formatRate(size / Math.max(seconds, 1e-6))}`;
 }
 
-/** Return the lane's largest rise of memory, with its spans and its peak among them, or null. */
-function growthOf(lane, growths, cause) {
-  const ranked = [...growths].sort((a, b) => b.to_bytes - a.to_bytes);
-  // A task may run out of memory before it has shown a steady rise.
-  if (cause.code === "memory") ranked.push(cause);
-  const growth = ranked.find((each) => each.peer === lane.peer);
-  if (!growth) return null;
-  const isPart = (span) => !growth.task || growth.task.join(":") === spanId(span);
-  const spans = ofKind(lane, "memory").filter(isPart);
-  const size = growth.to_bytes ?? largest(spans, (span) => span.size);
-  const peak = spans.find((span) => span.size === size);
-  if (!peak) return null;
-  return { task: growth.task, from: growth.from_bytes ?? spans[0].size, peak, spans };
-}
-
 /** Return the facts about a lane's tasks, and mark the span of a notably slow task. */
 function workFacts(trace, lane) {
-  const { slowness, growth } = lane;
   const work = ofKind(lane, ...WORK);
   const long = work.filter((span) => span.count <= 1 && !span.isSpare && trace.isLong(span.busy));
   const slow = long.sort((a, b) => b.busy - a.busy).find((span) => isSlow(trace, span));
-  // A slow machine or growing memory is the better explanation for a slow task.
-  if (slow) slow.isNotable = !slowness && !growth;
+  if (slow) slow.isNotable = true;
   // One slow task must not make its whole machine look slow, so the mean is taken without it.
   const ended = slow?.kind === "tasks" ? [slow] : [];
   const tasks = sum(lane.functions, (each) => each.tasks);
   const busy = sum(lane.functions, (each) => each.busy) - sum(ended, (span) => span.busy);
   const failed = sum(work, (span) => span.failed);
-  const pace = slowness
-    ? `${formatDuration(slowness.task_s)} per task, ` +
-      `${rounded(slowness.task_s / slowness.others_s)}× slower than others`
-    : tasks > ended.length &&
-      `${formatDuration(busy / (tasks - ended.length))} per ${ended.length ? "other " : ""}task`;
+  const pace =
+    tasks > ended.length &&
+    `${formatDuration(busy / (tasks - ended.length))} per ${ended.length ? "other " : ""}task`;
   const verb = ended.length ? "took" : "ran for";
   return [
     fact(plural(tasks, "task")),
-    pace && fact(pace, Boolean(slowness)),
-    slow && fact(`one task ${verb} ${formatDuration(slow.busy)}`, slow.isNotable),
+    pace && fact(pace),
+    slow && fact(`one task ${verb} ${formatDuration(slow.busy)}`, true),
     failed > 0 && fact(`${formatCount(failed)} failed`),
   ];
 }
 
 /** Return true if a single task took much longer than the function's other tasks. */
 function isSlow(trace, span) {
-  if (trace.cause.task?.join(":") === spanId(span)) return true;
   const all = trace.functions.get(span.name);
   const own = span.kind === "tasks" ? 1 : 0;
   if (!all || all.tasks <= own) return true;
@@ -233,7 +205,6 @@ function isSlow(trace, span) {
 }
 
 function resourceFacts(trace, lane) {
-  const { growth } = lane;
   const peak = largest(ofKind(lane, "memory", ...WORK), (span) => span.size);
   const install = activeTime(ofKind(lane, "install"));
   const transfer = (verb, { size, seconds, isNotable }) => {
@@ -243,16 +214,11 @@ function resourceFacts(trace, lane) {
     return size >= 1 << 20 && fact(text);
   };
   return [
-    growth ? fact(growthText(growth), true) : peak > 0 && fact(`peak memory ${formatSize(peak)}`),
+    peak > 0 && fact(`peak memory ${formatSize(peak)}`),
     transfer("sent", lane.sent),
     transfer("received", lane.received),
     trace.isLong(install) && fact(`installed packages for ${formatDuration(install)}`, true),
   ];
-}
-
-function growthText({ task, from, peak }) {
-  const sizes = `from ${formatSize(from)} to ${formatSize(peak.size)}`;
-  return `one ${task ? "task" : "worker"}'s memory grew ${sizes}`;
 }
 
 function fact(text, isNotable = false) {

@@ -44,16 +44,11 @@ from grid.packing.commands.programs import Program
 from grid.packing.commands.sources import Source
 
 SCRIPT: Final = """\
-try:
-    from grid.packing.commands.late import main
-except ImportError:
-    from grid.api.commands.driver import main
+from grid.packing.commands.late import main
 
 raise SystemExit(main())
 """
-"""The job's script. Release 0.10.0 lacks this module, and runs the submitted plan instead. Such a
-peer may lead the job only if `Recipe.is_needed` is false, so at most a warning is lost.
-"""
+"""The job's script."""
 
 
 class Recipe(NamedTuple):

@@ -296,9 +296,7 @@ def _write_tarball(
 
     add_script(snapshot, staging)
     # A program that isn't executable, or has Windows line ends, is replaced by a corrected copy.
-    if program.file in files.in_tarball and (
-        runnable := runnable_copy(program, staging, submission.notes)
-    ):
+    if program.file in files.in_tarball and (runnable := runnable_copy(program, staging)):
         snapshot.substitutes[snapshot.name(collector.script)] = runnable
     # Let a Python program import the user's code from other folders, as it does here.
     job_path.add(snapshot, collector, prepared.found, staging)
@@ -671,7 +669,7 @@ def is_shell_script(program: Program) -> bool:
     return any(programs.SHELL.fullmatch(os.path.basename(word)) for word in program.interpreter)
 
 
-def runnable_copy(program: Program, staging: Path, notes: Notes) -> Path | None:
+def runnable_copy(program: Program, staging: Path) -> Path | None:
     """Return a copy of the program that will run, or None if the program runs as it is."""
     copy = staging / "program"
     if not program.interpreter and not os.stat(program.file).st_mode & stat.S_IXUSR:
@@ -681,10 +679,6 @@ def runnable_copy(program: Program, staging: Path, notes: Notes) -> Path | None:
         text = Path(program.file).read_bytes().removeprefix(b"\xef\xbb\xbf")
         copy.write_bytes(text.replace(b"\r\n", b"\n"))
         shutil.copystat(program.file, copy)
-        name = os.path.relpath(program.file)
-        notes.append(
-            f"{name} has Windows line ends: the job's copy has Unix ones, so no action is needed"
-        )
     else:
         return None
     return copy

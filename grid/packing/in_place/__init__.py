@@ -73,7 +73,7 @@ class InPlacePacker:
         # Only a Slurm script has `adjust`, which applies its settings to each command. Send a copy
         # of such a script, and make each command run that copy.
         if command.adjust and commands.is_shell_script(program):
-            runnable = commands.runnable_copy(program, staging, submission.notes)
+            runnable = commands.runnable_copy(program, staging)
             name = plan.SCRIPTS + os.path.basename(program.file)
             files[name] = str(runnable or program.file)
             for call in calls:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from cli.trace.reading import JobTrace, PlacedLane
@@ -15,7 +15,6 @@ from grid.protocol.reports.lane_recorder import LaneRecorder
 from grid.protocol.reports.trace import Span, Task
 
 MIB = 1 << 20
-SAMPLE_S = 0.2
 SLOW_S = 0.02
 
 
@@ -79,10 +78,8 @@ class MadeJob:
         if state != trace.STOPPED and (state != trace.DONE or seconds >= SLOW_S):
             lane.add_task(task)
 
-    def map(
-        self, seconds: Sequence[float], machines: str = "abc", slow: dict[str, float] | None = None
-    ) -> int:
-        """Run a stage with these costs, and return its number. `slow` has machines' factors.
+    def map(self, seconds: Sequence[float], machines: str = "abc") -> int:
+        """Run a stage with these costs, and return its number.
 
         As on a real grid, an idle machine takes the back half of the longest queue.
         """
@@ -96,25 +93,10 @@ class MadeJob:
                 queue, half = queues[victim], len(queues[victim]) // 2
                 queues[victim], queues[machine] = queue[:half], queue[half:]
             index, queues[machine] = queues[machine][0], queues[machine][1:]
-            took_s = seconds[index] * (slow or {}).get(machine, 1)
+            took_s = seconds[index]
             self.task(machine, (stage, index), at_s, took_s)
             heapq.heappush(free, (at_s + took_s, machine))
         return stage
-
-    def memory(
-        self,
-        machine: str,
-        start_s: float,
-        seconds: float,
-        sample: Callable[[float], tuple[tuple[int, int], float]],
-    ) -> None:
-        """Record a worker's memory. `sample` returns its task and MiB, given the elapsed time."""
-        function = self.lanes[machine].function("work")
-        for number in range(round(seconds / SAMPLE_S)):
-            at_s = start_s + number * SAMPLE_S
-            (stage, index), mib = sample(number * SAMPLE_S)
-            more = {"size": int(mib * MIB), "function": function, "stage": stage, "first": index}
-            self.span(machine, trace.MEMORY, at_s, at_s + SAMPLE_S, **more)
 
     def results(self, machine: str, start_s: float, count: int, size: int, mbit: float) -> None:
         """Record that the leader downloads large results from a machine, one after another."""
@@ -150,4 +132,4 @@ class MadeJob:
         }
         names = {id_of(name): name for name in self.lanes}
         shown = known | {"stages": stages, "peers": {}, "names": names} | job
-        return JobTrace(typed(Description, shown), lanes, [id_of(name) for name in without])
+        return JobTrace(typed(Description, shown), lanes)

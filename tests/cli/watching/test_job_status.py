@@ -48,7 +48,7 @@ def status(
     def run(found: JobTrace, *words: str, reasons: Sequence[Reason] = (), traced: bool = True):
         def read(*_: object) -> JobTrace:
             if not traced:
-                raise ControlError("unknown-method", "this machine's peer has no method 'trace'")
+                raise ControlError("unknown-job", "the job has just been removed")
             return found
 
         peer = Peer(show=found.job, explain=Explanation([*reasons]), jobs=[])
@@ -137,7 +137,7 @@ def test_failed_job_leads_to_its_traceback(status: Status):
     assert "grid result" not in text
 
 
-def test_peer_without_traces(status: Status):
+def test_job_whose_trace_cannot_be_had(status: Status):
     reasons = [Reason("no-tag", "1 task needs a machine with the tag big", 1)]
     text = status(with_running(60).trace(), reasons=reasons, traced=False)
     assert "4 of 5 tasks done\n1 task needs a machine with the tag big" in text

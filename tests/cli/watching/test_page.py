@@ -261,10 +261,10 @@ def test_a_used_link_a_stopped_peer_and_a_stopped_server_each_get_a_sentence(
 
 
 @pytest.fixture
-def job(request: pytest.FixtureRequest) -> MadeJob:
-    """A job in which three machines have run tasks for 10 s. A parameter makes some slower."""
+def job() -> MadeJob:
+    """A job in which three machines have run tasks for 10 s."""
     made = MadeJob()
-    made.map([0.5] * 60, slow=getattr(request, "param", None))
+    made.map([0.5] * 60)
     return made
 
 
@@ -309,11 +309,6 @@ def notable_facts(page: Page) -> list[str]:
         facts.filter((fact) => fact.isNotable).map((fact) => `${name}: ${fact.text}`))""")
 
 
-def grow(job: MadeJob) -> None:
-    job.task("b", (0, 60), 10, 20)
-    job.memory("b", 10, 20, lambda at_s: ((0, 60), 50 + 25 * int(at_s)))
-
-
 def hide_among_short_tasks(job: MadeJob) -> None:
     job.span("b", trace.TASKS, 10, 51, count=1000, function=0, stage=0, first=60)
     job.lanes["b"].add_task(Task(0, 500, "work", trace.DONE, us(10.5), us(40), row=0))
@@ -333,8 +328,7 @@ CAUSES: dict[str, tuple[Callable[[MadeJob], object], list[str]]] = {
         lambda job: job.script(30),
         ["The script: ran alone for 30 s, 75 % of the time"],
     ),
-    "slow link": (send_slowly, [f"b: sent {LINK}"]),
-    "memory": (grow, ["b: one task's memory grew from 50 MiB to 525 MiB"]),
+    "slow link": (send_slowly, [f"a: received {LINK}", f"b: sent {LINK}"]),
 }
 
 
@@ -345,12 +339,8 @@ def test_the_timeline_highlights_only_the_cause(draw: Open, job: MadeJob, cause:
     page = draw()
     assert notable_facts(page) == facts
     assert pixels(page, "--notable") > 1_000
-    assert "Where the time went" in page.locator("#top").inner_text()
-
-
-@pytest.mark.parametrize("job", [{"b": 4}], indirect=True)
-def test_the_timeline_highlights_a_slow_machine(draw: Open) -> None:
-    assert notable_facts(draw()) == ["b: 2.0 s per task, 4.0\u00d7 slower than others"]
+    has_advice = "Where the time went" in page.locator("#top").inner_text()
+    assert has_advice == (cause == "serial script")
 
 
 def test_a_healthy_timeline_is_quiet_and_follows_the_colour_scheme(

@@ -13,7 +13,7 @@ from grid.ipc.answers.jobs import Held, JobRow
 from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.status import Status
 from grid.ipc.answers.watching import Pulse
-from grid.ipc.control_client import Client, ControlError, plain
+from grid.ipc.control_client import Client, plain
 from tests.e2e.grids import Grid
 from tests.program import until
 
@@ -33,8 +33,6 @@ class FakeClient:
         self.asked[method] = params
         if method == "status":
             return Status("", "")
-        if self.changes is None:
-            raise ControlError("unknown-method", "the peer is too old")
         return Pulse({}, {}, self.changes, paused=False)
 
 
@@ -85,12 +83,6 @@ def test_a_machine_that_drops_out_of_the_list_is_silent_until_it_is_gone(monkeyp
     assert states([Machine("ab", "attic", state="alive")]) == ["alive"]
     assert states([]) == states([]) == ["silent"]
     assert states([], gone=["ab"]) == []
-
-
-def test_a_peer_without_pulse_gives_its_jobs():
-    client = FakeClient(row(1))
-    client.changes = None
-    assert GridReader().snapshot(client).status.jobs == [row(1)]
 
 
 def test_one_machine_is_described_with_one_request_for_the_status(monkeypatch):

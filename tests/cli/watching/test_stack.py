@@ -72,9 +72,7 @@ def test_a_sentence_explains_what_is_not_shown(printed):
     assert "the script is not running at the moment" in printed().err
     missing = [
         {"peer": "01", "machine": "desk", "reason": "silent", "leads": True},
-        {"peer": "01", "machine": "spot", "reason": "outdated", "leads": False},
     ]
     assert printed(missing=missing).err.splitlines() == [
         "the script and the tasks on desk are not shown: there was no answer",
-        "the tasks on spot are not shown: an older release of peergrid runs there",
     ]

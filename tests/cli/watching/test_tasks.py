@@ -26,22 +26,10 @@ grid: in task 0:2, work(2)
 """
 
 
-class OlderLeader(contextlib.nullcontext):
-    """A client whose requests for a task's log reach a leader at which only task 2 has failed."""
-
-    def __enter__(self) -> OlderLeader:
-        return self
-
-    def stream(
-        self, method: str, job: str, stage: int, index: int
-    ) -> list[tuple[str, None, bytes]]:
-        return [("stdout", None, b"text"), *[("stderr", None, TRACEBACK.encode())] * (index == 2)]
-
-
 @pytest.fixture
 def tasks(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Tasks:
     def run(found: JobTrace, *words: str) -> Done:
-        monkeypatch.setattr(options, "open_client", lambda: (None, OlderLeader()))
+        monkeypatch.setattr(options, "open_client", lambda: (None, contextlib.nullcontext()))
         monkeypatch.setattr(options, "resolve_job", lambda *_: found.job.id)
         monkeypatch.setattr(TraceReader, "read", lambda *_: found)
         return Done(main(["tasks", *words]), *capfd.readouterr())
@@ -91,13 +79,6 @@ def test_failed_task_has_its_error_and_a_hint(tasks):
         "      ValueError: no row",
     ]
     assert done.err.endswith("grid logs abababab --task 0:2\n")
-
-
-def test_older_leader_is_asked_which_tasks_failed_if_the_log_is_not_here(tasks):
-    found = mixed(has_new_leader=False).trace(without="a", errors={})
-    found.job.stages[0].failed = 1
-    assert listed(tasks(found, "--json", "--failed")) == [(2, "failed", "c")]
-    assert "there is no trace of a: an older release" in tasks(found, "--failed").err
 
 
 def test_failures_in_the_log_are_listed_even_if_no_machine_has_traced_them(tasks):

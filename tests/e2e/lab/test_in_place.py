@@ -91,9 +91,6 @@ def test_owner_must_share_the_folder(grid: Grid, tmp_path: Path, monkeypatch) ->
     assert "every member's jobs can change it" in done.err
     until(lambda: not os.listdir(peer.folder), "the marker is removed")
 
-    done = peer("submit", "--", "ls", f"{peer.folder}/missing")
-    assert "submit it with --in-place" in done.err
-    assert "--in-place" not in peer("submit", "--", "false").err
     runs(peer("submit", "--local", "1", "--in-place", "--", "touch", "made"), "")
     assert os.listdir(peer.folder) == ["made"]
 

@@ -1,6 +1,6 @@
-"""`grid show` names each cause on real peers after the leader was killed, and `grid tasks` works.
+"""`grid show` names a serial script after the leader was killed, and `grid tasks` works.
 
-Each cause goes on until the test has seen it named. It thus outweighs all else in the end, however
+The script goes on until the test has seen it named. It thus outweighs all else in the end, however
 slow the machine is.
 """
 
@@ -20,8 +20,6 @@ from grid.protocol.reports import trace
 from tests import PATIENCE_S
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import NO_PACKAGES, Grid, Peer, until
-from tests.e2e.networks.conftest import lab as lab
-from tests.e2e.networks.lab import Lab
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +29,6 @@ def work(i):
     {task}
 {script}
 """
-ENDLESS = "for _ in grid.map(work, range(100_000)): pass"
 LOOK_PAUSE_S = 1.0
 """The pause before each `grid show`, which fetches and analyses the whole trace. A cause takes
 seconds to be named, and stays named.
@@ -45,15 +42,7 @@ def advice_after_a_kill(peers: list[Peer], code: str, task: str, script: str) ->
     gate = Gate(leader.home.parent / "gate")
     job = leader.detached(GATE + JOB.format(task=task, script=script), *gate.options)
 
-    def has_a_traced_task() -> bool:
-        with Client.open(second.home) as client:
-            lanes = TraceReader(job).read(client).lanes
-        return any(function.tasks for each in lanes for function in each.lane.functions)
-
     until(lambda: any(stage["done"] for stage in second.show(job)["stages"]), "a task ends")
-    # The part of the trace that the leader has not passed on dies with it. A slow task is named
-    # only if the trace has another task with which to compare it.
-    until(has_a_traced_task, "a finished task is in the second peer's trace")
     leader.kill()
 
     def named() -> Any:
@@ -72,47 +61,12 @@ def peers(grid: Grid) -> list[Peer]:
 
 
 @pytest.mark.clocks("failures")
-def test_one_slow_task(peers: list[Peer]) -> None:
-    found = advice_after_a_kill(
-        peers, "slow_task", "if i == 19: gate()", "list(grid.map(work, range(20)))"
-    )
-    assert found["task"] == [0, 19]
-    assert "task 0:19, work(19), on peer" in found["text"]
-
-
-@pytest.mark.clocks("failures")
 def test_serial_script(peers: list[Peer]) -> None:
     advice_after_a_kill(peers, "serial_script", "pass", "list(grid.map(work, range(20))); gate()")
     # The third peer's copy of the trace may be older than the one that has just shown the cause.
     text = "advice: the script itself ran alone for "
     until(lambda: text in peers[2]("show").out, "show gives the advice")
     until(lambda: text in peers[2]("explain").out, "explain gives the advice")
-
-
-@pytest.mark.clocks("failures")
-def test_slow_machine(peers: list[Peer]) -> None:
-    task = f"time.sleep(0.4 if grid.context().peer == {peers[2].id!r} else 0.05)"
-    found = advice_after_a_kill(peers, "slow_machine", task, ENDLESS)
-    assert found["peer"] == peers[2].id
-
-
-@pytest.mark.clocks("failures")
-def test_task_that_grows(peers: list[Peer]) -> None:
-    task = "if i == 19: [(b'x' * (3 << 20), time.sleep(0.1)) for _ in range(300)]; gate()"
-    found = advice_after_a_kill(peers, "memory", task, "list(grid.map(work, range(20)))")
-    assert found["task"] == [0, 19]
-
-
-@pytest.mark.clocks("failures")
-def test_slow_link(lab: Lab) -> None:
-    subnet = lab.public()
-    first, second, third = (lab.machine(name, subnet) for name in ("first", "second", "third"))
-    peers = [first.start(), second.start(first.peer.invite), third.start(first.peer.invite)]
-    third.limit(10)
-    task = "time.sleep(0.2); return os.urandom(1 << 20)"
-    found = advice_after_a_kill(peers, "slow_link", task, ENDLESS)
-    assert found["text"].startswith("sending results")
-    assert "third" in found["text"]
 
 
 @pytest.mark.smoke
