@@ -119,11 +119,6 @@ class Node:
         self._rng = rng if rng is not None else random.SystemRandom()
         self.clock = clock
         self._info = info
-        self.info_for: Callable[[PeerId], bytes | None] = lambda asker: None
-        """A function that chooses this peer's description for one requester. It takes the
-        requester's id. If it returns None, `info` is used. The node's owner assigns it, because
-        the choice may depend on parts that are built on the node.
-        """
         self._tuning = tuning or Tuning()
         self._saved = SavedContacts(state_path)
         self._storage = Storage(membership.identity.id, clock)
@@ -178,7 +173,7 @@ class Node:
             self._tunnel,
             rng=self._rng,
             clock=self.clock,
-            info_for=lambda asker: self.info_for(asker) or self._info(),
+            info=self._info,
             advertise=self._advertise,
         )
 

@@ -1,7 +1,7 @@
 """Implements `grid add`, which installs this release on other machines over SSH and joins them.
 
-Each host gets one SSH session, so that it asks for a password only once. Three programs take turns
-at the far end of that session:
+Each host gets one SSH session, so that it asks for a password only once. Only an upgrade from an
+incompatible release takes two. Three programs take turns at the far end of a session:
 
 1. A line of `sh` finds a Python (`session.py`).
 2. `bootstrap.py`, which needs only the standard library, unpacks the release (`release.py`) into a

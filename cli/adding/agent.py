@@ -37,7 +37,7 @@ import psutil
 from msgspec.structs import replace
 
 from cli.adding.bootstrap import UNUSED, ask, tell
-from cli.adding.rollout import account
+from cli.adding.rollout import INSTALLED, account
 from cli.peer_process import service
 from cli.peer_process.join_options import as_arguments
 from cli.peer_process.setting_flags import SettingFlags
@@ -161,9 +161,10 @@ def _start(home: Home, options: JoinOptions, invite: str) -> None:
         tell("note", text=f"its peer won't start again after a reboot, because {no_service_reason}")
 
 
-def _update(home: Home, options: JoinOptions, release_hash: str) -> str:
+def _update(home: Home, options: JoinOptions, release_hash: str, version: str) -> str:
     """Bring the running peer to this release and these settings, and return the outcome.
 
+    `version` is the peer's. The outcome is `INSTALLED` if `rollout.py` postpones the restart.
     The peer keeps its variables, such as PATH and CUDA_VISIBLE_DEVICES. Raises ControlError.
     """
     # 1. Find out what must change. The lock file holds the peer's process id.
@@ -182,9 +183,9 @@ def _update(home: Home, options: JoinOptions, release_hash: str) -> str:
         _saved_settings(home.settle(each, save=False)) for each in (options, JoinOptions())
     )
     has_same_settings = json.dumps(new_settings) == json.dumps(old_settings)
-    if not (is_current and has_same_settings):
-        # This blocks until `rollout.py` finds the restart safe.
-        ask("restart")
+    # The answer comes when `rollout.py` finds the restart safe, or is False if it is postponed.
+    if not (is_current and has_same_settings) and not ask("restart", version=version):
+        return INSTALLED
     # 2. Upgrade. `grid set --restart` replaces the peer with one of the installation that runs the
     # command. If that fails and leaves no peer, the old interpreter starts one again.
     start_flag = "--service" if service.unit_path(home).exists() else "-d"
@@ -260,7 +261,7 @@ def _activate_release(release_hash: str) -> None:
 
 
 def _enrol() -> str:
-    """Join, start or update the host's peer, and return a key of `command.OUTCOMES`.
+    """Join, start or update the host's peer, and return the outcome.
 
     The host is skipped if it is the machine that runs `grid add`, or was already handled under
     another name.
@@ -306,7 +307,9 @@ def _enrol() -> str:
         message = f"it runs the newer peergrid {installed}, and was left alone"
         raise ControlError("newer", message, "upgrade this machine first")
     if version:
-        outcome = _update(home, options, orders["release"])
+        outcome = _update(home, options, orders["release"], version)
+        if outcome == INSTALLED:
+            return outcome
     else:
         # Link first, so that the user can type `grid doctor` there if the join fails.
         _activate_release(orders["release"])
@@ -330,7 +333,10 @@ def main() -> int:
     with suppress(OSError):
         fcntl.flock(os.open(OWN.parent, os.O_RDONLY), fcntl.LOCK_EX)
     try:
-        tell("done", outcome=_enrol())
+        outcome = _enrol()
+        tell("done", outcome=outcome)
+        if outcome == INSTALLED:
+            return 0
     except ControlError as error:
         tell(
             "failed", code=error.code, message=error.message, hint=HINTS.get(error.code, error.hint)

@@ -84,12 +84,10 @@ def add(flags: AddFlags) -> None:
     terms = {"role": flags.role.value, "same_owner": flags.same_owner}
     rollout = Rollout(settings, terms, flags.python, flags.home)
     failed = []
-    for number, host in enumerate(hosts, 1):
-        console.note(f"{host} ({number} of {len(hosts)})")
-        result = rollout.add(host)
+    for result in rollout.run(hosts):
         _report(result)
         if result.problem is not None:
-            failed.append(host)
+            failed.append(result.host)
     if failed:
         console.say(f"{len(failed)} of {len(hosts)} failed: {' '.join(failed)}", "red")
         raise Exit(FAILED)

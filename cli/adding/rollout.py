@@ -3,6 +3,11 @@
 A restart takes one copy of a job's log and files away for a moment. The rule is therefore that a
 peer may restart only if the grid has recovered from the restart before: that peer is back, each
 running job has a leader and as many live replicas as it had, and no blob waits for a copy.
+
+That rule can't hold for a peer whose release is incompatible with this one. The grid is split until
+the last such peer has restarted, so the split must be short. All hosts then get two sessions: the
+first ones only install the release, and the second ones restart the peers. An incompatible peer
+restarts without waiting, and none restarts if a host has failed in its first session.
 """
 
 from __future__ import annotations
@@ -10,7 +15,7 @@ from __future__ import annotations
 import json
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -19,6 +24,7 @@ from typing import Any, Final
 
 import psutil
 
+import grid
 from cli.adding import release
 from cli.adding.session import converse
 from cli.display.console import console
@@ -28,6 +34,7 @@ from grid.ipc.answers.following import Problem
 from grid.ipc.answers.jobs import Description, JobRow
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import ControlError, typed
+from grid.ipc.release import can_talk
 
 INVITE_S: Final = 300.0
 """The lifetime of a host's invite, which is used at once."""
@@ -36,6 +43,8 @@ BACK_S: Final = 60.0
 SAFE_S: Final = 600.0
 """The time that the grid has to recover from a restart. A gigabit network copies 60 GB in it."""
 POLL_S: Final = 0.5
+INSTALLED: Final = "installed"
+"""The outcome of a session that has left the release on a host, and postponed the restart."""
 
 
 def account() -> str:
@@ -90,10 +99,14 @@ class Rollout:
     """The end of the wait for recovery, or 0 if no wait has begun since the last restart. All hosts
     share it, so a stuck grid costs only one wait.
     """
+    _incompatible: set[str] = field(default_factory=set)
+    """The ids of the peers that are known to have run an incompatible release."""
+    _is_installed_everywhere: bool = False
 
     def __post_init__(self) -> None:
         status = _status()
         self._names[status.me] = socket.gethostname()
+        self._incompatible = {each.id for each in status.peers if each.state == "incompatible"}
         self._orders = {
             "grid": status.grid,
             "release": release.identity()[0],
@@ -102,13 +115,40 @@ class Rollout:
             "settings": self.settings,
         }
 
-    def add(self, host: str) -> Added:
-        """Install, join or upgrade one host. A failure is returned, and not raised."""
+    def run(self, hosts: list[str]) -> Iterator[Added]:
+        """Install, join or upgrade the hosts, and yield the result of each when it is final."""
+        postponed = []
+        failed = []
+        for number, host in enumerate(hosts, 1):
+            console.note(f"{host} ({number} of {len(hosts)})")
+            result = self._visit(host)
+            if result.outcome == INSTALLED:
+                postponed.append(result)
+                continue
+            if result.problem:
+                failed.append(host)
+            yield result
+        self._is_installed_everywhere = True
+        # The incompatible peers go first, because jobs can't recover without them.
+        for result in sorted(postponed, key=lambda each: each.peer not in self._incompatible):
+            if failed:
+                message = f"its peer was not restarted, because {', '.join(failed)} failed"
+                hint = "fix that or leave it out, and run this again"
+                yield Added(
+                    result.host, "failed", result.peer, [], Problem("unsafe", message, hint)
+                )
+            else:
+                console.note(f"{result.host} (restart)")
+                del self._names[result.peer]
+                yield self._visit(result.host)
+
+    def _visit(self, host: str) -> Added:
+        """Run one session with a host. A failure is returned, and not raised."""
         result = Added(host, "failed", "", [], None)
         try:
             final_report = converse(host, self.python, partial(self._answer, result))
             # `_wait` returns a reason only if the peer is still absent at the deadline.
-            if final_report["outcome"] != "skipped" and _wait(
+            if final_report["outcome"] not in ("skipped", INSTALLED) and _wait(
                 lambda: self._why_absent(result, _status()), time.monotonic() + BACK_S
             ):
                 message = "its peer is running, but this machine gets no answer from it"
@@ -147,7 +187,7 @@ class Rollout:
                 console.note("  joining")
                 answer = call_peer("invite", uses=1, expires_s=INVITE_S, **self.terms)["invite"]
             case "restart":
-                self._permit_restart(result)
+                answer = self._permit_restart(result, **facts)
         return json.dumps(answer).encode() + b"\n"
 
     def _is_new(self, result: Added, peer: str, name: str) -> bool:
@@ -164,8 +204,23 @@ class Rollout:
             )
         return is_new
 
-    def _permit_restart(self, result: Added) -> None:
-        """Return when the host's peer may restart. Raises ControlError if it must not."""
+    def _permit_restart(self, result: Added, version: str) -> bool:
+        """Return True when the host's peer may restart, or False if that is postponed.
+
+        `version` is the peer's. Raises ControlError if it must not restart.
+        """
+        if not can_talk(grid.__version__, version):
+            self._incompatible.add(result.peer)
+        if self._incompatible and not self._is_installed_everywhere:
+            return False
+        if result.peer not in self._incompatible:
+            self._wait_until_safe(result)
+        self._restarted = result
+        console.note("  updating its peer")
+        return True
+
+    def _wait_until_safe(self, result: Added) -> None:
+        """Return when the grid can spare the host's peer. Raises ControlError if it can't."""
         self._deadline_s = self._deadline_s or time.monotonic() + SAFE_S
         replicas: dict[str, int] = {}
         if why := _wait(lambda: self._why_restart_is_unsafe(replicas), self._deadline_s):
@@ -177,10 +232,8 @@ class Rollout:
             if job.leader == result.peer and job.replicas <= 1:
                 message = f"its peer was not restarted, because only it has the job {job.name}"
                 raise ControlError("jobs-here", message, "run this again when that job has ended")
-        self._restarted = result
         self._replicas = replicas
         self._deadline_s = 0.0
-        console.note("  updating its peer")
 
     def _why_restart_is_unsafe(self, replicas: dict[str, int]) -> str:
         """Return why no peer may restart now, or "" if one may.
@@ -189,7 +242,7 @@ class Rollout:
         """
         status = _status()
         alive = _alive_ids(status)
-        below_min_version = {each.id for each in status.updates if each.below_floor}
+        outdated = {each.id for each in status.updates}
         for job in _live_jobs(status):
             # If the job can't be described, this empty description gives it 0 live replicas.
             description = Description()
@@ -199,9 +252,9 @@ class Rollout:
                 len(alive & {*description.replicas}) if description.leader in alive else 0
             )
             # A job can't regain more replicas than there are machines that may hold one. An
-            # upgraded leader drops machines below the minimum version for good, so those count only
+            # upgraded leader may drop the machines of an older release, so those count only
             # while they are still replicas.
-            eligible = alive - below_min_version.difference(description.replicas)
+            eligible = alive - outdated.difference(description.replicas)
             replicas_needed = min(self._replicas.get(job.id, 0), len(eligible))
             if description.uncopied_bytes or (
                 replicas[job.id] < replicas_needed and not description.ended_s

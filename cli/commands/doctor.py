@@ -27,7 +27,6 @@ from cli.options import JSON, saved_options
 from cli.parameters import option
 from cli.peer_process import shutdown
 from cli.records import Diagnosis
-from grid.ipc import release
 from grid.ipc.answers.machines import Check, Checks
 from grid.ipc.control_client import Client, ControlError, NoPeer
 from grid.ipc.phrases import format_size
@@ -217,9 +216,8 @@ def _clock() -> Check:
 def _peer(home: Home) -> Iterator[Check]:
     try:
         with Client.open(home.path) as client:
+            client.check_release()
             yield Check("peer", ok=True, text="runs")
-            if difference := release.difference(client.peer_version()):
-                yield Check("update", None, *difference)
             yield from client.ask(Checks, "doctor").checks
         yield from shutdown.checks(home, is_running=True)
     except NoPeer as error:

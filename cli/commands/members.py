@@ -332,7 +332,7 @@ def leave(
 
     home = Home.open()
     try:
-        client = Client.open(home.path)
+        client = Client.open(home.path, any_release=True)
     except NoPeer:
         # Without a peer, only two things can be done: forget a membership that has already ended
         # (which the file `home.out` marks), or remove a stopped service. Otherwise NoPeer is

@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 
+import grid
 from cli.display import links, offers
 from cli.display.jobs import (
     LIVE_STATES,
@@ -155,21 +156,24 @@ def _updates(updates: Sequence[Update], width: int, room: int) -> Lines:
 
 
 def upgrade_line(updates: Sequence[Update]) -> str:
-    """Return the advice on upgrading the machines below the minimum version, or ""."""
-    # `below_floor` marks a release that is too old to run new jobs.
-    names = [each.name for each in updates if each.below_floor]
-    return one_line(release.minimum_version_advice(names)) if names else ""
+    """Return the advice on upgrading the incompatible machines, or "" if there are none."""
+    incompatible = [each for each in updates if not each.can_talk]
+    if not incompatible:
+        return ""
+    # `grid add` installs this machine's release, so it is of no use if that is outdated too.
+    if any(each.version == grid.__version__ for each in updates):
+        return f"some machines have incompatible releases. First {release.UPGRADE_HINT}"
+    command = release.upgrade_command([each.name for each in incompatible])
+    return one_line(f"some machines have an incompatible release. To upgrade them, type: {command}")
 
 
 def news_line(news: News) -> Line:
     """Return the line for an event and its time. The first clause of a loss is highlighted."""
     when = time.strftime("%H:%M:%S", time.localtime(news.at_s))
     first_clause, semicolon, other_clauses = one_line(news.text).partition(";")
-    # Peers up to release 0.11.0 send only the text.
-    is_loss = first_clause.endswith(" gone") if news.is_loss is None else news.is_loss
     return [
         (f"{when} ", "dim"),
-        (first_clause, "yellow" if is_loss else ""),
+        (first_clause, "yellow" if news.is_loss else ""),
         (semicolon + other_clauses, ""),
     ]
 
@@ -354,13 +358,10 @@ def joined(*remarks: str) -> str:
 
 def _departure(peer: Machine) -> str:
     """Say when a machine with `--until` leaves, unless its reason for being idle says so."""
-    if not peer.until_s:
+    # `is_draining` means that the machine is idle because it leaves soon.
+    if not peer.until_s or peer.is_draining:
         return ""
-    text = f"leaves by {in_words(peer.until_s, time.time())}"
-    # `is_draining` means that the machine is idle because it leaves soon. A peer of release 0.11.0
-    # doesn't send that flag, so we search the text of its reason.
-    is_said = text in peer.idle_because if peer.is_draining is None else peer.is_draining
-    return "" if is_said else text
+    return f"leaves by {in_words(peer.until_s, time.time())}"
 
 
 def _condition(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
@@ -378,7 +379,7 @@ def _condition(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
         return "away: does not answer", "red"
     if peer.state == "incompatible":
         why = "" if peer.update else ", because this machine is too old"
-        return f"can't talk to this machine{why}", "red"
+        return f"incompatible{why}", "red"
     if peer.state == "leaving":
         return "is leaving", "yellow"
     if findings := peer.quarantined:

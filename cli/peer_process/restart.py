@@ -24,7 +24,7 @@ from cli.peer_process import service
 from cli.peer_process.join_options import as_arguments
 from cli.peer_process.migrating import open_migrated
 from cli.peer_process.spawn import detach
-from grid.ipc.answers.status import Ready, Status
+from grid.ipc.answers.status import Ready
 from grid.ipc.control_client import Client, ConnectionLost, ControlError
 from grid.peer.home import NEVER, ConfigError, Home, JoinOptions
 
@@ -41,10 +41,8 @@ def restart(home: Home, change: JoinOptions, *, force: bool) -> Ready:
     not saved, so `change` must repeat it.
     """
     options = msgspec.to_builtins(msgspec.structs.replace(change, invites=NEVER))
-    # A peer that is too old for this request is first replaced by one of this release.
-    if not _stop(home, "restart", options=options, force=force):
-        relaunch(home, force=force)
-        _stop(home, "restart", options=options)
+    with Client.open(home.path) as client:
+        _stop(client, "restart", options=options, force=force)
     return service.started(home)
 
 
@@ -58,8 +56,14 @@ def relaunch(home: Home, *, force: bool) -> Ready:
     if is_service := service.unit_path(home).exists():
         service.adopt(home)
     with interrupted_later():
-        if not _stop(home, "restart", force=force):
-            _stop(home, "leave", forget=False)
+        with Client.open(home.path, any_release=True) as client:
+            try:
+                _stop(client, "restart", force=force)
+            except ControlError as error:
+                # The peers of early releases can only be told to leave.
+                if error.code != "unknown-method":
+                    raise
+                _stop(client, "leave", forget=False)
         wait_until_free(home)
         open_migrated(home.path)
         if is_service:
@@ -69,20 +73,16 @@ def relaunch(home: Home, *, force: bool) -> Ready:
 
 def until_of(home: Home) -> float | None:
     """Return the running peer's `--until`, which is the one setting that isn't saved."""
-    with Client.open(home.path) as client:
-        return client.ask(Status, "status").peers[0].until_s
+    # The peer may be of any release, so the rest of its answer may have another form.
+    with Client.open(home.path, any_release=True) as client:
+        until_s: float | None = client.call("status")["peers"][0].get("until_s")
+    return until_s
 
 
-def _stop(home: Home, method: str, **params: Any) -> bool:
-    """Send a request that stops the peer. Return False if its release lacks that method."""
-    try:
-        with suppress(ConnectionLost), Client.open(home.path) as client:
-            show_notes(client.stream(method, **params))
-    except ControlError as error:
-        if error.code != "unknown-method":
-            raise
-        return False
-    return True
+def _stop(client: Client, method: str, **params: Any) -> None:
+    """Send a request that stops the peer, which may exit before it has answered."""
+    with suppress(ConnectionLost):
+        show_notes(client.stream(method, **params))
 
 
 def wait_until_free(home: Home) -> None:

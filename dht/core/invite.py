@@ -60,9 +60,8 @@ characters.
 USES_MAX = 256
 """The maximum number of machines that can join with one invite.
 
-This limit cannot be raised while any peer might still run release 0.1.0. Peers
-exchange their signed admissions and revocations of members in batches. If one admission contains a
-`Grant` that exceeds this limit, that release discards the whole batch, including the revocations.
+Peers exchange their signed admissions and revocations in batches, and reject a `Grant` that exceeds
+their own limit. Raising it therefore takes two releases.
 """
 INVITE_LIFETIME_S_MAX = 30 * 86_400
 """The lifetime is limited because an invite is a secret that is easily left in a chat or in a

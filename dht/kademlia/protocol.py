@@ -29,7 +29,6 @@ from dht.core.bounded import BoundedTable
 from dht.core.callbacks import Clock
 from dht.core.codec import CodecError, Struct, decode, encode
 from dht.core.datagram import BODY_BYTES_MAX, Kind, Packet
-from dht.core.identity import PeerId
 from dht.core.membership import Chain, Membership, MembershipError
 from dht.core.messages import (
     CERTIFICATES_MAX,
@@ -114,7 +113,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         *,
         rng: random.Random,
         clock: Clock,
-        info_for: Callable[[PeerId], bytes],
+        info: Callable[[], bytes],
         advertise: Address | None,
     ) -> None:
         # The base class's __init__ is skipped, because its routing table uses the system clock.
@@ -129,7 +128,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self.membership = membership
         self.rng = rng
         self.clock = clock
-        self.info_for = info_for
+        self.info = info
         self.advertise = advertise
         self.suspects: OrderedDict[bytes, Contact] = OrderedDict()
         self.claims: OrderedDict[bytes, Contact] = OrderedDict()
@@ -287,7 +286,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             case Kind.STORE:
                 return encode(self.rpc_store(sender, decode(body, Store)))
             case Kind.INFO:
-                return self.info_for(sender.id)[:INFO_BYTES_MAX]
+                return self.info()[:INFO_BYTES_MAX]
         raise CodecError(f"a datagram of kind {kind!r} is not a request")
 
     def rpc_hello(self, sender: Contact, hello: Hello) -> tuple[Kind, bytes]:

@@ -21,7 +21,7 @@ from grid.api.session.callers import Callers
 from grid.api.session.launch import greet, origin
 from grid.api.session.session import Session
 from grid.api.settings import import_hook, process
-from grid.ipc import release, wire
+from grid.ipc import wire
 from grid.ipc.channel import Channel
 from grid.ipc.control_client import Client, ControlError, home_folder
 from grid.platform import loader
@@ -134,8 +134,10 @@ def connect(
         setup = greet(channel)
         if setup is None:
             channel.close()
-            hint = release.advice(client.peer_version()) or "to find out why, run grid doctor"
-            raise GridError(f"this machine's peer did not accept the connection: {hint}")
+            raise GridError(
+                "this machine's peer did not accept the connection: "
+                "to find out why, run grid doctor"
+            )
         # The embedded grid finishes its calls, but gets no new ones.
         if current.is_embedded():
             current.retire()

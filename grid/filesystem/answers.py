@@ -35,7 +35,7 @@ from grid.filesystem.table import (
     is_below,
     origins,
 )
-from grid.storage.blobs.blob import BLOB_ID_BYTES, BlobId
+from grid.storage.blobs.blob import BlobId
 
 PAGE_ROWS: Final = (1 << 20) // (PATH_BYTES_MAX + 2 * FILE_BYTES)
 """The number of rows in a page. It is chosen so that a page fits into a message even if every path
@@ -47,12 +47,6 @@ is dropped, and the client that was reading it must start again.
 """
 EXAMPLES_MAX: Final = 10
 """The number of unavailable files that a health report names."""
-UPGRADE: Final = ".Upgrade peergrid on this machine to see the files here"
-"""The name of the one file that an earlier release is shown in place of packed files. Such a
-release displays no text from other peers except names. With this name, its `grid ls` shows the
-advice, and its `grid get` fails with it. Its `grid.files` ignores names that begin with a dot, so
-it fails too, and refers to `grid ls`.
-"""
 
 
 _Holders = tuple[PeerId, ...]
@@ -73,24 +67,19 @@ class Listings:
         self._rng = rng
         self._unsent = BoundedTable[bytes, _Unsent](LISTINGS_MAX)
 
-    def page(self, state: Catalogue, asked: List, stale: bool, knows_packs: bool = True) -> Page:
+    def page(self, state: Catalogue, asked: List, stale: bool) -> Page:
         """Return the first page of a listing, or the next page if the request has a cursor.
 
         The page has no rows if the path or the cursor is unknown. `stale` tells the client that
-        `state` might be out of date. `knows_packs` is False if the client's release is too old to
-        read packed files (see `UPGRADE`).
+        `state` might be out of date.
         """
         if asked.cursor:
             rows, rest = self._unsent.pop(asked.cursor, _Unsent([], iter(())))
         else:
             rows = []
-            rest = _rows(state, asked.path, asked.depth, knows_packs)
+            rest = _rows(state, asked.path, asked.depth)
         # Reading one row more than fits shows whether there is another page.
         rows.extend(islice(rest, PAGE_ROWS + 1 - len(rows)))
-        # Only a packed file has a `part`. Replace the page with one dummy file named `UPGRADE`.
-        if not knows_packs and any(row.part for row in rows):
-            advice = f"{asked.path}/{UPGRADE}".lstrip("/")
-            return Page([Row(advice, Content(BlobId(bytes(BLOB_ID_BYTES)), 1))], b"", stale)
         cursor = b""
         if len(rows) > PAGE_ROWS:
             cursor = self._rng.randbytes(8)
@@ -98,7 +87,7 @@ class Listings:
         return Page(rows, cursor, stale)
 
 
-def _rows(state: Catalogue, path: str, depth: int, knows_packs: bool) -> Iterator[Row]:
+def _rows(state: Catalogue, path: str, depth: int) -> Iterator[Row]:
     """Return all rows of a listing.
 
     A `depth` of 0 lists `path` itself, 1 lists its children, and -1 lists all files below it.
@@ -112,9 +101,6 @@ def _rows(state: Catalogue, path: str, depth: int, knows_packs: bool) -> Iterato
     contents = {blob: state.contents[blob] for _, entry in entries for blob in _blobs_of(entry)}
     if all(map(_is_single_file, entries)):
         return iter(sorted(_expand(entries, contents, path, depth), key=lambda row: row.path))
-    if depth < 0 and not knows_packs:
-        # Put the blocks first, so that an earlier release gets `UPGRADE` on the first page.
-        entries.sort(key=_is_single_file)
     return _expand(entries, contents, path, depth)
 
 

@@ -34,7 +34,7 @@ from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from grid.filesystem import leader_claims
-from grid.filesystem.events import Content, Errno, Operation, Outcome, WritePacked
+from grid.filesystem.events import Content, Errno, Operation, Outcome
 from grid.filesystem.group import Group
 from grid.filesystem.messages import VOTERS, Commit, Count, Found, List, Locate, Statuses
 from grid.filesystem.peers import NoAnswer, Peers
@@ -198,10 +198,6 @@ class CatalogueClient:
             async with self._group.lock:
                 replica = self._group.replica
             leader = (replica.standing.leader if replica is not None else None) or self.leader
-            # Refuse a change that the leader couldn't decode, and name that machine. This happens
-            # only to a `Commit`, whose answer is an `Outcome`.
-            if leader is not None and self._is_too_old(leader, request):
-                return Outcome(Errno.ENOTSUP, self._peers.names([leader]))
             try:
                 if leader is not None:
                     return await self._peers.ask(leader, request, kind)
@@ -227,19 +223,6 @@ class CatalogueClient:
             errno.ETIMEDOUT,
             "the machines that store the catalogue of grid:// did not agree in time. "
             + self._peers.explain("Start any machine that is off, and try again. See: grid status"),
-        )
-
-    def _is_too_old(self, leader: PeerId, request: object) -> bool:
-        """Return whether `leader` runs a release that can't decode `request`.
-
-        Early releases lack `WritePacked`, which writes files that are parts of a shared blob. Only
-        a connected leader's release is known, so any other is not taken to be too old.
-        """
-        return (
-            isinstance(request, Commit)
-            and isinstance(request.event.operation, WritePacked)
-            and self._peers.mesh.hello(leader) is not None
-            and not self._peers.knows_packs(leader)
         )
 
     async def is_leader(self, peer: PeerId) -> bool:

@@ -57,11 +57,7 @@ class Write(_Value, frozen=True, tag=1):
 
 
 class WritePacked(Write, frozen=True, tag=8):
-    """A `Write` in which the files that are named in `parts` are parts of their blobs.
-
-    Releases without the feature `packs` can't decode this operation. The first one, even if it has
-    no files, therefore closes the catalogue's group to those releases for good.
-    """
+    """A `Write` in which the files that are named in `parts` are parts of their blobs."""
 
     parts: dict[str, Part] = {}
 

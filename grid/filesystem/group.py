@@ -49,6 +49,7 @@ from __future__ import annotations
 import logging
 import random
 import time
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -460,7 +461,7 @@ class Group:
                     leader_standing is not None and our_standing.node not in leader_standing.members
                 ):
                     await self._drop(replica)
-                elif _should_branch(replica, standings):
+                elif _should_branch(replica, standings, self._peers.mesh.incompatible()):
                     await self._branch(replica)
         # The rest is the leader's upkeep.
         if replica.has_lease():
@@ -523,16 +524,6 @@ class Group:
 
         Raises NoAnswer if the leader stops answering.
         """
-        # Small files may share blobs, called packs, which `state.blocks` describes. A leader of an
-        # earlier release can't read those.
-        if state.blocks and not self._peers.knows_packs(leader):
-            log.warning(
-                "this machine's files in grid:// can't be merged with those of %s: "
-                "upgrade peergrid on that machine",
-                self._peers.members.name(leader),
-            )
-            await trio.sleep(ALONE_S)
-            return False
         # Send only the files and the version vector, and not the state that belongs to our own
         # history, such as `awaited`.
         data = Catalogue(
@@ -558,7 +549,9 @@ class Group:
         return bool(await self._peers.ask(leader, seen, bool))
 
 
-def _should_branch(replica: CatalogueReplica, standings: list[Standing]) -> bool:
+def _should_branch(
+    replica: CatalogueReplica, standings: list[Standing], incompatible: Collection[PeerId]
+) -> bool:
     """Return whether the group has lost its majority and `replica` should open the branch."""
     same_history = [each for each in standings if each.history == replica.history]
     if not same_history:
@@ -572,6 +565,7 @@ def _should_branch(replica: CatalogueReplica, standings: list[Standing]) -> bool
         {each.node: each.end for each in same_history},
         has_leader=any(each.leader for each in same_history),
         break_tie=max,
+        incompatible=incompatible,
     )
     return verdict.step is survey.Step.OPEN
 
@@ -603,13 +597,10 @@ async def _repair_members(replica: CatalogueReplica, peers: Peers, statuses: Sta
     if not (membership.is_settled(raft) and replica.has_lease()):
         return False
     # Rank the peers that may join, by the description of themselves in their handshake (`hello`).
-    # Once small files share blobs (packs), only releases that can read those may.
     ranks = {
         peer: placement.rank(hello.info, float("inf"))
         for peer, status in statuses.items()
-        if not status.leaving
-        and (hello := peers.mesh.hello(peer)) is not None
-        and (peers.knows_packs(peer) or not replica.state.has_packs)
+        if not status.leaving and (hello := peers.mesh.hello(peer)) is not None
     }
     candidates = placement.newcomers(ranks, peers_of(config.members))
     node_to_remove = _member_to_remove(replica, statuses, bool(candidates))

@@ -39,14 +39,13 @@ from dht.core.identity import PeerId
 from dht.supervision import Supervisor
 from grid.filesystem import access, answers, repair
 from grid.filesystem import messages as asked
-from grid.filesystem.catalogue import CONFLICTS, PACKED, covers
+from grid.filesystem.catalogue import CONFLICTS, covers
 from grid.filesystem.client import CatalogueClient, GrantsOf
-from grid.filesystem.events import Errno, Event, Merge, Outcome, WritePacked
+from grid.filesystem.events import Errno, Event, Merge, Outcome
 from grid.filesystem.group import CHANGING_S, Group
 from grid.filesystem.holdings import Holdings
 from grid.filesystem.last_replicas import LastReplicas
 from grid.filesystem.peers import NoAnswer, Peers
-from grid.filesystem.replica import CatalogueReplica
 from grid.filesystem.scrub import Scrubber
 from grid.protocol import codec, messages
 from grid.replication.replica import boot_time_s
@@ -262,14 +261,6 @@ class FileNode:
             # catalogue is left to merge. A merge must not wait for itself.
             lambda: replica.complete and (replica.united or isinstance(operation, Merge))
         )
-        # Packed files are refused while some peer can't read them (see `_unfit_for_packs`). A merge
-        # sends the other catalogue in pieces. Its very first byte, at offset 0, shows whether it
-        # has such files.
-        brings_packs = isinstance(operation, WritePacked) or (
-            isinstance(operation, Merge) and not operation.offset and operation.data[:1] == PACKED
-        )
-        if brings_packs and (outdated_peers := self._unfit_for_packs(replica)):
-            return Outcome(Errno.ENOTSUP, self.peers.names(outdated_peers))
         if isinstance(operation, Merge):
             # `source` is the sender's role, which limits what the merge may change. The leader
             # fills it in, because the sender could claim any role.
@@ -286,20 +277,6 @@ class FileNode:
                 CONFLICTS,
             )
         return outcome
-
-    def _unfit_for_packs(self, replica: CatalogueReplica) -> set[PeerId]:
-        """Return the peers whose release may be too old for the catalogue's first packed files.
-
-        Packed files are small files that share one blob. A peer of an earlier release could not
-        list them. If it has a replica, it could not even read the log, so the replicas that are not
-        connected count too, as do the old voters that a provisional catalogue waits for
-        (`awaited`). Once the catalogue has had packed files (`has_packs`), no peer is returned.
-        """
-        replicas = asked.peers_of(replica.raft.log.config.members)
-        peers = {*replicas, *replica.state.awaited, *self.peers.mesh.connected()}
-        return {
-            peer for peer in peers if not (replica.state.has_packs or self.peers.knows_packs(peer))
-        }
 
     async def _settle(self, ready: Callable[[], bool]) -> None:
         """Wait up to `SETTLE_S` until `ready` returns True, or until this peer stops leading."""
@@ -331,7 +308,7 @@ class FileNode:
         stale = bool(state.awaited) or not replica.has_lease()
         match query:
             case asked.List():
-                return self._listings.page(state, query, stale, self.peers.knows_packs(peer))
+                return self._listings.page(state, query, stale)
             case asked.Locate():
                 return state.contents.get(BlobId(query.blob))
             case asked.Seen():

@@ -20,7 +20,7 @@ from dht.core.callbacks import ListPeers, PeerPredicate
 from dht.core.identity import PeerId
 from grid.filesystem.messages import Request, Standing, Status, Statuses, Survey
 from grid.ipc.phrases import series
-from grid.protocol import codec, features, messages
+from grid.protocol import codec, messages
 from grid.protocol.errors import PeerError
 from grid.replication.replica import boot_time_s
 from grid.transport.errors import TransportError
@@ -171,15 +171,13 @@ class Peers:
         # A survey may give up on a member before `members.test` has found it to be cut off. So a
         # silent member counts too if a neighbour is connected to it and we are not (no `hello`).
         beyond = self.members.beyond() if self._silent else {}
-        return {
+        silent = {
             peer: "it does not answer this machine, although other machines are connected to it"
             for peer in self._silent
             if peer in beyond and self.mesh.hello(peer) is None
-        } | self.members.cut_off()
-
-    def knows_packs(self, peer: PeerId) -> bool:
-        """Return whether `peer` is connected, and runs a release that can handle packed files."""
-        return peer == self.me or self.mesh.supports(peer, features.PACKS)
+        }
+        why = "its release of peergrid is incompatible with this machine's"
+        return silent | self.members.cut_off() | dict.fromkeys(self.mesh.incompatible(), why)
 
     def names(self, peers: Iterable[PeerId]) -> str:
         """Return the names of some machines as a phrase, such as "desk, lap and old"."""

@@ -205,7 +205,7 @@ class FileService:
             text = "an unreachable machine may have a file of this name. "
             text += self.node.peers.explain(IF_LOST)
         if number == errno.ENOTSUP:
-            # With this error, `outcome.path` names the machines that may be too old for packs.
+            # A leader of 0.14.0 refuses the first packs while the replicas in `path` are off.
             text = f"upgrade peergrid on {outcome.path}, or start it there if it is not running"
             raise OSError(number, text)
         raise OSError(number, text, outcome.path)

@@ -7,7 +7,7 @@ The types of the results are in `answers/`.
 A client sends one `Request` at a time. The peer answers with any number of `Event` messages,
 followed by one `Reply`. Each message is the header of a frame (see `frames.py`). Closing the
 connection cancels the request. Before its first request, a client asks for the peer's version,
-because the peer may still be running an older release (see `release.py`).
+and refuses a peer of another release (see `release.py`).
 
 Commands must start quickly, and users' processes import this module. It therefore uses blocking
 sockets, and loads only msgspec besides the standard library.
@@ -195,8 +195,9 @@ def _address_of_peer(home: StrPath) -> contextlib.AbstractContextManager[str]:
 class Client:
     """A connection to the control socket of this machine's peer."""
 
-    def __init__(self, connection: socket.socket, home: StrPath) -> None:
+    def __init__(self, connection: socket.socket, home: StrPath, any_release: bool = False) -> None:
         self._home = home
+        self._any_release = any_release
         self._socket = connection
         self._channel = Channel(connection, from_peer_decoder)
         self._last_id = 0
@@ -204,8 +205,12 @@ class Client:
         """The peer's version, or "" until `peer_version` has asked for it."""
 
     @classmethod
-    def open(cls, home: StrPath) -> Client:
-        """Connect to the peer whose home folder is `home`. Raises NoPeer."""
+    def open(cls, home: StrPath, *, any_release: bool = False) -> Client:
+        """Connect to the peer whose home folder is `home`. Raises NoPeer.
+
+        Requests to a peer of another release are refused, because it might misread them. The
+        commands that stop or replace such a peer pass `any_release`.
+        """
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         connection.settimeout(CONNECT_TIMEOUT_S)
         try:
@@ -237,7 +242,7 @@ class Client:
                 "to start a grid: grid join -d. To join one: grid join -d - <<<INVITE",
             ) from None
         connection.settimeout(None)
-        return cls(connection, home)
+        return cls(connection, home, any_release)
 
     def reopen(self) -> None:
         """Connect again, as after a restart of the peer. Raises NoPeer."""
@@ -261,37 +266,32 @@ class Client:
         When the iterator is exhausted, its `result` holds the result. The only way to cancel the
         request earlier is to close the client.
         """
-        version = self.peer_version()
-        # Don't send a request that an older peer would accept, but take to mean something else.
-        if release.would_misread(version, method, params):
-            raise _too_old("peer-older", version, method)
-        self._last_id += 1
-        self._send(Request(self._last_id, method, params))
-        return Stream(self, self._last_id, method, version)
+        if not self._any_release:
+            self.check_release()
+        return self._request(method, params)
+
+    def check_release(self) -> None:
+        """Raise ControlError unless the peer runs the same release as this program."""
+        if refusal := release.refusal(self.peer_version()):
+            raise ControlError("other-release", *refusal)
 
     def peer_version(self) -> str:
         """Return the version of this package that the peer runs. Raises ControlError."""
         if not self._version:
-            if (reply := self._probe("release")) is not None:
-                self._version = str(reply.result["version"])
-            else:
-                # The early 0.1.0 and then 0.1.0 (`UNNUMBERED`) lack the method `release`. Only
-                # the later one has the method `files`. Calling that without parameters is harmless,
-                # because the peer refuses it as a "bad-request".
-                self._version = release.UNNUMBERED if self._probe("files") else release.EARLY_0_1_0
+            stream = self._request("release", {})
+            self._wait_for_answer()
+            try:
+                self._version = stream.finish()["version"]
+            except ControlError as error:
+                if error.code != "unknown-method":
+                    raise
+                self._version = release.FIRST
         return self._version
 
-    def _probe(self, method: str) -> Reply | None:
-        """Call a method without events. Return the reply, or None if the peer lacks the method."""
+    def _request(self, method: str, params: dict[str, Any]) -> Stream:
         self._last_id += 1
-        self._send(Request(self._last_id, method))
-        self._wait_for_answer()
-        reply: Reply = self.receive()[0]
-        if reply.error is None or reply.error.code == "bad-request":
-            return reply
-        if reply.error.code == "unknown-method":
-            return None
-        raise ControlError(reply.error.code, reply.error.message, reply.error.hint)
+        self._send(Request(self._last_id, method, params))
+        return Stream(self, self._last_id)
 
     def _wait_for_answer(self) -> None:
         if not self._channel.ready(ANSWER_TIMEOUT_S):
@@ -347,24 +347,14 @@ class Client:
             ) from None
 
 
-def _too_old(code: str, version: str, method: str) -> ControlError:
-    """Return the error for a request that the running peer is too old for."""
-    what = "new jobs" if method in ("submit", "attach") else f"the request {method!r}"
-    message = f"this machine's peer still runs peergrid {version}, which is too old for {what}"
-    return ControlError(code, message, release.RESTART_HINT)
-
-
 class Stream:
     """An iterator over the events of one request, as tuples (name, data, body).
 
     When it is exhausted, `result` holds the request's result. A failed request raises ControlError.
     """
 
-    def __init__(self, client: Client, id_: int, method: str, version: str) -> None:
+    def __init__(self, client: Client, id_: int) -> None:
         self._client = client
-        self._method = method
-        self._version = version
-        self._began = False
         self._id = id_
         self._ended = False
         self.result: Any = None
@@ -381,9 +371,6 @@ class Stream:
             # an error that ends the whole connection, and so this request too.
             if message.id not in (self._id, 0):
                 continue
-            if not self._began:
-                self._began = True
-                self._compare_releases(message)
             if isinstance(message, Event):
                 return message.name, message.data, bytes(body)
             self._ended = True
@@ -392,28 +379,6 @@ class Stream:
                 raise ControlError(error.code, error.message, error.hint)
             self.result = message.result
             raise StopIteration
-
-    def _compare_releases(self, first: FromPeer) -> None:
-        """Warn the user if the peer runs another release. `first` is the peer's first answer.
-
-        Raises ControlError, with advice to restart the peer, if an older peer has failed the
-        request.
-        """
-        version = self._version
-        error = first.error if isinstance(first, Reply) else None
-        if error is not None and release.is_older(version):
-            self._ended = True
-            if error.code in ("unknown-method", "bad-request"):
-                raise _too_old(error.code, version, self._method)
-            # This package may have been upgraded while the peer was running. The peer may then have
-            # failed because it imported a module of the new release. We therefore add advice on
-            # restarting the peer.
-            if error.code == "internal":
-                raise ControlError(error.code, error.message, release.advice(version))
-        # `give` warns once if the peer's version differs from ours. The warning advises a restart,
-        # which is pointless for a peer that is leaving.
-        if self._method != "leave":
-            release.NOTICE.give(version)
 
     def finish(self) -> Any:
         """Skip the remaining events and return the result."""

@@ -15,7 +15,8 @@ meet, `branch_choice.py` ends one of them.
 The invariant: a replica opens a branch only if it hears from no leader and cannot reach a majority.
 Silence while the machine was suspended says nothing about the leader, so the wait starts again when
 the machine wakes up. A job with the `strict` option waits for its majority instead, unless it was
-cancelled, or it or its missing replicas belong to revoked machines (see `survey.judge`).
+cancelled, or it or its missing replicas belong to revoked machines (see `survey.judge`). Any job
+that was not cancelled waits while a missing voter is running an incompatible release.
 
 For example, a job has replicas on A, B and C, and A and B lose power. After `RECOVERY_S` (six
 seconds), C's survey gets no answer, so C opens a branch and restarts the script from its own log.
@@ -37,7 +38,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Final, Protocol
 
 import trio
@@ -45,6 +46,7 @@ import trio
 from dht.core.callbacks import Clock, NameOf
 from dht.core.identity import PeerId, short_id
 from dht.ticks import next_tick
+from grid.ipc.release import upgrade_command
 from grid.protocol import codec
 from grid.protocol.branches import Branch, Position, Standing, path, precedes
 from grid.protocol.job import JobId
@@ -295,17 +297,20 @@ class QuorumRecovery:
             replica.stop(StopReason.FINAL)
             return
         # `is_ending` means that the job needs a leader only to record its cancellation, so a branch
-        # must be possible. We therefore ignore `strict`, and also the members that claim to know
-        # the outcome, since we have just failed to get it from them.
+        # must be possible. We therefore ignore `strict` and incompatible machines, and also the
+        # members that claim to know the outcome, since we have just failed to get it from them.
         strict = replica.spec.options.strict and not replica.is_ending
+        incompatible = {} if replica.is_ending else self._client._links.incompatible()
         if replica.is_ending:
             answers = {node: answer for node, answer in answers.items() if not answer.final}
         raft_log = replica.raft.log
         log_end = raft_log.last_term, raft_log.last_index
-        verdict = judge(replica.node, log_end, raft_log.config, answers, strict, replica.revoked())
+        verdict = judge(
+            replica.node, log_end, raft_log.config, answers, strict, replica.revoked(), incompatible
+        )
         # `explain_takeovers` adds a line if the leader has kept changing without progress.
-        lines = _waiting_message(replica, verdict, self._name), replica.explain_takeovers()
-        self.waiting = "; ".join(filter(None, lines))
+        reason = _waiting_message(replica, verdict, self._name, incompatible)
+        self.waiting = "; ".join(filter(None, (reason, replica.explain_takeovers())))
         log.debug(
             "job %s has no leader (recovery step: %s): %s",
             short_id(replica.job),
@@ -422,7 +427,9 @@ def standing(replica: Replica, knowledge: Knowledge) -> Standing:
     return replica.standing_branch, *base(replica, knowledge), replica.job_state.outcome is not None
 
 
-def _waiting_message(replica: Replica, verdict: Verdict, name: NameOf) -> str:
+def _waiting_message(
+    replica: Replica, verdict: Verdict, name: NameOf, incompatible: Collection[bytes]
+) -> str:
     """Return a line that tells users why the job is waiting."""
     voters = replica.raft.log.config.voters
     revoked = replica.revoked()
@@ -436,6 +443,12 @@ def _waiting_message(replica: Replica, verdict: Verdict, name: NameOf) -> str:
         case Step.STRICT:
             next_step = (
                 "a strict job waits for a majority of them, so switch them on or reconnect them"
+            )
+        case Step.UPGRADE:
+            hosts = [name(PeerId(n.peer)) for n in verdict.missing if n.peer in incompatible]
+            next_step = (
+                "the job may still be running on machines with an incompatible release, so it "
+                f"waits here. On a machine with the newer release, type: {upgrade_command(hosts)}"
             )
         case Step.FOLLOW:
             next_step = (

@@ -12,7 +12,9 @@ answers:
 
 1. If any survivor hears a leader, the member waits, because the group is alive.
 2. If the survivors include a majority of the voters, the member waits for them to elect a leader.
-3. Otherwise the survivor with the most up-to-date log opens the branch, and the others wait to be
+3. If a missing voter is running an incompatible release, the member waits for its upgrade. That
+   voter is not dead, and may be continuing the job with other machines of its release.
+4. Otherwise the survivor with the most up-to-date log opens the branch, and the others wait to be
    added to it. Logs are compared as in a Raft election: by last term, then by last index.
 
 The invariant: survivors that get the same answers choose the same member to open the branch (the
@@ -58,6 +60,7 @@ class Step(enum.Enum):
     OPEN = "open"  # This member opens a branch.
     FOLLOW = "follow"  # Another survivor should open the branch.
     STRICT = "strict"  # The majority is gone, but the job's options forbid branches.
+    UPGRADE = "upgrade"  # A missing voter is running, but its release can't talk to this one.
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,18 +80,22 @@ def decide(
     log_ends: Mapping[NodeId, tuple[int, int]],
     has_leader: bool,
     break_tie: Callable[[Iterable[NodeId]], NodeId],
+    incompatible: Collection[bytes] = (),
 ) -> Verdict:
     """Return whether `me` should wait, open a branch, or follow another survivor.
 
     `log_ends` maps each survivor to the term and index of its last log entry, and must not be
     empty. `has_leader` is true if any survivor hears a leader. `break_tie` picks the opener among
     survivors with equal logs, and must be the same function on every member of the group.
+    `incompatible` has the peers that are known to be running an incompatible release.
     """
     newest = max(log_ends.values())
     opener = break_tie(node for node, end in log_ends.items() if end == newest)
     missing = tuple(node for node in voters if node not in log_ends)
     if has_leader or 2 * len(missing) < len(voters):
         return Verdict(Step.WAIT, opener, missing)
+    if any(node.peer in incompatible for node in missing):
+        return Verdict(Step.UPGRADE, opener, missing)
     return Verdict(Step.OPEN if opener == me else Step.FOLLOW, opener, missing)
 
 
@@ -99,6 +106,7 @@ def judge(
     answers: Mapping[NodeId, Surveyed],
     strict: bool,
     revoked: Collection[bytes] = (),
+    incompatible: Collection[bytes] = (),
 ) -> Verdict:
     """Apply `decide` to a job's group, given the `answers` of the other members.
 
@@ -116,11 +124,11 @@ def judge(
         if answer.incarnation == node.incarnation
     }
     has_leader = any(answer.led for answer in answers.values())
-    verdict = decide(me, config.voters, log_ends | {me: log_end}, has_leader, break_tie=min)
+    verdict = decide(me, config.voters, log_ends | {me: log_end}, has_leader, min, incompatible)
     if any(answer.final for answer in answers.values()):
         return replace(verdict, step=Step.FINAL)
     only_revoked = all(node.peer in revoked for node in verdict.missing)
     is_sole_history = only_revoked and 2 * len(verdict.missing) <= len(config.voters)
-    if strict and verdict.step is not Step.WAIT and not is_sole_history:
+    if strict and verdict.step in (Step.OPEN, Step.FOLLOW) and not is_sole_history:
         return replace(verdict, step=Step.STRICT)
     return verdict

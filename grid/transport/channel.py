@@ -9,7 +9,7 @@ contain a hello, which proves the sender's identity (see `grid.transport.hello`)
 each with a 32-bit length prefix. The responder's first record is its verdict, which accepts or
 refuses the connection.
 
-- The initiator verifies the responder's membership before it reveals its own identity.
+- The initiator verifies the responder's membership and release before it reveals its own identity.
 - The first message has a tag that is keyed with the grid's id, like WireGuard's `mac1`. Without a
   valid tag, the responder does no expensive work and reveals only its protocol version.
 - To prevent traffic amplification, an unauthenticated initiator must not receive more bytes than it
@@ -380,6 +380,7 @@ async def initiate(
             if hello.signature == credentials.signature:
                 raise WrongPeer("that address is this peer's own")
             authenticated(hello)
+            credentials.check_release(hello)
             own_hello = credentials.hello(purpose, invite, path.seen, ticket)
             await stream.send_all(_framed(noise.write_message(own_hello)))
         with _deadline(verdict_s):

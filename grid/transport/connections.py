@@ -85,8 +85,7 @@ class Connections:
             kept=lambda: remote.kept,
         )
         remote.link = link
-        # `protocol` is set only while the peer is known to have an incompatible version.
-        remote.protocol = None
+        self.remotes.refused.pop(remote.id, None)
         remote.forget_failures()
         remote.unreported_links.append(link)
         self.counters["connections"] += 1

@@ -45,8 +45,6 @@ class Connector:
     The *mesh* is this peer's set of connections. A *relay* is a peer that forwards traffic between
     peers that can't reach each other, and `paths` finds such routes. `duplicates` detects a second
     process that uses this peer's key.
-
-    `incompatible(peer, protocol)` is called when a dial finds another version of the protocol.
     """
 
     remotes: Remotes
@@ -55,7 +53,6 @@ class Connector:
     paths: Paths
     duplicates: DuplicatePeers
     nursery: Callable[[], Supervisor]
-    incompatible: Callable[[PeerId, int], None]
     counters: Counter[str]
     rng: random.Random
 
@@ -114,7 +111,6 @@ class Connector:
         If the peer is still not connected, record the reason and the time of the next attempt.
         """
         why = "the attempt to connect did not finish"
-        protocol = None
         self.counters["dials"] += 1
         try:
             with dial.scope:  # This scope is cancelled if the other peer's dial succeeds first.
@@ -132,15 +128,14 @@ class Connector:
                 with trio.move_on_after(HANDSHAKE_S):
                     await remote.up.park()
         except PeerUnreachable as error:
-            why, protocol = error.why, error.protocol
+            why = error.why
+            if error.version is not None:
+                self.remotes.note_incompatible(remote.id, error.version)
         finally:
             if remote.link is None:
                 remote.has_failed = True
                 remote.why = dial.error = why
                 pause_s = remote.backoff.take() * (0.5 + self.rng.random() / 2)
                 remote.retry_at = trio.current_time() + pause_s
-                remote.protocol = protocol
             remote.dial = None
             dial.done.set()
-        if remote.protocol is not None:
-            self.incompatible(remote.id, remote.protocol)

@@ -37,10 +37,10 @@ from dht.network import Address, Network, local_address
 from grid.transport.channel import Path, SecureChannel, Way, initiate
 from grid.transport.errors import (
     HandshakeError,
+    Incompatible,
     PeerUnreachable,
     Refused,
     TransportError,
-    VersionMismatch,
 )
 from grid.transport.hello import Credentials, Hello, OnHello
 from grid.transport.limits import ADDRESSES_KNOWN_MAX, CONNECT_S
@@ -379,14 +379,14 @@ class Dialler:
 
 def _failure(peer: PeerId, errors: dict[str, Exception]) -> TransportError:
     """Return the exception for a race that nothing won."""
-    their_protocol = None
+    version = None
     for error in errors.values():
         if isinstance(error, Refused):
             return error
-        if isinstance(error, VersionMismatch):
-            their_protocol = error.theirs
+        if isinstance(error, Incompatible):
+            version = error.version
     why = "; ".join(f"{label}: {brief(error)}" for label, error in errors.items())
-    return PeerUnreachable(peer, why or "no address is known for it", their_protocol)
+    return PeerUnreachable(peer, why or "no address is known for it", version)
 
 
 def first_attempt(error: BaseException) -> BaseException:

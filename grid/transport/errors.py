@@ -7,6 +7,7 @@ possible, what to do.
 from __future__ import annotations
 
 from dht.core.identity import PeerId, short_id
+from grid.ipc import release
 
 
 class TransportError(Exception):
@@ -34,17 +35,27 @@ class NotAPeer(HandshakeError):
     """The other side does not speak the grid's protocol."""
 
 
-class VersionMismatch(HandshakeError):
-    """The other side speaks another version of the protocol."""
+class Incompatible(HandshakeError):
+    """The other side runs a release that this one doesn't talk to (see `release.can_talk`).
+
+    `version` is that release, or "" if it is unknown.
+    """
+
+    def __init__(self, version: str, is_older: bool) -> None:
+        theirs = f"peergrid {version}" if version else "a newer peergrid"
+        side = "there" if is_older else "here"
+        super().__init__(
+            f"it runs {theirs}, which is incompatible with this machine's release: "
+            f"upgrade peergrid {side}"
+        )
+        self.version = version
+
+
+class VersionMismatch(Incompatible):
+    """The other side speaks another version of the protocol, so it couldn't send its release."""
 
     def __init__(self, theirs: int, ours: int) -> None:
-        side = "there" if theirs < ours else "here"
-        super().__init__(
-            f"the peer speaks protocol version {theirs}, but this machine speaks version {ours}: "
-            f"update peergrid {side}"
-        )
-        self.theirs = theirs
-        self.ours = ours
+        super().__init__(release.FIRST if theirs < ours else "", theirs < ours)
 
 
 class WrongGrid(HandshakeError):
@@ -85,10 +96,10 @@ class Refused(_Coded, HandshakeError):
 class PeerUnreachable(TransportError):
     """A connection to the peer could not be opened, or it broke before the answer arrived."""
 
-    def __init__(self, peer: PeerId, why: str, protocol: int | None = None) -> None:
-        """Create the error. `protocol` is the peer's protocol version, if it differs from ours."""
+    def __init__(self, peer: PeerId, why: str, version: str | None = None) -> None:
+        """Create the error. `version` is the peer's release, if that is incompatible."""
         super().__init__(f"peer {short_id(peer, 10)} can't be reached: {why}")
-        self.protocol = protocol
+        self.version = version
         self.why = why
 
 

@@ -16,7 +16,7 @@ from grid.transport.limits import QUEUE_BYTES_MAX, URGENT_FRAMES_MAX, WRITE_BYTE
 from grid.transport.noise import Buffer
 
 MESSAGE: Final = 1
-"""A one-way message. Its id is 1 if it is urgent, and otherwise 0. Earlier releases ignore that."""
+"""A one-way message. Its id is 1 if it is urgent, and otherwise 0."""
 REQUEST: Final = 2
 REPLY: Final = 3
 ERROR: Final = 4

@@ -19,17 +19,21 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
+import grid
 from dht.core.callbacks import Entropy
 from dht.core.identity import BadSignature, Identity, PeerId, peer_id, verify
 from dht.core.membership import Certificate, Chain, MembershipError
 from dht.core.statements import Claim
+from grid.ipc import release
 from grid.protocol import codec
 from grid.transport import noise
-from grid.transport.errors import HandshakeError, NotAMember
+from grid.transport.errors import HandshakeError, Incompatible, NotAMember
 from grid.transport.limits import HELLO_BYTES_MAX
 
 STATIC_DOMAIN: Final = "grid/noise-static/1"
 JOIN_DOMAIN: Final = "grid/join/1"
+VERSION_CHARS_MAX: Final = 32
+"""Another machine's version is cut to this length before it is kept or shown."""
 
 PEER: Final = "peer"
 """The purpose of a connection for messages and requests. Each pair of peers has at most one."""
@@ -54,7 +58,7 @@ class Hello(codec.Struct, frozen=True):
     purpose: str  # One of the purposes above. It is empty in the responder's hello.
     address: str = ""  # The "host:port" at which the sender accepts connections, if known.
     name: str = ""
-    version: str = ""  # The version of peergrid, for display.
+    version: str = ""  # The sender's release of peergrid. A joining machine sends none.
     info: bytes = b""  # Data for higher layers, which the transport does not interpret.
     claim: Claim | None = None
     """A joining machine's signed request for a certificate. It proves to other members that the
@@ -66,7 +70,7 @@ class Hello(codec.Struct, frozen=True):
     """The invite key's signature over a joining machine's permanent key and Noise static key."""
     started_s: float = 0.0  # The Unix time at which the sender's process started.
     features: tuple[str, ...] = ()
-    """The optional protocol features that the sender supports (see `grid.protocol.features`)."""
+    """The constant list that release 0.14.0 must hear (see `grid.protocol.features`)."""
     addresses: tuple[str, ...] = ()
     """Each "host:port" at which the sender may be reachable, best first."""
     seen: str = ""
@@ -112,6 +116,7 @@ class Code:
     OK: Final = "ok"
     DUPLICATE: Final = "duplicate"  # Both sides dialled, and the responder's connection wins.
     REFUSED: Final = "refused"  # The certificate, invite or purpose is not acceptable.
+    INCOMPATIBLE: Final = "incompatible"  # The two releases don't talk to each other.
     FULL: Final = "full"  # The responder is overloaded, so the initiator should retry later.
     # A process that started earlier already uses the initiator's permanent key. The verdict's
     # `text` gives that process's address.
@@ -126,7 +131,7 @@ class HelloInfo:
 
     address: str = ""
     name: str = ""
-    version: str = ""
+    version: str = grid.__version__
     info: bytes = b""
     features: tuple[str, ...] = ()
     addresses: tuple[str, ...] = ()
@@ -221,6 +226,13 @@ class Credentials:
         except BadSignature as error:
             raise HandshakeError("the other end does not hold the key it names") from error
         return hello
+
+    def check_release(self, hello: Hello) -> None:
+        """Raise Incompatible unless this peer's release talks to that of the hello's sender."""
+        ours = self.describe().version
+        if not release.can_talk(ours, hello.version):
+            theirs = hello.version[:VERSION_CHARS_MAX] or release.FIRST
+            raise Incompatible(theirs, release.order(theirs) < release.order(ours))
 
     def check_member(self, hello: Hello) -> Certificate:
         """Return the certificate of the hello's sender. Raises NotAMember if it is not valid."""

@@ -88,7 +88,7 @@ REQUESTS_BYTES_MAX: Final = 32 << 20
 """The limit on the total size of one peer's running and waiting requests."""
 
 LISTED_MAX: Final = 2048
-"""The most members that one `Neighbours` message lists. Earlier releases reject longer lists."""
+"""The most members that one `Neighbours` message lists. A receiver rejects longer lists."""
 CONNECTIONS_MAX: Final = 4096
 """The maximum number of open connections, including those for blobs. At the limit, a new incoming
 connection replaces the longest idle one, or is refused if none is idle.
@@ -138,6 +138,12 @@ are dropped, and their addresses can be looked up in the DHT again.
 
 KEEP_S: Final = 0.5
 """The interval between checks that the peers passed to `Mesh.keep` are still connected."""
+INCOMPATIBLE_S: Final = 60.0
+"""A member counts as running an incompatible release for this long after the last handshake that
+showed it. That spans several redials, and the restart with which the member is upgraded.
+"""
+INCOMPATIBLE_MAX: Final = 4096
+"""The most incompatible members that are remembered."""
 REDIAL_S_MIN: Final = 0.1
 REDIAL_S_MAX: Final = 15.0
 """The longest pause before an unreachable peer is dialled again. The pause is `REDIAL_S_MIN`

@@ -8,6 +8,7 @@ dial a peer means to open a connection to it. A `Hello` is the description that 
 itself in the handshake.
 
 - `send`, `request` and `read_blob` connect on demand. Concurrent callers share one attempt.
+- No connection is made between incompatible releases (see `grid.ipc.release.can_talk`).
 - A peer that can't be dialled is reached through another member (see `grid.transport.paths`).
 - A peer's messages are handled in order, one at a time, between the handler's `on_up` and
   `on_down`. Its requests are handled concurrently. A slow handler delays only that peer. Urgent
@@ -107,14 +108,10 @@ class Mesh:
         self.id = membership.identity.id
         self.counters: Counter[str] = Counter()
         """The counts of dials, connections, handler exceptions and failed handshakes by kind."""
-        self.on_incompatible: Callable[[PeerId, int], None] = lambda peer, protocol: None
-        """A callback for a dialled peer that turns out to speak another version of the protocol.
+        self.on_incompatible: Callable[[PeerId, str], None] = lambda peer, version: None
+        """A callback for a member that turns out to run an incompatible release.
 
-        `peer/members/releases.py`, which is built on the mesh, assigns it and the next callback.
-        """
-        self.on_incompatible_caller: Callable[[str, int], None] = lambda host, protocol: None
-        """A callback for an incoming connection with another version of the protocol. Only the host
-        is known, because the handshake ends before the peer identifies itself.
+        `peer/members/releases.py`, which is built on the mesh, assigns it.
         """
         self.on_route: Callable[[bytes, Address], None] = lambda key, address: None
         """A callback for a member to which a new route has appeared. It gets the member's public
@@ -134,7 +131,7 @@ class Mesh:
             started_s=clock(),
         )
         self.duplicates = DuplicatePeers(self.credentials)
-        self._remotes = Remotes(self.id)
+        self._remotes = Remotes(self.id, lambda peer, version: self.on_incompatible(peer, version))
         # `Dialler` opens one connection and runs its handshake, whereas `Connector` decides when to
         # dial. `Service` passes incoming traffic to `handler`.
         self._dialler = Dialler(network, self.credentials, locate, self._remotes.addresses)
@@ -163,7 +160,7 @@ class Mesh:
             lambda channel, began: acceptor.decide(channel, began),
             self._addresses_for_joiner,
             counters,
-            lambda host, protocol: self.on_incompatible_caller(host, protocol),
+            remotes.note_incompatible,
         )
         # `Paths` reaches the peers that can't be dialled directly.
         self.paths = paths = Paths(
@@ -188,7 +185,6 @@ class Mesh:
             paths,
             self.duplicates,
             nursery,
-            lambda peer, protocol: self.on_incompatible(peer, protocol),
             counters,
             rng,
         )

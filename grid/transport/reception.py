@@ -25,6 +25,7 @@ import trio
 from trio.abc import HalfCloseableStream
 
 from dht.address import format_address
+from dht.core.identity import PeerId
 from dht.core.rates import source_of
 from dht.network import Listener, local_address
 from dht.supervision import Supervisor
@@ -35,12 +36,12 @@ from grid.transport.errors import (
     BrokenOff,
     ChannelClosed,
     HandshakeError,
+    Incompatible,
     NoHandshake,
     NotAMember,
     PeerUnreachable,
     Refused,
     RemoteError,
-    VersionMismatch,
 )
 from grid.transport.hello import BLOBS, JOIN, KNOCK, PEER, TICKET, Code, Credentials, Hello, Verdict
 from grid.transport.limits import ADMIT_S, HALF_OPEN_MAX, HANDSHAKE_S, JOINS_MAX
@@ -67,14 +68,13 @@ class Reception:
         accept: Callable[[SecureChannel, float], Awaitable[Verdict]],
         addresses_for_joiner: Callable[[], Sequence[str]],
         counters: Counter[str],
-        incompatible: Callable[[str, int], None],
+        incompatible: Callable[[PeerId, str], None],
     ) -> None:
         """Set the callbacks into the mesh.
 
         `accept` decides on a member's connection, given the time at which it arrived.
         `addresses_for_joiner` returns the members' addresses for a joining machine. `incompatible`
-        is called if a caller's protocol version differs from ours. It gets the caller's host and
-        version.
+        is called with the id and the version of a member that is refused for its release.
         """
         self._incompatible = incompatible
         self._accept = accept
@@ -130,8 +130,6 @@ class Reception:
         except (HandshakeError, ChannelClosed, PeerUnreachable) as error:
             self._counters[type(error).__name__] += 1
             log.debug("connection from %s: %s", format_address(remote), error)
-            if isinstance(error, VersionMismatch):
-                self._incompatible(remote[0], error.theirs)
 
     async def admit(self, stream: HalfCloseableStream, path: Path) -> Hello:
         """Serve a joining machine that this peer has dialled, and return its hello.
@@ -196,6 +194,18 @@ class Reception:
             raise
         # The caller is a member, so its handshake doesn't count against its source's rate limit.
         self._pacing.refund(source_of(channel.path.address[0]))
+        try:
+            self._credentials.check_release(channel.hello)
+        except Incompatible as error:
+            self._incompatible(channel.peer, error.version)
+            # Older releases show this text in `grid doctor`. The verdict has no statements, so the
+            # caller can't take it for a revocation.
+            text = (
+                f"its peergrid {self._credentials.describe().version} is incompatible with this "
+                f"machine's {error.version}: upgrade the older one, and type: grid set --restart"
+            )
+            await self._send_and_close(channel, Verdict(Code.INCOMPATIBLE, text))
+            raise
         # A knock wants only the handshake, for example to learn who listens at this address.
         if purpose == KNOCK:
             await self._send_and_close(channel, Verdict(Code.OK))

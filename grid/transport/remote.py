@@ -6,7 +6,7 @@ can also have links for transferring blobs, which the mesh opens when it needs t
 This module only holds state, and does no I/O. A `Remote` has three groups of attributes:
 
 - The control link is `link`. While there is none, `dial` may be an attempt to open it.
-- If that attempt fails, `has_failed`, `why` and `protocol` describe the failure, and `backoff` and
+- If that attempt fails, `has_failed` and `why` describe the failure, and `backoff` and
   `retry_at` delay the next one. The mesh keeps trying by itself only if the peer is `kept`.
 - The attributes with "blob" in their names, and `reads`, belong to `blob_reader.py`.
 """
@@ -14,16 +14,25 @@ This module only holds state, and does no I/O. A `Remote` has three groups of at
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 
 import trio
 
 from dht.core.backoff import Backoff
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from grid.transport.channel import Path, SecureChannel
 from grid.transport.dialling import AddressBook
 from grid.transport.errors import PeerUnreachable
 from grid.transport.hello import Hello
-from grid.transport.limits import BLOB_LINKS_MAX, BLOB_READS_MAX, REDIAL_S_MAX, REDIAL_S_MIN
+from grid.transport.limits import (
+    BLOB_LINKS_MAX,
+    BLOB_READS_MAX,
+    INCOMPATIBLE_MAX,
+    INCOMPATIBLE_S,
+    REDIAL_S_MAX,
+    REDIAL_S_MIN,
+)
 from grid.transport.link import Link
 
 
@@ -68,8 +77,6 @@ class Remote:
         """The longest pause after the next failure. Jitter takes off up to half of it."""
         self.why = "not connected"
         """The reason for which the last attempt to connect failed."""
-        self.protocol: int | None = None
-        """The peer's protocol version, if the last attempt found that it differs from ours."""
         self.retry_at = 0.0
         """The time, on trio's clock, before which no new attempt is made to open the control link.
         Only `Mesh.connect` ignores this time.
@@ -137,8 +144,11 @@ class Remote:
 class Remotes(dict[PeerId, Remote]):
     """The state of each peer that the mesh is connected to, or has lately tried to reach."""
 
-    def __init__(self, own_id: PeerId) -> None:
+    def __init__(self, own_id: PeerId, on_incompatible: Callable[[PeerId, str], None]) -> None:
         self.own_id = own_id
+        self._on_incompatible = on_incompatible
+        self.refused = BoundedTable[PeerId, tuple[str, float]](INCOMPATIBLE_MAX)
+        """The version of each incompatible member, and the time at which that was last seen."""
         self.addresses = AddressBook(self.__contains__)
         """The known addresses of peers. The book is told which peers have a state here."""
 
@@ -177,9 +187,18 @@ class Remotes(dict[PeerId, Remote]):
         """Return the connected peers for which either side has called `Mesh.keep`."""
         return [peer for peer, link in self.links().items() if link.kept() or link.kept_there]
 
-    def incompatible(self) -> dict[PeerId, int]:
-        """Return the protocol version of each peer whose last dial found another version."""
-        return {peer: each.protocol for peer, each in self.items() if each.protocol is not None}
+    def note_incompatible(self, peer: PeerId, version: str) -> None:
+        """Record that a handshake in either direction has failed because of the peer's release."""
+        self.refused.renew(peer, (version, trio.current_time()))
+        self._on_incompatible(peer, version)
+
+    def incompatible(self) -> dict[PeerId, str]:
+        """Return the members that are running an incompatible release, each with its version.
+
+        A version is "" if it is unknown.
+        """
+        since_s = trio.current_time() - INCOMPATIBLE_S
+        return {peer: version for peer, (version, at_s) in self.refused.items() if at_s > since_s}
 
     def hello(self, peer: PeerId) -> Hello | None:
         """Return what `peer` sent in its handshake, or None if it is not connected."""

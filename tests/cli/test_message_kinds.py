@@ -47,8 +47,6 @@ def test_an_error_has_a_separate_hint(parse, text, message, hint):
     [
         ("lap has vanished", True, "yellow"),
         ("pi.py was submitted on gone", False, ""),
-        ("lap is gone; pi.py now runs here", None, "yellow"),
-        ("lap is back", None, ""),
     ],
 )
 def test_only_the_loss_of_a_machine_is_highlighted(text, is_loss, style):
@@ -60,8 +58,6 @@ def test_only_the_loss_of_a_machine_is_highlighted(text, is_loss, style):
     [
         ("rests: it leaves by 09:30", True),  # That machine is in another time zone.
         ("rests: paused", False),
-        ("rests: it leaves by 2050-01-31 17:30", None),
-        ("rests: paused", None),
     ],
 )
 def test_a_departure_is_mentioned_once(reason, is_draining):

@@ -321,7 +321,7 @@ def test_loopback_addresses_are_told_on_loopback_only() -> None:
             Tunnel(),
             rng=random.Random(1),
             clock=wall_clock,
-            info_for=lambda asker: b"",
+            info=lambda: b"",
             advertise=None,
         )
         near, far = (

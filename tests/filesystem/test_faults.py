@@ -89,6 +89,20 @@ async def test_both_sides_of_a_partition_write_and_only_the_majority_decides(
 
 
 @pytest.mark.slow
+async def test_a_minority_opens_no_branch_while_the_others_run_an_incompatible_release(
+    world: World, autojump_clock
+) -> None:
+    a, b, c = await world.add(3)
+    await a.put(SOME)
+    c.side, world.is_gap = 1, True
+    with pytest.raises(OSError, match="incompatible"):
+        await c.put({"new": b""})
+    a.kill()
+    b.kill()
+    await c.put({"new": b""})
+
+
+@pytest.mark.slow
 async def test_a_survivor_rebuilds_with_new_machines(world: World, autojump_clock) -> None:
     a, b, c = await world.add(3)
     await a.put(SOME)

@@ -62,14 +62,13 @@ class Side:
         data = other.state.encode()
         return self.do(Merge(blob_id(data), 0, len(data), data, source))
 
-    def list(self, path: str = "", depth: int = -1, knows_packs: bool = True) -> Any:
+    def list(self, path: str = "", depth: int = -1) -> Any:
         listings, rows, cursor = answers.Listings(random.Random(0)), [], b""
         while True:
             page = listings.page(
                 self.state,
                 List(stale=False, path=path, depth=depth, cursor=cursor),
                 stale=False,
-                knows_packs=knows_packs,
             )
             rows += page.rows
             if not (cursor := page.cursor):
@@ -186,33 +185,10 @@ def test_a_malformed_block_from_a_worker_is_merged_as_empty(columns: bytes) -> N
     assert ours.list() == []
 
 
-def test_an_earlier_release_never_gets_a_part_of_a_folder_or_of_a_catalogue() -> None:
-    side = data_set(400)
-    side.write({f"a/{number}": 1 for number in range(answers.PAGE_ROWS + 1)}, packed=False)
-    for path, depth in ("", -1), ("set", -1), ("set/000", 1), ("set/000/000000.jpg", 0):
-        assert side.list(path, depth, knows_packs=False) == [
-            (f"{path}/{answers.UPGRADE}".lstrip("/"), 1)
-        ]
-    for path, depth in ("", 1), ("a", -1):
-        assert side.list(path, depth, knows_packs=False) == side.list(path, depth)
-    with pytest.raises(msgspec.ValidationError):
-        msgspec.msgpack.decode(side.state.encode(), type=Catalogue)
-
-
-async def test_packs_wait_for_an_upgrade_and_then_survive_the_loss_of_a_holder(
-    world: World, autojump_clock: object
-) -> None:
+async def test_packs_survive_the_loss_of_a_holder(world: World, autojump_clock: object) -> None:
     hosts, files = await world.add(4), {f"d/{number}": b"x" * number for number in range(9)}
     await hosts[0].put({"first": b"1"})
-    leader = world.hosts[
-        hosts[0].node.catalogue.leader or hosts[0].node.group.replica.standing.leader
-    ]
-    writer, old, _ = (host for host in hosts if host is not leader)
-    for host in (leader, old):
-        supported, host.features = host.features, ()
-        with pytest.raises(OSError, match=f"upgrade peergrid on {host.id.hex()[:8]}"):
-            await writer.put_packed({})
-        host.features = supported
+    writer = hosts[1]
     assert await writer.put_packed(files) == 3
     holder = next(host for host in hosts if host.held and host is not writer)
     holder.kill()
@@ -220,16 +196,3 @@ async def test_packs_wait_for_an_upgrade_and_then_survive_the_loss_of_a_holder(
     assert await writer.files() == {"first": b"1", **files}
     await writer.ask(file_requests.Remove(("d",), recursive=True))
     await until(lambda: all(host.held == 1 for host in hosts if host.running))
-
-
-async def test_an_earlier_release_gets_no_replica_of_a_catalogue_with_packs(
-    world: World, autojump_clock: object
-) -> None:
-    first, _ = await world.add(2)
-    await first.put_packed({"a": b"1"})
-    (old,) = await world.add(1)
-    old.features = ()
-    (new,) = await world.add(1)
-    await until(lambda: new.node.group.replica)
-    await first.put({"b": b"2"})
-    assert old.node.group.replica is None

@@ -20,7 +20,7 @@ from grid.filesystem.node import FileNode
 from grid.filesystem.peers import NoAnswer, Peers
 from grid.filesystem.service import FileService
 from grid.ipc import file_requests
-from grid.protocol import features, messages
+from grid.protocol import messages
 from grid.storage.blobs.disk import RealDisk
 from grid.storage.blobs.fetch import Fetcher
 from grid.storage.blobs.serving import BlobServer
@@ -75,7 +75,6 @@ class Host:
         self.home = world.root / self.id.hex()[:6]
         self.staging = Exchange(self.home, self.home)
         self.side, self.running = 0, False
-        self.features = features.SUPPORTED
 
     async def start(self) -> Host:
         await self.world.nursery.start(self._run)
@@ -120,11 +119,11 @@ class Host:
     def hello(self, peer: bytes) -> Any:
         other = self.world.hosts[peer]
         reached = other is not self and self.running and other.running and other.side == self.side
-        return SimpleNamespace(info=b"", features=other.features) if reached else None
+        return SimpleNamespace(info=b"") if reached else None
 
-    def supports(self, peer: bytes, feature: str) -> bool:
-        hello = self.hello(peer)
-        return hello is not None and feature in hello.features
+    def incompatible(self) -> dict[bytes, str]:
+        others = (host for host in self.world.hosts.values() if host.side != self.side)
+        return {host.id: "0.13.0" for host in others if host.running and self.world.is_gap}
 
     def post(self, peer: bytes, data: bytes, urgent: bool = False) -> None:
         self.world.messages += 1
@@ -212,6 +211,8 @@ class World:
         self.rng = random.Random(1)
         self.hosts: dict[bytes, Host] = {}
         self.messages = 0
+        self.is_gap = False
+        """True if the sides are releases that don't talk, and not parts of a network."""
         self.workers: set[bytes] = set()
 
     def works_for(self, peer: bytes, job: bytes, grants: object) -> bool:

@@ -6,7 +6,6 @@ import json
 import re
 from collections import Counter
 from contextlib import suppress
-from dataclasses import replace
 
 import pytest
 import trio
@@ -14,9 +13,7 @@ import trio
 from grid.ipc.control_client import ControlError
 from grid.peer.members import inventory, polling
 from grid.peer.members.inventory import Inventory
-from grid.peer.members.profile import Profile
 from grid.platform.nvidia import Card
-from grid.protocol import features
 from grid.worker import gpu_devices
 from grid.worker.processes.environment import python_minor
 from simulations import programs, world
@@ -77,18 +74,14 @@ async def explain(host, job):
 
 @pytest.fixture
 def play(monkeypatch):
-    """A function that runs a plot. The machine named by `old` lacks the request `Describe`."""
-    hello, answer, described = Profile.hello, Inventory.answer, Counter()
+    """A function that runs a plot."""
+    answer, described = Inventory.answer, Counter()
     monkeypatch.setitem(programs.PROGRAMS, "endless", endless)
     # That check of the GPUs' leases knows only the jobs of a scenario's file.
     monkeypatch.setattr(Host, "_check_gpus", lambda host: None)
     monkeypatch.setattr(gpu_devices, "card_of", {"0": Card("GPU-0", "NVIDIA A2", 16 * GIB)}.get)
 
-    def play(plot, peers=3, old="", dht=False):
-        def describe(profile):
-            kept = [each for each in features.SUPPORTED if each != features.DESCRIBE]
-            return replace(hello(profile), features=kept) if profile.name == old else hello(profile)
-
+    def play(plot, peers=3, dht=False):
         async def counted(*arguments):
             described[here.get().name] += 1
             return await answer(*arguments)
@@ -98,12 +91,10 @@ def play(monkeypatch):
             story.plot, story.described = plot, described
             return story
 
-        monkeypatch.setattr(Profile, "hello", describe)
         monkeypatch.setattr(Inventory, "answer", counted)
         scenario = Scenario("inventory", "", peers=peers, dht=dht)
         violations = world.run(scenario, 1, make=make).violations
         assert not violations, "\n".join(violations)
-        assert not described[old]
 
     return play
 
@@ -160,19 +151,6 @@ def test_what_no_machine_has_is_named_with_a_remedy(play, options, code, told):
         assert missing[1].startswith(f"no machine that runs tasks has {told}")
 
     play(plot, 2)
-
-
-def test_an_earlier_release_is_counted_and_its_offer_is_unknown(play):
-    async def plot(story, desk, dusty):
-        await story.start(desk, dusty, settle_s=2)
-        assert await desk.peer.inventory.count_slots() == (4, "")
-        assert (await test_links.row(desk, dusty))["tags"] is None
-        await story.submit(desk, "sweep", 8)
-        _, (code, text) = await explain(desk, await story.submit(desk, "a", 1, tags=["big"]))
-        assert code == "unknown-offer"
-        assert text.startswith("no machine is known to have the tag big, but h1 may")
-
-    play(plot, 2, old="h1")
 
 
 def test_a_large_task_and_a_higher_priority_are_named(play):

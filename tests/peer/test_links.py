@@ -12,7 +12,7 @@ import trio
 from grid.peer.members.profile import Profile
 from grid.peer.network import links
 from grid.platform import firewall
-from grid.protocol import features, limits
+from grid.protocol import limits
 from simulations import world
 from simulations.host import Host, memberships
 from simulations.scenario import Scenario
@@ -60,17 +60,13 @@ def ready(reports):
 
 @pytest.fixture
 def play(monkeypatch):
-    """A function that runs a plot. `old` and `no_relay` name the machines that are like that."""
+    """A function that runs a plot. `no_relay` names a machine that doesn't relay."""
     monkeypatch.setattr(firewall, "command_to_open", lambda port: f"sudo ufw allow {port}")
     hello = Profile.hello
 
-    def play(plot, peers=3, old="", no_relay=""):
+    def play(plot, peers=3, no_relay=""):
         def describe(profile):
-            found = hello(profile)
-            if profile.name == old:
-                kept = tuple(each for each in found.features if each != features.PATHS)
-                return replace(found, features=kept, relays=False)
-            return replace(found, relays=profile.name != no_relay)
+            return replace(hello(profile), relays=profile.name != no_relay)
 
         def make(*arguments):
             story = Story(*arguments)
@@ -154,8 +150,6 @@ def test_two_homes_are_relayed_and_the_doctor_finds_no_fault(play):
     ("kinds", "why", "remedy"),
     [
         ({"no_relay": "h0"}, "h0 does not relay", "grid set --relay"),
-        ({"old": "h0"}, "the peergrid on h0 is too old to relay", "update peergrid on h0"),
-        ({"old": "h2"}, "no member can relay between them", "update the other machine"),
     ],
 )
 def test_two_homes_without_a_relay_are_unreachable_until_one_is_off(play, kinds, why, remedy):

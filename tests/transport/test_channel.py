@@ -224,15 +224,14 @@ async def test_another_version_dials_us(clock: Any, world: World, grid: Grid) ->
             await near.aclose()
 
         nursery.start_soon(old_peer)
-        with pytest.raises(VersionMismatch, match="update peergrid here") as caught_error:
+        with pytest.raises(VersionMismatch, match="upgrade peergrid here"):
             await respond(far, grid.credentials(2))
-    assert (caught_error.value.theirs, caught_error.value.ours) == (9, PROTOCOL_VERSION)
 
 
 async def test_we_dial_another_version(clock: Any, world: World, grid: Grid) -> None:
     async with connection(world) as (near, far):
         await far.send_all(struct.pack(">8sH", MAGIC, 0))
-        with pytest.raises(VersionMismatch, match="update peergrid there"):
+        with pytest.raises(VersionMismatch, match="upgrade peergrid there"):
             await initiate(near, grid.credentials(1), PEER)
 
 

@@ -19,7 +19,7 @@ from dht.network import Address, RealNetwork
 from grid.transport.channel import MAGIC, initiate
 from grid.transport.dialling import STAGGER_S
 from grid.transport.errors import JoinError, NotAPeer, Refused, RemoteError, WrongGrid
-from grid.transport.hello import JOIN, Credentials
+from grid.transport.hello import JOIN, Credentials, HelloInfo
 from grid.transport.join.applicant import Applicant
 from grid.transport.join.failures import explain
 from tests.transport.support import MEMBER, NOW_S, Grid, Peer, World, identity
@@ -39,6 +39,17 @@ def admit_by(member: Membership) -> Any:
         return member.admit(key, MEMBER, b"", NOW_S)
 
     return admit
+
+
+async def test_joining_through_an_incompatible_release_spends_no_invite(
+    clock: Any, world: World, grid: Grid
+) -> None:
+    async with peers(world, grid, 1, describe=lambda: HelloInfo(version="0.13.0")) as (one,):
+        with pytest.raises(JoinError, match=r"runs peergrid 0\.13\.0.*upgrade peergrid there"):
+            await Applicant(
+                world.network("new"), invite_to(grid, one.address), JOINER, NOW_S
+            ).dial()
+        assert one.handler.count("admit") == 0
 
 
 async def test_joins_and_connects(clock: Any, world: World, grid: Grid) -> None:
@@ -251,7 +262,7 @@ async def test_another_version_answers(clock: Any, world: World, grid: Grid) -> 
             await stream.aclose()
 
         nursery.start_soon(old_peer)
-        with pytest.raises(JoinError, match=r"version 7.*update peergrid here") as caught:
+        with pytest.raises(JoinError, match=r"a newer peergrid.*upgrade peergrid here") as caught:
             await Applicant(
                 world.network("new"), invite_to(grid, listener.address, one.address), JOINER, NOW_S
             ).dial()

@@ -21,6 +21,7 @@ from grid.transport.limits import (
     HALF_OPEN_MAX,
     HANDSHAKE_S,
     IDLE_S,
+    INCOMPATIBLE_S,
     MESSAGE_BYTES_MAX,
     QUEUE_BYTES_MAX,
     REQUESTS_RUNNING_MAX,
@@ -752,3 +753,22 @@ async def test_a_stopping_mesh_either_takes_a_task_or_says_that_it_is_not_runnin
             except PeerUnreachable as error:
                 outcomes.add(error.why)
     assert outcomes == {"taken", "this peer's mesh is not running"}
+
+
+async def test_a_caller_that_does_not_know_the_rule_for_releases_is_refused_and_remembered(
+    autojump_clock: Any, memory_world: World, grid: Grid
+) -> None:
+    async with peers(memory_world, grid, 2) as (new, old):
+        old.mesh.credentials.describe = lambda: HelloInfo(version="0.13.0")
+        old.mesh.credentials.check_release = lambda hello: None
+        with pytest.raises(PeerUnreachable, match="incompatible with this machine's"):
+            await old.mesh.connect(new.id, [new.address])
+        assert new.mesh.incompatible() == {old.id: "0.13.0"}
+        await trio.sleep(INCOMPATIBLE_S)
+        assert new.mesh.incompatible() == {}
+        with pytest.raises(PeerUnreachable, match="upgrade peergrid there"):
+            await new.mesh.connect(old.id, [old.address])
+        assert new.mesh.incompatible() == {old.id: "0.13.0"}
+        old.mesh.credentials.describe = HelloInfo
+        await new.mesh.connect(old.id, [old.address])
+        assert new.mesh.incompatible() == {}

@@ -44,7 +44,6 @@ from cli.peer_process.setting_flags import SettingFlags, rare
 from grid.ipc.answers.machines import Offer
 from grid.ipc.control_client import Client, ControlError, NoPeer, plain, typed
 from grid.ipc.phrases import format_size, plural
-from grid.ipc.release import NOTICE
 from grid.peer.home import Home, JoinOptions, parse_address
 from grid.peer.metrics_option import OFF
 from grid.peer.offered import Change, describe, slots_of
@@ -168,9 +167,6 @@ def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
     # `given` must include that part too, in case the peer restarts or is not running. `applied_to`
     # turns `--add-tag` and `--drop-tag` into the complete list of tags.
     given = replace(given, reset=tuple(reset - LIVE_DEFAULTS.keys()), **change.applied_to(before))
-    if flags.restart:
-        # Silence the warning that the peer runs another release, as it advises this very command.
-        NOTICE.show = lambda text: None
     try:
         # This only tests whether a peer is running.
         Client.open(home.path).close()
@@ -183,9 +179,6 @@ def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
     is_restarted = _restart_if_needed(home, flags, given, live)
     # A restarted peer has the change already, so an empty one only asks for its values.
     offer = typed(Offer, call_peer("set", change=plain(Change() if is_restarted else change)))
-    # A peer of an earlier release has ignored the new shares.
-    if change.shares and saved_options(home).shares != change.shares:
-        is_restarted = _restart_if_needed(home, flags, given, before)
     offer.restarted = is_restarted
     return offer
 
@@ -245,9 +238,7 @@ def _restart_if_needed(
     saved = saved_options(home)
     if any(getattr(after, name) != getattr(saved, name) for name in fields):
         message = "the peer died while it was restarting, and runs with its earlier settings"
-        # A peer also drops the settings that its release doesn't know.
-        hint = "run this again. If you have upgraded peergrid, add --restart"
-        raise ControlError("peer-failed", message, hint)
+        raise ControlError("peer-failed", message, "run this again")
     # Print the notes and warnings of the peer that has just started.
     remark(ready)
     return True

@@ -50,12 +50,7 @@ def _missing(machines: Sequence[Uncounted]) -> list[str]:
     """Return one sentence for each reason why machines' hours may be incomplete."""
     groups: dict[str, list[str]] = {}
     for machine in machines:
-        if machine.reason == "outdated":
-            text = (
-                "the hours of {} are missing, because an earlier release doesn't count them. "
-                "To count future hours, upgrade peergrid there"
-            )
-        elif machine.counted_until_s is None:
+        if machine.counted_until_s is None:
             text = "{} didn't answer, so any hours there are missing. To see why: grid status"
         else:
             text = (

@@ -71,7 +71,7 @@ class Machine(Named):
     """`admin`, `member`, `worker` or `submitter`."""
     state: str = ""
     """`alive`, `leaving`, `silent` (it did not answer within two seconds), `gone`, or
-    `incompatible` (it has another version of the protocol).
+    `incompatible` (its release [doesn't talk](releases.md#which-machines-talk) to this one).
     """
     link: str | None = None
     """The path from this machine to it: `direct`, `relayed`, or `unreachable` (it is running, but
@@ -94,7 +94,7 @@ class Machine(Named):
     """Why it can't take a job's tasks, or `""`."""
     tags: list[str] | None = None
     """Its tags, without the automatic `peer:` and `machine:` ones. This key and the following ones
-    about memory and GPUs are null if the machine has not told them, as an older release can't.
+    about memory and GPUs are null if the machine has not told them.
     """
     memory_bytes: int | None = None
     """The memory that it offers to tasks, or 0 for no limit."""
@@ -120,8 +120,6 @@ class Machine(Named):
     """Its version of peergrid."""
     protocol: int | None = None
     """Its version of the protocol, if that is known."""
-    features: list[str] | None = None
-    """Its features, if they are known."""
     update: str = ""
     """Why it should be updated, or `""`."""
     copy: str | UnsetType = UNSET
@@ -136,19 +134,17 @@ class Update(Named):
     """A machine that should be updated."""
 
     version: str
-    """Its version of peergrid, or `""` if that is unknown."""
-    missing: list[str]
-    """The features that other machines have and it is known to lack."""
+    """Its version of peergrid."""
     can_talk: bool
-    """False if its version of the protocol is too old to connect to newer machines."""
+    """False if its release is too old to connect to the newest machine of the grid."""
     reason: str
     """Why it should be updated."""
     text: str
     """The name and the reason as one sentence."""
     hint: str
     """The instructions for updating it."""
-    below_floor: bool = False
-    """True if its release is before 0.10.0, so that new jobs don't run on it."""
+    missing: list[str] = []
+    """It is always empty."""
 
 
 class Check(Struct):

@@ -13,9 +13,8 @@ tasks, because a busy machine sends none until it is that job's turn.
 
 - Machines are asked only while somebody wants to know, and answers are remembered (`polling.py`).
   The larger the grid, the longer an answer is used, so that the rate of requests stays the same.
-- The request `Describe` needs a connection, which may be relayed. A machine of an earlier release
-  doesn't understand it. Such a machine is asked for its row of `grid status` over the DHT, which
-  gives only its slots.
+- The request `Describe` needs a connection, which may be relayed. A machine that is not connected
+  is asked for its row of `grid status` over the DHT, which gives only its slots.
 - Counting slots opens no connection, because every script may do it.
 """
 
@@ -29,17 +28,18 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec.structs import asdict, replace
 
+import grid
 from dht.core.callbacks import NameOf
 from dht.core.identity import PeerId, short_id
 from dht.node import Contact, Node, Unanswered
+from grid.ipc import release
 from grid.ipc.answers.jobs import Held
 from grid.ipc.answers.machines import Gpu, Machine, MachineChange, SlotUse
 from grid.ipc.phrases import series
 from grid.peer.asking import request
 from grid.peer.hosted_job import HostedJob
 from grid.peer.members.polling import ANSWER_S, Poll
-from grid.peer.members.releases import read_any_info
-from grid.protocol import features
+from grid.peer.members.profile import read_info
 from grid.protocol.codec import CodecError
 from grid.protocol.messages import Describe, Described
 from grid.protocol.occupancy import (
@@ -321,7 +321,7 @@ class Inventory:
             await trio.sleep(ASK_AGAIN_S)
 
     async def _ask_once(self, peer: PeerId) -> Occupancy | None:
-        if self.mesh.supports(peer, features.DESCRIBE):
+        if self.mesh.hello(peer) is not None:
             answer = await request(self.mesh, peer, Describe(), ANSWER_S)
             return answer.occupancy if isinstance(answer, Described) else None
         if (
@@ -329,10 +329,9 @@ class Inventory:
         ) is None:
             raise Unanswered(f"peer {short_id(peer)} was not found in the DHT")
         # The DHT's answer is the machine's row of `grid status`, which tells only its slots.
-        row = read_any_info(await self.node.ask_info(contact))
-        return Occupancy(
-            row.slots.total, row.slots.busy, is_shared=row.runs != "own", is_whole=False
-        )
+        row = read_info(await self.node.ask_info(contact))
+        is_shared = row.runs != "own" and release.can_talk(grid.__version__, row.version)
+        return Occupancy(row.slots.total, row.slots.busy, is_shared=is_shared, is_whole=False)
 
 
 def add_resources(row: Machine, occupancy: Occupancy | None) -> None:

@@ -44,8 +44,7 @@ from grid.peer.members.commands import MemberCommands
 from grid.peer.members.directory import Directory
 from grid.peer.members.invite_addresses import for_invite
 from grid.peer.members.membership import check_still_member, save
-from grid.peer.members.profile import user
-from grid.peer.members.releases import read_any_info
+from grid.peer.members.profile import read_info, user
 from grid.peer.members.renewal import Renewal
 from grid.peer.members.short_codes import ShortCodes
 from grid.peer.members.sync import RosterSync
@@ -185,7 +184,7 @@ class Members:
         """Ask a member which user runs it. `Owners.label` stores that as its owner's name."""
         with suppress(OSError, Unanswered, CodecError):
             if (contact := await self.node.locate(peer)) is not None:
-                row = read_any_info(await self.node.ask_info(contact))
+                row = read_info(await self.node.ask_info(contact))
                 self.jobs.owners.label(row.owner, row.owner_name, peer.hex())
 
     # ---- revocations ----

@@ -1,7 +1,7 @@
 """Describes this peer to other peers, and decodes their descriptions.
 
 A peer has two descriptions. Its *hello* is sent when a connection opens, and has its address, name,
-version, policy (whose jobs it runs) and the optional protocol features that it supports. Its *info*
+version and policy (whose jobs it runs). Its *info*
 is sent in a DHT datagram on request, and is the peer's row in `grid status`. The info includes the
 peer's slots, which are the units of its capacity: a task normally takes one.
 """

@@ -67,7 +67,7 @@ class Diagnostics:
     async def run(self, incompatible: Iterable[PeerId]) -> list[Check]:
         """Return the lines of `grid doctor`.
 
-        Members with another protocol version, which `incompatible` lists, can't be connected to.
+        Members with an incompatible release, which `incompatible` lists, can't be connected to.
         That is not a problem of the network, so they fail no check here.
         """
         near, far = self._dial_back_peers()

@@ -8,7 +8,7 @@ member is running:
 - It answers in the DHT after the dial has failed.
 - A neighbour is connected to it (see `grid.transport.paths.routes`).
 - Other members keep reporting it (see `dht.kademlia.indirect_reports`). This takes longest, but
-  works even if no neighbour is connected to it, or if either runs an older release.
+  works even if no neighbour is connected to it.
 
 An unconnected member is *doubtful* if a dial to it has failed, or if it is neither a contact in the
 DHT nor connected to a known relay. A background task dials only the doubtful members. `unreachable`
@@ -32,7 +32,6 @@ from dht.ticks import next_tick
 from grid.ipc.answers.jobs import Reason
 from grid.ipc.phrases import series
 from grid.peer.asking import for_each
-from grid.protocol import features
 from grid.transport.errors import PeerUnreachable
 from grid.transport.limits import CONNECT_S
 
@@ -106,27 +105,25 @@ class Links:
         contacts = self._contacts()
         for peer, failure in self._failures.items():
             answers_in_dht = failure.has_answered and peer in contacts
-            seen_by = via_neighbours[peer][0] if peer in via_neighbours else failure.reported_by
+            neighbours = via_neighbours.get(peer, [])
+            is_running = answers_in_dht or neighbours or failure.reported_by
             # A failure counts if the member is still unconnected (has no path), but shows life.
-            if self.mesh.path(peer) is None and (answers_in_dht or seen_by):
-                obstacle = self._obstacle(peer, answers_in_dht, seen_by, peer in via_neighbours)
+            if self.mesh.path(peer) is None and is_running:
+                obstacle = self._obstacle(peer, answers_in_dht, neighbours)
                 peers_by_obstacle.setdefault(obstacle, []).append(peer)
         return peers_by_obstacle
 
-    def _obstacle(
-        self, peer: PeerId, answers: bool, seen_by: PeerId | None, could_relay: bool
-    ) -> Obstacle:
+    def _obstacle(self, peer: PeerId, answers: bool, neighbours: Sequence[PeerId]) -> Obstacle:
         """Return the reason why `peer` is unreachable.
 
-        `answers` is true if it answers in the DHT. `seen_by` is a member that has seen it, and
-        `could_relay` is true if that member has a connection to it that could be relayed.
+        `answers` is true if it answers in the DHT. `neighbours` are those of our neighbours that
+        are connected to it.
 
         The first of these causes that applies is reported:
 
         1. A neighbour offers to relay, and yet the dial has failed.
         2. A neighbour is connected to `peer`, but has relaying switched off.
-        3. The member that has seen `peer` runs a release that can't relay.
-        4. No member could relay.
+        3. No member could relay.
         """
         if relays := self.mesh.paths.relays_to(peer):
             relay = self.name(relays[0])
@@ -138,19 +135,13 @@ class Links:
             if answers and not self.node.is_tunnelled(peer)
             else "neither machine can dial the other"
         )
-        # `hello` is a connected member's handshake, which lists the features of its release.
-        if seen_by is not None and (hello := self.mesh.hello(seen_by)) is not None:
-            name = self.name(seen_by)
-            if could_relay:
-                remedy = f"on {name}, type: grid set --relay. Or {OPEN_PORT}"
-                return Obstacle(f"{symptom}, and {name} does not relay", remedy)
-            if features.PATHS not in hello.features:
-                why = f"{symptom}, and the peergrid on {name} is too old to relay"
-                return Obstacle(why, f"update peergrid on {name}. Or {OPEN_PORT}")
+        if neighbours:
+            name = self.name(neighbours[0])
+            remedy = f"on {name}, type: grid set --relay. Or {OPEN_PORT}"
+            return Obstacle(f"{symptom}, and {name} does not relay", remedy)
         return Obstacle(
             f"{symptom}, and no member can relay between them",
-            f"{OPEN_PORT}. Or add a machine that both can dial. Relays work only between machines "
-            "with a current peergrid, so update the other machine if it is older",
+            f"{OPEN_PORT}. Or add a machine that both can dial",
         )
 
     def error(self, peer: PeerId) -> str:
@@ -253,7 +244,7 @@ class Links:
         try:
             await self.mesh.connect(peer)
         except PeerUnreachable as error:
-            # A member with another protocol version is reachable. It has a message of its own.
+            # A member with an incompatible release is reachable. It has a message of its own.
             if peer not in self.mesh.incompatible():
                 failure = _Failure(error.why[:ERROR_CHARS_MAX])
         if failure is None:

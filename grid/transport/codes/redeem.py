@@ -91,15 +91,11 @@ async def _find(
             channel = PlainChannel(await open_stream(network, address))
             await channel.send(Request(number, bytes(PADDING_BYTES)))
             offer = await channel.receive(Offer)
-        except (WrongGrid, VersionMismatch) as error:
-            newer = isinstance(error, VersionMismatch) and error.theirs > error.ours
-            what = (
-                "a newer peergrid. Update peergrid here"
-                if newer
-                else "an older peergrid, which has no short codes. Update peergrid there and "
-                "restart its peer, or use the invite that grid invite prints"
-            )
-            refusals.append(JoinError("version", f"the machine at {place} runs {what}"))
+        except VersionMismatch as error:
+            refusals.append(JoinError("version", f"can't join the machine at {place}: {error}"))
+        except WrongGrid:
+            text = f"the machine at {place} runs an older peergrid, which has no short codes"
+            refusals.append(JoinError("version", f"{text}: upgrade peergrid there"))
         except (OSError, HandshakeError) as error:
             unreachable_addresses.append(f"{place} ({brief(error)})")
         else:

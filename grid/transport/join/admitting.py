@@ -20,9 +20,9 @@ from grid.transport.errors import (
     BrokenOff,
     HandshakeError,
     HandshakeTimeout,
+    Incompatible,
     JoinError,
     Refused,
-    VersionMismatch,
     WrongGrid,
 )
 from grid.transport.hello import Code, Hello
@@ -58,7 +58,7 @@ async def admit(mesh: Mesh, network: Network, address: Address) -> Hello:
                 "check the address, or give that machine an invite from this one (grid invite)"
             )
             raise JoinError("wrong-grid", text) from error
-        except VersionMismatch as error:
+        except Incompatible as error:
             raise JoinError("version", f"the machine at {where} can't join: {error}") from error
         except (OSError, HandshakeError) as error:
             # A running peer waits for the other side to speak first, just as we did.

@@ -19,10 +19,10 @@ from grid.platform.host import is_macos
 from grid.transport.dialling import brief
 from grid.transport.errors import (
     HandshakeError,
+    Incompatible,
     JoinError,
     NotAMember,
     Refused,
-    VersionMismatch,
     WrongGrid,
 )
 
@@ -37,19 +37,20 @@ PRIVATE_NETWORKS: Final = tuple(
 def explain(errors: Sequence[tuple[Address, Exception]], network: Network) -> JoinError:
     """Return a JoinError for the most informative of the failures at these addresses.
 
-    A member's refusal comes first, then a version mismatch, and the lack of an answer comes last.
-    The refusal "unknown" ranks below a mismatch. If the inviter runs an incompatible release, the
-    members that we can talk to have never heard of its invite, and would hide the real cause.
+    A member's refusal comes first, then an incompatible release, and last the lack of an answer.
+    The refusal "unknown" ranks below an incompatible release. If the inviter runs one, the members
+    that we can talk to have never heard of its invite, and would hide the real cause.
     """
     refusals = [error for _, error in errors if isinstance(error, Refused)]
     for refusal in refusals:
         if refusal.code != "unknown":
             return JoinError(refusal.code, refusal.text)
     for address, error in errors:
-        if isinstance(error, VersionMismatch):
-            age = "an older" if error.theirs < error.ours else "a newer"
-            runs = f"the machine at {format_address(address)} runs {age} peergrid"
-            return JoinError("version", f"{runs}; {error}, then join again")
+        if isinstance(error, Incompatible):
+            where = format_address(address)
+            return JoinError(
+                "version", f"can't join the machine at {where}: {error}, then join again"
+            )
     if refusals:
         return JoinError(refusals[0].code, refusals[0].text)
     for address, error in errors:

@@ -37,7 +37,7 @@ from dht.core.identity import PeerId
 from dht.core.rates import Buckets
 from dht.network import Network
 from dht.supervision import Nursery
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.transport.channel import Path, Way
 from grid.transport.dialling import Dialler, brief
 from grid.transport.errors import (
@@ -101,16 +101,8 @@ class Paths:
         self._dial_back_limit = Buckets(*DIAL_BACKS)
 
     def attach(self, link: Link, *, control: bool) -> None:
-        """Start to handle paths on a new link, if both sides can. `control` is false for a link
-        that carries blobs.
-        """
-        own_description = self._credentials.describe()
-        if (
-            features.PATHS not in own_description.features
-            or features.PATHS not in link.channel.hello.features
-        ):
-            return
-        self._is_relay = own_description.relays
+        """Start to handle paths on a new link. `control` is false for a link that carries blobs."""
+        self._is_relay = self._credentials.describe().relays
         link.on_path = partial(self._answer, link)
         if control:
             link.on_note = partial(self._handle_note, link)

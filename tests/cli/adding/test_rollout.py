@@ -9,6 +9,7 @@ import pytest
 
 from cli.adding import release, rollout
 from cli.main import main
+from grid import __version__
 from grid.ipc.control_client import ControlError
 
 A, B, C, ME = (letter * 64 for letter in "abcd")
@@ -22,7 +23,8 @@ class World:
         self.alive = {A, B, C, ME}
         self.shown = {"leader": ME, "replicas": [A, B, ME]}
         self.recovery = []
-        self.below_floor = []
+        self.outdated = []
+        self.versions = {}
         self.events = []
         self.now_s = 1.0
         self._due = []
@@ -34,8 +36,8 @@ class World:
         job |= {"leader": self.shown["leader"], "replicas": len(self.shown["replicas"])}
         peers = [{"id": each, "name": each[0], "state": "alive"} for each in self.alive]
         texts = dict.fromkeys(("name", "version", "reason", "text", "hint"), "")
-        old = texts | {"missing": [], "can_talk": True, "below_floor": True}
-        updates = [old | {"id": each} for each in self.below_floor]
+        old = texts | {"can_talk": True}
+        updates = [old | {"id": each} for each in self.outdated]
         return {"grid": "00", "self": ME, "peers": peers, "jobs": [job], "updates": updates}
 
     def sleep(self, seconds):
@@ -49,7 +51,9 @@ class World:
             raise ControlError("ssh", "no route to host", "switch it on")
         if not json.loads(answer("member", {"peer": host[0] * 64, "name": host[:2]})):
             return {"outcome": "skipped"}
-        answer("restart", {})
+        if not json.loads(answer("restart", {"version": self.versions.get(host, __version__)})):
+            self.events.append(f"install {host}")
+            return {"outcome": rollout.INSTALLED}
         self.events.append(host)
         if host == "a" and self.recovery:
             first, *self._due = self.recovery
@@ -76,12 +80,27 @@ def add(capsys, *hosts):
     return status, [row["problem"]["code"] if row["problem"] else row["outcome"] for row in rows]
 
 
-def test_nobody_waits_for_the_copies_that_machines_below_the_minimum_version_have_given_up(
-    world, capsys
-):
-    world.below_floor = [B, C]
+def test_nobody_waits_for_the_copies_that_outdated_machines_have_given_up(world, capsys):
+    world.outdated = [B, C]
     world.recovery = [lambda: world.shown.update(replicas=[A, ME])]
     assert add(capsys, "a", "b") == (0, ["upgraded", "upgraded"])
+
+
+def test_an_incompatible_release_is_replaced_everywhere_before_any_peer_restarts(world, capsys):
+    world.versions = {"a": "0.13.0", "c": "0.9.0"}
+    # The job can't recover before the last incompatible peer is upgraded.
+    world.recovery = [
+        lambda: world.shown.update(uncopied_bytes=1),
+        lambda: world.shown.pop("uncopied_bytes"),
+    ]
+    assert add(capsys, "a", "b", "c") == (0, ["upgraded"] * 3)
+    assert world.events == ["install a", "install b", "install c", "a", "c", "change", "b"]
+
+
+def test_no_incompatible_peer_restarts_if_a_host_lacks_the_release(world, capsys):
+    world.versions = {"a": "0.13.0"}
+    assert add(capsys, "a", "off") == (1, ["ssh", "unsafe"])
+    assert world.events == ["install a"]
 
 
 def test_next_host_waits_for_the_peer_its_replica_a_leader_and_the_copies(world, capsys):

@@ -72,7 +72,7 @@ def test_host_is_added_left_alone_upgraded_and_kept_running(grid: Grid, tmp_path
         assert add("ws1", through=stranger)[1][0]["problem"]["code"] == "other-grid"
         assert peer_of(host) == first
 
-        # The host's release is made to look like an earlier one, and the new one can't start.
+        # The host's release is made to look like an incompatible one, and the new one can't start.
         there("grid leave")
         (new,) = releases.iterdir()
         old = new.rename(releases / "earlier")
@@ -80,7 +80,7 @@ def test_host_is_added_left_alone_upgraded_and_kept_running(grid: Grid, tmp_path
         link.unlink()
         link.symlink_to(old)
         with next(old.glob("lib/*/site-packages/grid/__init__.py")).open("a") as file:
-            file.write("# earlier\n")
+            file.write('__version__ = "0.13.0"\n')
         there(f"KEPT=yes {old}/bin/python -m cli join -d")
         subprocess.run(["cp", "-a", old, new], check=True)
         next(new.glob("lib/*/site-packages/grid/peer/peer.py")).write_text("raise SystemExit(9)")

@@ -55,6 +55,23 @@ async def test_nobody_branches_before_six_seconds_without_a_leader(
         assert not world[2].replica(job).branch.name  # type: ignore[union-attr]
 
 
+async def test_a_job_waits_while_a_missing_voter_runs_an_incompatible_release(
+    peers: Peers, autojump_clock: object
+) -> None:
+    async with peers(2) as world:
+        job = await world.found()
+        await world.led(job)
+        world.incompatible = {world[1].id: "0.13.0"}
+        await world.kill(1)
+        await trio.sleep(60)
+        assert world.leader(job) is None
+        assert world[2].replicas is not None
+        assert f"grid add {world[1].id.hex()[:8]}" in world[2].replicas.waiting(job)
+        world.incompatible = {}
+        _, after = await world.led(job)
+        assert after.branch.name
+
+
 async def test_a_strict_job_waits_says_for_whom_and_goes_on(
     peers: Peers, autojump_clock: object
 ) -> None:

@@ -156,6 +156,9 @@ class Host:
             if host is not self and self.world.linked(self, host)
         ]
 
+    def incompatible(self) -> dict[PeerId, str]:
+        return self.world.incompatible
+
     def hello(self, peer: PeerId) -> Hello | None:
         host = self.world.by_id[peer]
         if not self.world.linked(self, host):
@@ -210,6 +213,7 @@ class World:
     """The hosts 1 to n, all running. `seed` determines message losses and election timeouts."""
 
     def __init__(self, folder: Path, nursery: trio.Nursery, count: int, seed: int = 0) -> None:
+        self.incompatible: dict[PeerId, str] = {}
         self.folder = folder
         self.nursery = nursery
         self.rng = random.Random(seed)

@@ -17,7 +17,7 @@ from dht.core.identity import Identity, PeerId
 from dht.core.invite import Invite
 from dht.network import RealNetwork
 from dht.node import Node, Unanswered
-from grid.protocol import codec, features, messages
+from grid.protocol import codec, messages
 from grid.transport.hello import HelloInfo
 from grid.transport.join.applicant import Applicant
 from grid.transport.mesh import Mesh
@@ -56,7 +56,7 @@ async def member_beside(peer: Peer, invite: str, rng: random.Random) -> AsyncIte
         membership=membership,
         network=network,
         handler=handler,
-        describe=lambda: HelloInfo(name=ESCAPES, features=(features.PATHS,), relays=True),
+        describe=lambda: HelloInfo(name=ESCAPES, relays=True),
     )
     async with trio.open_nursery() as nursery:
         address = await nursery.start(mesh.run, ("127.0.0.1", 0))

@@ -16,7 +16,7 @@ from trio.abc import HalfCloseableStream
 
 from dht.core.membership import Membership
 from dht.network import Address, Listener
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.transport.channel import SecureChannel, Way
 from grid.transport.frames import PATH_NOTE, PATH_REQUEST, Frame
 from grid.transport.hello import TICKET, HelloInfo
@@ -44,7 +44,7 @@ class Machine(Peer):
     def _describe(self) -> HelloInfo:
         address = super()._describe().address
         offered = (address, *self.offers)
-        return HelloInfo(address, features=(features.PATHS,), addresses=offered, relays=self.relays)
+        return HelloInfo(address, addresses=offered, relays=self.relays)
 
     async def link_to(self, other: Peer) -> Link:
         return await self.mesh._reach(other.id, b"")

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 import trio
 
-from grid.protocol import features
 from grid.storage.blobs.blob import CHUNK_BYTES
 from grid.storage.blobs.fetch import Fetcher
 from grid.storage.blobs.serving import BlobServer
@@ -41,7 +40,7 @@ class Machine(Peer):
 
     def _describe(self) -> HelloInfo:
         address = f"{self.world.memory.host(self.name).address}:{self.address[1]}"
-        return HelloInfo(address=address, name=self.name, features=(features.PATHS,), relays=True)
+        return HelloInfo(address=address, name=self.name, relays=True)
 
     async def download(self, holder: Machine, size: int) -> None:
         data = random.Random(f"{self.name} {size}").randbytes(size)

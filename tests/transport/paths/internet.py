@@ -16,7 +16,6 @@ from dht.node import Node
 from grid.peer.network import locations
 from grid.peer.network.relays import Relays
 from grid.peer.network.tunnel import MeshTunnel
-from grid.protocol import features
 from grid.transport.channel import Way
 from grid.transport.hello import HelloInfo
 from simulations.doubles.network import MemoryNetwork
@@ -45,7 +44,6 @@ class Machine(Peer):
         number: int,
         *,
         relays: bool = True,
-        has_paths: bool = True,
         **options: Any,
     ) -> None:
         self.membership = internet.grid.member(number)
@@ -56,17 +54,13 @@ class Machine(Peer):
         self.host = internet.network.host(name)
         self.address = ("::", PORT)
         self.relays = relays
-        self.has_paths = has_paths
 
     def _describe(self) -> HelloInfo:
         hosts = dict.fromkeys([*self.host.own_hosts(), *self.mesh.paths.seen_hosts()])
         addresses = tuple(format_address((host, PORT)) for host in hosts)
-        if not self.has_paths:
-            return HelloInfo(addresses[0], self.name)
         return HelloInfo(
             addresses[0],
             self.name,
-            features=(features.PATHS,),
             addresses=addresses,
             relays=self.relays,
         )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from contextlib import suppress
 
 import pytest
 import trio
@@ -11,9 +10,7 @@ from trio.testing import MockClock
 
 from grid.transport.dialling import RELAY_AFTER_BUSY_S, RELAY_AFTER_S
 from grid.transport.errors import PeerUnreachable, RemoteError
-from grid.transport.frames import MOVE, PATH_NOTE, PATH_REQUEST, Frame
 from grid.transport.limits import DEAD_S
-from grid.transport.link import Link
 from simulations.doubles.streams import MemoryStream
 from tests.transport.paths.internet import LATENCY_S, Machine, internet, until
 
@@ -168,34 +165,3 @@ async def test_machine_that_does_not_relay_is_not_asked_and_refuses(
             await a.mesh.paths.open_through(vm.id, b.id)
         assert vm.mesh.paths.relay.relayed_bytes == 0
         await exchange(a, vm)
-
-
-@pytest.mark.slow
-async def test_peer_without_the_feature_gets_no_new_frame(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    kinds: dict[bool, set[int]] = {True: set(), False: set()}
-    take = Link._take
-
-    async def noted(link: Link, frame: Frame) -> None:
-        kinds[link in old.mesh._connections.links].add(frame.kind)
-        await take(link, frame)
-
-    monkeypatch.setattr(Link, "_take", noted)
-    async with internet() as net:
-        old = await net.machine(net.home("old"), has_paths=False)
-        vm = await net.machine("vm")
-        a, b = await net.homes("ab", vm)
-        await old.keep(vm)
-        await exchange(old, vm)
-        await exchange(a, b)
-        with suppress(PeerUnreachable):
-            await a.mesh.connect(old.id)
-        with pytest.raises(RemoteError, match="not connected"):
-            await a.mesh.paths.open_through(vm.id, old.id)
-        vm.mesh.paths.datagrams.send(old.id, b"datagram", 0)
-        await trio.sleep(10)
-
-        assert kinds[False] >= {PATH_NOTE, PATH_REQUEST}
-        assert not kinds[True] & {PATH_NOTE, PATH_REQUEST, MOVE}
-        assert old.handler.count("down") == 0
