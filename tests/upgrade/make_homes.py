@@ -37,20 +37,37 @@ from typing import Any
 
 from grid.ipc.answers.following import DETACHED
 from grid.protocol import codec
-from grid.protocol.features import HISTORY
 from tests import PATIENCE_S
 from tests.program import until
 from tests.upgrade.jobs.machines import sealed_tasks
 from tests.upgrade.jobs.training import Training
-from tests.upgrade.old_homes import ARCHIVES, LARGE_FILES, QUEUED_SCRIPTS, SET_ASIDE, STORED_FILES
-from tests.upgrade.releases import EARLY_0_1_0, V0_1_0, V0_9_0, V0_10_0, V0_12_0, V0_13_0, python_of
+from tests.upgrade.old_homes import (
+    ARCHIVES,
+    HOLD,
+    LARGE_FILES,
+    LOCALE,
+    QUEUED_SCRIPTS,
+    SET_ASIDE,
+    STORED_FILES,
+)
+from tests.upgrade.releases import (
+    COMMITS,
+    EARLY_0_1_0,
+    V0_1_0,
+    V0_9_0,
+    V0_10_0,
+    V0_12_0,
+    V0_13_0,
+    is_at_least,
+    python_of,
+)
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
-WORK = Path("/tmp/peergrid-old-homes")
-"""A fixed folder, so that the paths stored in the homes reveal nothing about this machine."""
-SHARED = WORK / "shared"
+SHARED = HOLD.parent
 """The folder that jobs can read even in the sandbox."""
-LEFT_OUT = {"machine.json", "port", "lock", "peer.log", "workspaces"}
+WORK = SHARED.parent
+"""A fixed folder, so that the paths stored in the homes reveal nothing about this machine."""
+LEFT_OUT = {"machine.json", "port", "lock", "peer.log", "workspaces", "envs"}
 """Names in a home that belong to one machine or one run."""
 
 SCRIPTS = {
@@ -67,7 +84,7 @@ raise ValueError("the failed job's error")
     "running.py": f"""\
 import math, os, time, grid
 print("before:", sum(grid.map(math.factorial, range(10))), flush=True)
-while os.path.exists("{SHARED}/hold"):
+while os.path.exists("{HOLD}"):
     time.sleep(0.2)
 print("after:", sum(grid.map(lambda number: number * number, range(100))))
 """,
@@ -92,7 +109,7 @@ if not grid.resume(False):
     grid.submit(shutil.copyfile, "{SHARED}/running.bin", "running.bin").result()
     grid.checkpoint(True)
 for _ in range({CALLS}):
-    assert all(grid.map(os.path.exists, ["{SHARED}/hold"])), "a task in a volume ran again"
+    assert all(grid.map(os.path.exists, ["{HOLD}"])), "a task in a volume ran again"
 {SCRIPTS["running.py"]}
 def digest(name):
     return hashlib.sha256(pathlib.Path(name).read_bytes()).hexdigest()
@@ -160,8 +177,11 @@ class Release:
             "PATH": os.defpath,
             "HOME": str(WORK),
             "USER": "user",
-            "LANG": "C.UTF-8",
-            "TZ": "UTC",
+            **LOCALE,
+        }
+        # `grid view` installs the engine that checks its query.
+        self._environment |= {
+            name: value for name, value in os.environ.items() if name.startswith(("SSL_", "UV_"))
         }
         self._environment |= {"RELEASE": version, "GRID_HOME": str(home), "GRID_SANDBOX": "off"}
         if version == V0_9_0:
@@ -185,11 +205,20 @@ class Release:
         return done.stdout.strip()
 
     @contextlib.contextmanager
-    def serving(self) -> Iterator[dict[str, Any]]:
+    def serving(self, slots: int = 1) -> Iterator[dict[str, Any]]:
         """Run the peer and yield its "ready" line. It is stopped with SIGTERM, as for an
         upgrade.
         """
-        words = ["join", "--json", "--listen", "127.0.0.1:0", "--slots", "1", "--name", "old"]
+        words = [
+            "join",
+            "--json",
+            "--listen",
+            "127.0.0.1:0",
+            "--slots",
+            str(slots),
+            "--name",
+            "old",
+        ]
         words += ["--keep", "10950d"] if self.version not in (EARLY_0_1_0, V0_1_0) else []
         with subprocess.Popen(
             [*self._program, *words], cwd=WORK, env=self._environment, stdout=subprocess.PIPE
@@ -213,7 +242,7 @@ def write_large_inputs() -> tuple[str, ...]:
 def has_volume(grid: Release, job: str) -> bool:
     """Return whether the job has begun to use volumes, and the home holds one."""
     needs = json.loads(grid("show", "--json", job))["needs"]
-    return HISTORY in needs and sealed_tasks(grid.home) > 0
+    return "history" in needs and sealed_tasks(grid.home) > 0
 
 
 def fill_queue(grid: Release, pythons: Sequence[str]) -> dict[str, list[str]]:
@@ -252,7 +281,7 @@ def fill(grid: Release) -> dict[str, Any]:
     """Found a grid and run the jobs. Return the ids that `old_homes.OldHome` holds."""
     has_large_files = grid.version == V0_9_0
     scripts = {V0_9_0: SCRIPTS_OF_0_9_0, V0_10_0: SCRIPTS_OF_0_10_0, V0_12_0: SCRIPTS_OF_0_12_0}
-    pythons = (*PYTHONS, "3.15") if grid.version in (V0_12_0, V0_13_0) else PYTHONS
+    pythons = (*PYTHONS, "3.15") if is_at_least(grid.version, V0_12_0) else PYTHONS
     for name, text in scripts.get(grid.version, SCRIPTS).items():
         (WORK / "project" / name).write_text(text)
     inputs = write_large_inputs() if has_large_files else ()
@@ -270,7 +299,7 @@ def fill(grid: Release) -> dict[str, Any]:
             for url, content in STORED_FILES.items():
                 (WORK / "upload").write_bytes(content)
                 grid("put", str(WORK / "upload"), url)
-        if grid.version == V0_13_0:
+        if is_at_least(grid.version, V0_13_0):
             ids |= interrupt_trainings(grid, pythons)
         for python in pythons:
             job = ids["running"][python] = submit(*inputs, "running.py", AS_PYTHON=python)
@@ -313,15 +342,24 @@ def set_aside(python: Path) -> None:
     pack(upgraded.home, SET_ASIDE)
 
 
+@contextlib.contextmanager
+def work_folder() -> Iterator[None]:
+    """Create `WORK` and its folders, and remove them afterwards."""
+    WORK.mkdir()
+    try:
+        SHARED.mkdir()
+        HOLD.touch()
+        (WORK / "project").mkdir()
+        yield
+    finally:
+        shutil.rmtree(WORK)
+
+
 def main(versions: Sequence[str]) -> None:
     """Make the homes of these releases, and keep the others."""
     ids = json.loads((ARCHIVES / "ids.json").read_text())
     python = functools.cache(lambda version: python_of(version, WORK / "releases"))
-    WORK.mkdir()
-    try:
-        SHARED.mkdir()
-        (SHARED / "hold").touch()
-        (WORK / "project").mkdir()
+    with work_folder():
         for version in versions:
             ids[version] = fill(Release(version, python(version), WORK / version))
             pack(WORK / version, version)
@@ -330,9 +368,7 @@ def main(versions: Sequence[str]) -> None:
             ids[SET_ASIDE] = ids[EARLY_0_1_0]
             assert (WORK / EARLY_0_1_0 / "aside" / ids[EARLY_0_1_0]["finished"]).is_dir()
         (ARCHIVES / "ids.json").write_text(json.dumps(ids, indent=1) + "\n")
-    finally:
-        shutil.rmtree(WORK)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:] or (EARLY_0_1_0, V0_1_0, V0_9_0, V0_10_0, V0_12_0, V0_13_0))
+    main(sys.argv[1:] or [*COMMITS])

@@ -13,7 +13,7 @@ prints their files.
 The home of 0.12.0 also has `QUEUED_SCRIPTS` detached scripts that have never started, the last of
 which is dormant. They wait for a script that holds a slot until it is cancelled.
 
-The home of 0.13.0 has two unsuccessful resumable jobs of `jobs/trainer.py`, with their snapshots.
+The homes from 0.13.0 on have two unsuccessful resumable jobs of `jobs/trainer.py`, with snapshots.
 The job `stopped` was cancelled, and saved step 2 at the signal. The job `torn` failed in the middle
 of that save, so only its spare snapshot is complete, with step 1.
 
@@ -36,12 +36,16 @@ import pytest
 
 from grid.platform.host import machine_id
 from tests.e2e.grids import Peer, runs
-from tests.upgrade.releases import EARLY_0_1_0, V0_1_0, V0_9_0, V0_10_0, V0_12_0, V0_13_0
+from tests.upgrade.releases import EARLY_0_1_0, V0_1_0
 
 ARCHIVES = Path(__file__).with_name("homes")
 SET_ASIDE = f"{EARLY_0_1_0}-then-{V0_1_0}"
 """A home that the early 0.1.0 created. Release 0.1.0 then moved its jobs to aside/."""
-HOMES = (EARLY_0_1_0, V0_1_0, SET_ASIDE, V0_9_0, V0_10_0, V0_12_0, V0_13_0)
+HOLD = Path("/tmp/peergrid-old-homes/shared/hold")
+"""The jobs of a home wait for as long as this file exists, which is while the home is made."""
+
+LOCALE = {"LANG": "C.UTF-8", "TZ": "UTC"}
+"""The variables with which the jobs were submitted."""
 
 FINISHED_OUT = "[1, 1, 2, 6, 24]\n"
 FINISHED_FILE = ("output/table.txt", "1\n1\n2\n6\n24\n")
@@ -76,8 +80,8 @@ class OldHome:
     torn: str | None = None
 
 
-def unpack(name: str, path: Path) -> OldHome:
-    """Unpack one of HOMES to `path`, as a home of this machine, this user and this Python."""
+def extract(name: str, path: Path) -> None:
+    """Extract an archive of `homes/` to `path`, as a home of this machine and this user."""
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     with tarfile.open(ARCHIVES / f"{name}.tar.xz") as archive:
         for member in archive:
@@ -90,6 +94,11 @@ def unpack(name: str, path: Path) -> OldHome:
     (path / "machine.json").write_text(
         json.dumps({"machine": machine_id(), "host": "old", "cards": []})
     )
+
+
+def unpack(name: str, path: Path) -> OldHome:
+    """Unpack a home to `path`, with only the jobs for this Python."""
+    extract(name, path)
     ids = json.loads((ARCHIVES / "ids.json").read_text())[name]
     # A job's signed spec names its Python, so the archive has one running job for each version.
     python = f"{sys.version_info.major}.{sys.version_info.minor}"

@@ -21,9 +21,9 @@ from tests.e2e.grids import Command, Grid, Peer
 from tests.program import MAIN, PROGRAM, ROOT, shell
 
 EARLY_0_1_0 = "early-0.1.0"
-"""Its data folders must open, but its peers need not talk to later ones."""
+"""Its homes have format 1."""
 V0_1_0 = "0.1.0"
-"""The oldest release that must work in one grid with today's code."""
+"""It has `grid://`, SQL and checkpoints in scripts."""
 V0_8_0 = "0.8.0"
 """It has actors, checkpoints in tasks, `--reuse` and traces."""
 V0_9_0 = "0.9.0"
@@ -36,6 +36,8 @@ V0_12_0 = "0.12.0"
 """It has queued scripts and `--as-is`."""
 V0_13_0 = "0.13.0"
 """It has resumable jobs."""
+V0_14_0 = "0.14.0"
+"""It has shells."""
 
 _PAGE = Path(ROOT, "docs/reference/releases.md").read_text()
 COMMITS = {
@@ -43,8 +45,16 @@ COMMITS = {
     for name, commit in re.findall(r"(?m)^\| (.+) \| ([0-9a-f]{7,40}) \|$", _PAGE)
 }
 """Maps each version to its commit. The manual's table of releases is the only list of these."""
+PREVIOUS = [*COMMITS][-1]
+"""The only earlier release whose peers share a grid with today's code."""
 ENV = shutil.which("env") or "env"
 """The full path of `env`, because a test may give a command another PATH."""
+
+
+def is_at_least(version: str, first: str) -> bool:
+    """Return whether `version` is the release `first` or a later one."""
+    versions = list(COMMITS)
+    return versions.index(version) >= versions.index(first)
 
 
 def in_history(version: str) -> bool:

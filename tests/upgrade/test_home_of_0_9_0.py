@@ -2,7 +2,6 @@
 
 import pytest
 
-from grid.protocol.features import HISTORY
 from grid.protocol.traits import Trait
 from tests.e2e.grids import Grid
 from tests.upgrade import old_homes
@@ -17,7 +16,7 @@ def test_volumes_large_files_and_the_checkpoint_that_names_one_survive(tmp_path)
         old = old_homes.unpack(V0_9_0, peer.home)
         old_homes.check_whole(peer.start(), old)
         assert Trait.OUTPUTS in peer.show(old.finished)["needs"]
-        assert {HISTORY, Trait.OUTPUTS} <= set(peer.show(old.running)["needs"])
+        assert {"history", Trait.OUTPUTS} <= set(peer.show(old.running)["needs"])
 
         assert peer("result", "--output", ".", old.running).status == 0
         for name, content in old_homes.LARGE_FILES.items():

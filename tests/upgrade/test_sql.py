@@ -1,13 +1,10 @@
-"""SQL works in a grid that has peers of 0.1.0, and beside a script's own version of sqlglot."""
+"""SQL keeps the answers of earlier releases, and works beside a script's own version of sqlglot."""
 
-import json
 import os
 import pickle
-import sqlite3
 import subprocess
 import sys
 import tomllib
-from contextlib import closing
 
 import pytest
 
@@ -17,115 +14,11 @@ from grid.data.sql.table import Table
 from grid.ipc import sql_parser
 from tests import PATIENCE_S
 from tests.data.sql.conftest import here as here
-from tests.e2e.gates import GATE, Gate
-from tests.e2e.grids import Grid, runs
-from tests.examples.harness import INSTALL_S, share_environments
-from tests.program import ROOT, shell, until
+from tests.program import ROOT, shell
 from tests.upgrade import snapshot
 from tests.upgrade.probes import everyday
-from tests.upgrade.releases import V0_1_0, Machine
 
 pytestmark = pytest.mark.slow
-
-
-ROWS = 300
-QUERIES = {
-    # Only the last share shows that `price` has fractions and that `code` is text.
-    "SELECT count(*), sum(price), max(code), max(day)::text, count(note) FROM 'sales.csv'": [
-        (ROWS, 299.5, "x", "2024-01-28", 1)
-    ],
-    "SELECT sum(n), max(inner_.a), count(late) FROM 'events.json'": [(44850, 299, 1)],
-    "SELECT year, count(*) FROM 'parts' JOIN 'sales.csv' USING (id) GROUP BY 1 ORDER BY 1": [
-        (2023, 2),
-        (2024, 1),
-    ],
-    "SELECT name FROM 'shop.db/items' WHERE id > 1": [("milk",)],
-    "SELECT city, sum(id) FROM 'lake' GROUP BY 1 ORDER BY 1": [("Oslo", 4), ("Rome", 2)],
-    "SELECT sum(Twice) FROM doubled": [(6,)],
-}
-ANSWERS = "".join(f"{rows}\n" for rows in QUERIES.values())
-SCRIPT = f"""# /// script
-# dependencies = ["sqlglot==25.20.0"]
-# ///
-{GATE}
-import itertools, sys, types
-import grid, sqlglot
-from grid.data.sql import convert
-
-def placed(options=grid.options, **given):
-    "Send the tasks to the peers on the command line, in turn."
-    def submit(*call):
-        return options(**given | {{"tags": [f"peer:{{next(peers)[:16]}}"]}}).submit(*call)
-    def each(function, *columns):
-        for future in [submit(function, *row) for row in zip(*columns)]:
-            yield future.result()
-    return types.SimpleNamespace(map=each, submit=submit)
-
-convert.TASK_BYTES = 4096
-if sys.argv[1:]:
-    peers, grid.options, grid.map = itertools.cycle(sys.argv[1:]), placed, placed().map
-for number, query in enumerate({[*QUERIES]}):
-    print([*map(tuple, grid.sql(query))], flush=True)
-    if number == 2:
-        gate()
-assert sqlglot.__version__ == "25.20.0"
-"""
-FILES = ("sales.csv", "events.json", "parts", "shop.db", "lake")
-OPTIONS = (*(f"--file={name}" for name in FILES), "--env=GRID_SQL_PARTITIONS=2")
-
-
-def write_tables(folder):
-    import pyarrow as pa
-    import pyarrow.parquet as pq
-    from deltalake import write_deltalake
-
-    sales = [f"{n},1,{n},2024-01-{n % 28 + 1:02},\n" for n in range(ROWS - 1)]
-    (folder / "sales.csv").write_text(
-        "".join(["id,price,code,day,note\n", *sales, '299,0.5,x,2024-01-01,"a, b"\n'])
-    )
-    events = [{"n": n, "inner_": {"a": n}} for n in range(ROWS)]
-    events[-1]["late"] = True
-    (folder / "events.json").write_text("".join(json.dumps(each) + "\n" for each in events))
-    pq.write_to_dataset(
-        pa.table({"id": [1, 2, 3], "year": [2023, 2023, 2024]}), folder / "parts", ["year"]
-    )
-    with closing(sqlite3.connect(folder / "shop.db")) as database:
-        database.executescript("""CREATE TABLE items (id INTEGER, name TEXT);
-            INSERT INTO items VALUES (1, 'tea'), (2, 'milk')""")
-    cities = pa.table({"id": [1, 2, 3], "city": ["Oslo", "Rome", "Oslo"]})
-    write_deltalake(folder / "lake", cities, partition_by=["city"])
-
-
-@pytest.mark.full
-@pytest.mark.clocks("failures")
-def test_queries_of_either_release_in_a_mixed_grid(tmp_path, release):
-    python = release(V0_1_0)
-    with Grid(tmp_path) as peers:
-        old, new = Machine(peers, "old", python), Machine(peers, "new", None)
-        new.folder = old.folder
-        write_tables(old.folder)
-        old.start()
-        new.start(old.invite)
-        share_environments(old)
-        share_environments(new)
-        runs(old("put", "parts", "grid://parts"), "")
-        view = "SELECT 2 * ID AS twice FROM 'grid://parts' WHERE id < 3"
-        runs(old("view", "doubled", view, within_s=INSTALL_S), "")
-        script = old.script(SCRIPT)
-
-        for submitter, workers in ((old, [new]), (old, [old, new]), (new, [])):
-            ids = [worker.id for worker in workers]
-            done = submitter("submit", *OPTIONS, script, *ids, within_s=INSTALL_S)
-            runs(done, ANSWERS)
-            assert "one task runs" not in done.err
-
-        gate = Gate(tmp_path / "gate")
-        job = old.detached(SCRIPT, *OPTIONS, *gate.options, "--alone-after=1s")
-        until(lambda: gate.seen(old.id) and new.id in old.show(job)["replicas"], "half is done")
-        old.kill()
-        gate.open()
-        assert new("wait", job, within_s=INSTALL_S).status == 0
-        runs(new("logs", job), ANSWERS)
 
 
 def test_table_from_an_earlier_release_gets_the_defaults_of_later_fields():

@@ -13,8 +13,8 @@ The test steers it with the files in the folder that `$CONTROL` names:
 - With `no-data`, it fails before it looks at any save, as it would without its data disk.
 - With `end`, it prints the step that it has, and succeeds.
 
-It appends what happens to the file `events` there. The stored home of 0.13.0 has its own copy of
-this program, so make that home again if the files of `$CONTROL` change their meaning.
+It appends what happens to the file `events` there. The stored homes have their own copies of
+this program, so make those homes again if the files of `$CONTROL` change their meaning.
 """
 
 import os

@@ -1,19 +1,20 @@
-"""Tests that a home from release 0.13.0 opens with nothing lost, programs' snapshots included."""
+"""Tests that the homes from 0.13.0 on open with nothing lost, programs' snapshots included."""
 
 import pytest
 
 from tests.e2e.grids import Grid, runs
 from tests.upgrade import old_homes
 from tests.upgrade.jobs.training import Training
-from tests.upgrade.releases import V0_13_0
+from tests.upgrade.releases import COMMITS, V0_13_0, is_at_least
 
 pytestmark = pytest.mark.slow
 
 
-def test_retries_of_resumable_jobs_continue_from_their_last_complete_saves(tmp_path):
+@pytest.mark.parametrize("version", [each for each in COMMITS if is_at_least(each, V0_13_0)])
+def test_retries_of_resumable_jobs_continue_from_their_last_complete_saves(tmp_path, version):
     with Grid(tmp_path) as grid:
         peer = grid.home()
-        old = old_homes.unpack(V0_13_0, peer.home)
+        old = old_homes.unpack(version, peer.home)
         old_homes.check_whole(peer.start(), old)
 
         training = Training(tmp_path / "control")
