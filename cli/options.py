@@ -15,7 +15,6 @@ from cli.errors import Exit, UsageError
 from cli.parameters import argument, option
 from grid.ipc.answers.following import Note
 from grid.ipc.answers.jobs import JobRow, Resolved
-from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.control_client import Client, ControlError, Stream, typed
 from grid.ipc.units import checked_grace, parse_duration
 from grid.peer.home import Home, JoinOptions
@@ -128,11 +127,8 @@ def show_notes(stream: Stream) -> None:
 
 
 def job_rows(rows: Iterable[dict[str, Any]]) -> list[JobRow]:
-    """Return the rows of a list of jobs as structs. Raises as `typed`.
-
-    A peer of the early 0.1.0 doesn't limit the length of a job's name, so the name is cut here.
-    """
-    return [typed(JobRow, row | {"name": row["name"][:NAME_CHARS_MAX]}) for row in rows]
+    """Return the rows of a list of jobs as structs. Raises as `typed`."""
+    return [typed(JobRow, row) for row in rows]
 
 
 def listed_jobs(client: Client) -> list[dict[str, Any]]:

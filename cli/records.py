@@ -138,9 +138,7 @@ class Submitted(OfJob):
     """The object of `grid submit --detach`."""
 
     can_close: bool | Later
-    """True if this machine may be switched off. It is absent if the running peer is too old to
-    tell.
-    """
+    """True if this machine may be switched off."""
 
 
 class UnreadableItem(Struct):

@@ -50,11 +50,11 @@ def _alone_s(lane: PlacedLane) -> float:
     """Return the least time for which the script worked here while none of its calls was open."""
     script_us = sum(
         span.busy_us
-        for _, span in lane.spans(kinds.SCRIPT)
+        for span in lane.spans(kinds.SCRIPT)
         if span.busy_us >= span.count * SCRIPT_STEP_MIN_US
     )
     # The script may merely have waited for these downloads.
-    download_us = sum(span.busy_us for _, span in lane.spans(kinds.DOWNLOAD))
+    download_us = sum(span.busy_us for span in lane.spans(kinds.DOWNLOAD))
     return (script_us - download_us) / 1e6
 
 

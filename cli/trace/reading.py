@@ -8,7 +8,6 @@ looking into them, so all work on a trace is done here, in the command's own pro
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -46,21 +45,10 @@ class PlacedLane(NamedTuple):
         """The time up to which the lane is known."""
         return self.offset_s + self.lane.until_us / 1e6
 
-    def period(self, span: Span) -> tuple[float, float]:
-        """Return the start and the end of one of the lane's spans, on the trace's clock."""
-        return self.offset_s + span.start_us / 1e6, self.offset_s + span.end_us / 1e6
+    def spans(self, *kinds: str) -> list[Span]:
+        """Return the lane's spans of these kinds."""
+        return [span for span in self.lane.spans if span.kind in kinds]
 
-    def spans(self, *kinds: str) -> list[PlacedSpan]:
-        """Return the lane's spans of these kinds, each with the lane."""
-        return [(self, span) for span in self.lane.spans if span.kind in kinds]
-
-    def function_of(self, span: Span) -> str:
-        """Return the name of a span's function, or "?" if the lane does not have it."""
-        functions = self.lane.functions
-        return functions[span.function].name if 0 <= span.function < len(functions) else "?"
-
-
-PlacedSpan = tuple[PlacedLane, Span]
 
 # This stands in for the lane of a failure that no machine has recorded.
 _NO_LANE: Final = PlacedLane("", 0.0, Lane("", 0, [], [], [], []))
@@ -93,11 +81,6 @@ class JobTrace:
     def name(self, peer: str) -> str:
         """Return a machine's name, or else its short id."""
         return self.names.get(peer) or short(peer)
-
-    def spans(self, *kinds: str) -> Iterator[PlacedSpan]:
-        """Yield the spans of these kinds, each with its lane."""
-        for each in self.lanes:
-            yield from each.spans(*kinds)
 
     def tasks(self) -> list[TaskRun]:
         """Return the recorded runs of tasks as `grid tasks --json` lists them, in order of task."""

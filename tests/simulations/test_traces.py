@@ -26,19 +26,24 @@ async def read(story, host):
     return TraceReader(story.job.id).read(SimpleNamespace(stream=lambda *_, **__: events))
 
 
+def spans(found, kind):
+    return [(lane, span) for lane in found.lanes for span in lane.spans(kind)]
+
+
 def tasks_by_machine(found):
     counts = {}
-    for lane, span in found.spans(trace.TASKS):
+    for lane, span in spans(found, trace.TASKS):
         counts[lane.lane.name] = counts.get(lane.lane.name, 0) + span.count
     return counts
 
 
 def leaders(found):
-    return [lane.lane.name for lane, _ in sorted(found.spans(trace.LEAD), key=start)]
+    return [lane.lane.name for lane, _ in sorted(spans(found, trace.LEAD), key=start)]
 
 
 def start(pair):
-    return pair[0].period(pair[1])[0]
+    lane, span = pair
+    return lane.offset_s + span.start_us / 1e6
 
 
 def file_of(story, host):
@@ -60,7 +65,7 @@ def test_the_trace_outlives_the_leader_and_then_every_process():
         found = await read(story, desk)
         assert leaders(found) == [laptop.name, successor]
         assert set(tasks_by_machine(found)) == {laptop.name, desk.name, spot.name}
-        assert any(found.spans(trace.STEAL))
+        assert any(spans(found, trace.STEAL))
         assert found.missing() == []
         assert "running" not in {task.state for task in found.tasks()}
 

@@ -72,9 +72,6 @@ def stack(job: str = LAST_JOB, json: bool = JSON) -> None:
         console.lines(lines)
     for note in job_stacks.notes:
         console.say_line([(note, "yellow" if lines else "")])
-    if lines and not attached_machines:
-        first = "".join(f" --task {each.stage}:{each.index}" for each in job_stacks.tasks[:1])
-        console.note(f"To look around there, its owner can type: grid shell {short(job_id)}{first}")
 
 
 def _notes(job: str, answer: Stacked, job_stacks: Stacks, attached: list[str]) -> Iterator[str]:

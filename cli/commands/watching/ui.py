@@ -37,10 +37,9 @@ def ui(
     from cli.ui import server
     from cli.ui.api import CODE_S, Api
 
+    # A missing peer is reported here, and not in the browser.
     home, client = open_client()
-    with client:
-        # A peer that is too old for the page is reported here, and not in the browser.
-        client.call("pulse")
+    client.close()
     api = Api(home.path)
     listener = server.listen(port)
     port = listener.getsockname()[1]

@@ -133,6 +133,7 @@ def test_mended_script_is_sent_with_reuse_and_retry_goes_on_from_it(
     peer.script("echo mended > out$1.txt\n", "work.sh")
     done = peer("retry", work)
     assert (done.status, "and not with your newer work.sh" in done.err) == (1, True)
+    assert "Then grid retry repeats the later jobs" in done.err
     line = peer("wait", work).err.splitlines()[-1].partition(": grid ")[2]
     assert peer(*shlex.split(line)).status == 0
     assert peer("retry", "work").status == 0

@@ -107,4 +107,5 @@ def test_time_of_a_notebook_is_not_charged_to_the_script(one: Peer) -> None:
         # The peer may not have ended the job yet, and a running job's trace may lack its last task.
         assert one("wait", job).status == 0
         found = TraceReader(job).read(client)
-    assert {span.kind for _, span in found.spans(trace.TASKS, trace.SCRIPT)} == {trace.TASKS}
+    spans = [span for lane in found.lanes for span in lane.spans(trace.TASKS, trace.SCRIPT)]
+    assert {span.kind for span in spans} == {trace.TASKS}
