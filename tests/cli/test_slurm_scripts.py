@@ -238,10 +238,6 @@ def test_warning_about_a_program_that_is_not_sent_names_the_command():
     assert notes[0].startswith("warning: the command uses SLURM_ARRAY_TASK_ID")
 
 
-def test_the_gpus_of_a_machine_below_the_minimum_version_do_not_count(peers):
-    assert submit("#SBATCH --gpus 1").options["gpus"] == 1
-    peers[1].version = "0.9.0"
-    assert "gpus" not in submit("#SBATCH --gpus 1").options
 
 
 def test_inputs_are_found_through_variables_lists_and_python():

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import trio
+from blake3 import blake3
 
 from dht.core.invite import Invite
 from grid.ipc.control_client import ControlError
@@ -78,6 +79,7 @@ class FakePeer:
         names += [
             "result",
             "result_file",
+            "download",
             "removals",
             "explain",
             "resolve",
@@ -263,8 +265,15 @@ class FakePeer:
         job = self.find(call)
         if call.params["stdout"]:
             await call.event("stdout", {"offset": 0}, job.output())
-        files = [{"name": name, "size": len(text)} for name, text in job.files.items()]
+        files = [
+            {"name": name, "size": len(text), "blob": blake3(text.encode()).hexdigest()}
+            for name, text in job.files.items()
+        ]
         return {**(job.outcome or ending("running")), "files": files}
+
+    async def download(self, call: Call) -> Any:
+        """Download nothing, like a peer that can't write to the folder."""
+        return []
 
     async def removals(self, call: Call) -> Any:
         return {}
