@@ -8,13 +8,10 @@ import shutil
 import stat
 import subprocess
 from pathlib import Path
-from types import SimpleNamespace
-from unittest import mock
 
 import pytest
 
 from cli.local_names import RECORD
-from grid.ipc.answers.following import File
 from grid.protocol import listing
 from grid.protocol.job import OutputFile
 from tests.cli import downloading
@@ -73,15 +70,9 @@ def test_only_a_file_of_exactly_the_same_name_is_replaced(disk):
 
 def fetch_links(into: Path, names: list[str], links: dict[str, str]) -> dict[str, str]:
     """Download `links` and then files that contain their names. Return what the links lead to."""
-    contents = links | {name: name for name in names}
-    client = SimpleNamespace(
-        stream=lambda _, job, name: [("", {}, contents[name].encode())], call=mock.Mock()
-    )
-    files = [
-        File(name=name, size=len(text), mode=stat.S_IFLNK | 0o777 if name in links else 0o666)
-        for name, text in contents.items()
-    ]
-    downloading.fetch(client, "job", files, into)
+    contents = {name: (stat.S_IFLNK | 0o777, target) for name, target in links.items()}
+    contents |= {name: (0o666, name) for name in names}
+    downloading.fetch(*downloading.offered(contents), into)
     return {name: (into / name).read_text() for name in links if (into / name).is_file()}
 
 

@@ -238,8 +238,6 @@ def test_warning_about_a_program_that_is_not_sent_names_the_command():
     assert notes[0].startswith("warning: the command uses SLURM_ARRAY_TASK_ID")
 
 
-
-
 def test_inputs_are_found_through_variables_lists_and_python():
     needed = {"my data/x", "ref/genome", "two words", "case/a", "lib.py", "table.csv"}
     write(*needed - {"lib.py"}, "run_1/in", "run_2/in", "logs/old", "other", ".secret", "../above")

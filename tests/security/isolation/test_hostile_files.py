@@ -9,12 +9,10 @@ import tarfile
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
 import pytest
 
 from cli.errors import Failure
-from grid.ipc.answers.following import File
 from grid.platform.notifications import COUNTING
 from grid.protocol.errors import RefusedError
 from grid.scheduler.output import output_files
@@ -22,6 +20,7 @@ from grid.storage import payload, trees
 from grid.storage.blobs.store import BlobStore
 from grid.worker import tarball, workspace_builder
 from tests.cli import downloading
+from tests.cli.downloading import offered
 
 pytestmark = pytest.mark.slow
 
@@ -124,17 +123,6 @@ def test_archive_with_a_huge_header_is_not_parsed(tmp_path: Path) -> None:
     (tmp_path / "bomb").write_bytes(member.tobuf())
     with pytest.raises(RefusedError, match="a header is too long"):
         tarball.unpack(tmp_path / "bomb", tmp_path / "code")
-
-
-def offered(contents: dict[str, tuple[int, str]]) -> tuple[Any, str, list[File]]:
-    client = SimpleNamespace(
-        stream=lambda _, job, name: [("", {}, contents[name][1].encode())], call=mock.Mock()
-    )
-    return (
-        client,
-        "job",
-        [File(name=name, size=0, mode=mode) for name, (mode, _) in contents.items()],
-    )
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 
 from cli import download
 from tests.cli import downloading
-from tests.security.isolation.test_hostile_files import offered
+from tests.cli.downloading import offered
 
 pytestmark = pytest.mark.slow
 
