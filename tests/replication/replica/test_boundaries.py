@@ -38,7 +38,7 @@ def test_strict_job_continues_only_without_a_revoked_half(config, revoked, step)
 def test_strict_job_is_given_up_only_if_most_voters_are_revoked(revoked, advice):
     replica = Mock(revoked=lambda: [node.peer for node in revoked])
     replica.raft.log.config = FOUR
-    assert advice in _waiting_message(replica, Verdict(Step.STRICT, A, (B, C, D)), str)
+    assert advice in _waiting_message(replica, Verdict(Step.STRICT, A, (B, C, D)), str, ())
 
 
 def test_half_of_a_group_is_a_majority_only_after_a_revocation():
