@@ -67,13 +67,9 @@ def _run(name: str, argv: list[str], *, owns_process: bool) -> int:
     from cli.errors import DETACHED, FAILED, Exit, status_of
     from grid.ipc.control_client import ControlError
     from grid.ipc.errors import PackError
-    from grid.ipc.release import NOTICE
 
     console.json = _wants_json(name, argv)
     console.debug = False
-    # `NOTICE` warns once if the peer runs another release. That must not disturb a tab completion.
-    usual_show = NOTICE.show
-    NOTICE.show = lambda text: None if COMPLETING in os.environ else console.warn(text)
     try:
         return _dispatch(name, argv, owns_process=owns_process)
     except Exit as leaving:
@@ -90,7 +86,6 @@ def _run(name: str, argv: list[str], *, owns_process: bool) -> int:
         console.fail(failure)
         return status_of(failure, name)
     finally:
-        NOTICE.show = usual_show
         console.restore()
 
 

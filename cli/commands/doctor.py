@@ -31,7 +31,7 @@ from grid.ipc.answers.machines import Check, Checks
 from grid.ipc.control_client import Client, ControlError, NoPeer
 from grid.ipc.phrases import format_size
 from grid.peer.home import ConfigError, Home
-from grid.platform import capacity, features
+from grid.platform import features
 from grid.platform.memory import has_memfd
 from grid.replication.aside import Unreadable, unreadable
 
@@ -121,15 +121,12 @@ def _checks() -> Iterator[Check]:
 
 
 def _kernel() -> Iterator[Check]:
-    """Yield a note for each thing that an older Linux, or cgroup v1, takes away."""
+    """Yield a note for each thing that an older Linux takes away."""
     if not features.HAS_PROC:
         return
     for (major, minor), loss in KERNEL_NEEDS.items():
         if (major, minor) > features.KERNEL_VERSION:
             yield Check("kernel", None, f"before Linux {major}.{minor}, {loss}")
-    if not capacity.has_cgroup_v2():
-        text = "without cgroup v2, even a service's jobs can exceed their limits for a moment"
-        yield Check("kernel", None, text, "boot with systemd.unified_cgroup_hierarchy=1")
 
 
 def _uv() -> Check:

@@ -153,7 +153,7 @@ except (grid.MemoryExceeded, MemoryError):
     bench.run("ann", "systemctl --user set-property --runtime peergrid CPUQuota=50%")
     assert bench.run("ann", "cd hungry; grid submit job.py") == "stopped 499500"
     notes = bench.attempt("ann", "grid doctor").out
-    assert ("cgroup v2" in notes, "before Linux 5.14" in notes) == (False, lab.kernel == "5.10")
+    assert ("before Linux 5.14" in notes) == (lab.kernel == "5.10")
 
 
 @pytest.mark.parametrize("kind", ["ext4", "xfs", "btrfs"])
