@@ -35,5 +35,4 @@ Internal parts:
 - `bounded_buffer.py` stops a pickle that grows too large.
 - `cache_names.py` recognizes the user's caches by their names.
 - `extension.py` declares the internal names that `grid.data` may use besides the public API.
-- `client.py` keeps an old import path working.
 """

@@ -280,7 +280,7 @@ class Loop:
         # The checkpoint contains pickled copies of the script's classes. `capture` registers the
         # script's own classes, so unpickling uses them instead of the copies.
         DEFINITIONS.capture()
-        # The checkpoints of earlier releases may lack the number of calls to actors.
+        # A stored checkpoint may lack the number of calls to actors.
         self.state, files_snapshot, random_states, stage_count, *actor_call_counts = (
             serialize.load_results(data)[0]
         )

@@ -40,7 +40,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import BrokenExecutor, Future
 from functools import partial
-from typing import Any, NamedTuple, ParamSpec, TypeAlias, TypedDict, TypeVar, Unpack
+from typing import Any, NamedTuple, ParamSpec, TypeAlias, TypeVar
 
 import msgspec
 
@@ -125,17 +125,6 @@ class _Call(NamedTuple):
     kwargs: Kwargs
 
 
-class _EarlierNames(TypedDict, total=False):
-    """The keywords that `Executor` accepts for compatibility with the first release.
-
-    In that release, the only parameter of `Executor` was `call_options`. Programs passed it either
-    as the first argument or by keyword. `Executor` therefore accepts options in place of its first
-    argument, `max_workers`, and also under the keyword `call_options`.
-    """
-
-    call_options: Options | None
-
-
 class Executor(concurrent.futures.Executor):
     """A `concurrent.futures.Executor` that runs its calls on the grid.
 
@@ -149,11 +138,10 @@ class Executor(concurrent.futures.Executor):
     - `initializer(*initargs)` runs in each worker before this executor's first call there, and may
       run again. If it fails, the calls raise `concurrent.futures.BrokenExecutor`.
     - `options` is the result of `grid.options`, and applies to all calls. It may also be passed as
-      the first argument, or under the name `call_options`.
+      the first argument.
 
     Raises `ValueError` if `max_workers` is not positive. Raises `TypeError` if `initializer` is not
-    callable, if both `options` and `call_options` are given, or for any other keyword, such as
-    `mp_context`.
+    callable, or for any other keyword, such as `mp_context`.
     """
 
     def __init__(
@@ -163,20 +151,7 @@ class Executor(concurrent.futures.Executor):
         initargs: tuple[Any, ...] = (),
         *,
         options: Options | None = None,
-        **earlier: Unpack[_EarlierNames],
     ) -> None:
-        call_options = earlier.pop("call_options", None)
-        if earlier:
-            raise TypeError(
-                f"grid.Executor takes no {next(iter(earlier))} argument: "
-                "its workers are processes that the grid starts. "
-                "Omit that argument"
-            )
-        if options is not None and call_options is not None:
-            raise TypeError(
-                "grid.Executor got both options and call_options, which mean the same: "
-                "pass only options"
-            )
         if isinstance(max_workers, Options):
             max_workers, options = None, max_workers
         if max_workers is not None and max_workers <= 0:
@@ -197,7 +172,7 @@ class Executor(concurrent.futures.Executor):
             )
             self._limit_number = next(free_numbers)
             limit = self._limit_number, int(min(max_workers, 1 << 30))
-        base_options = (options or call_options or DEFAULT)._options
+        base_options = (options or DEFAULT)._options
         key = os.getpid(), next(_executor_numbers)
         # `limit` tells the leader (executor's number, most calls at once). `pool` stays in this
         # process, where it keeps the calls of different executors in separate stages.

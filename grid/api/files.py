@@ -190,10 +190,6 @@ class File(pathlib.PosixPath):
         Stored files and parts are fetched as you read them. They raise `PermissionError` for a
         mode that writes.
         """
-        # An earlier release of peergrid (0.1.0) took the encoding as the second argument.
-        # Scripts that pass it there must keep working.
-        if args and not isinstance(args[0], int):
-            args = (-1, *args)
         # Avoid fetching the whole of a large input that this process's folder lacks.
         if (
             self._blob

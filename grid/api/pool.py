@@ -413,7 +413,7 @@ _call_each: Any = lambda function, rows, bound, keywords: (  # noqa: E731
     if bound or keywords
     else [function(*row) for row in rows]
 )
-"""Runs a chunk. A lambda is sent with its code, so workers of earlier releases can run it too."""
+"""Runs a chunk. As a named function it would have another pickle, and miss stored results."""
 
 
 def _split(func: Any) -> tuple[Function, Args, Kwargs]:

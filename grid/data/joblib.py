@@ -27,7 +27,7 @@ from typing import Any
 import joblib
 
 import grid
-from grid.api.extension import CloudPickler, calls_wait, current
+from grid.api.extension import CloudPickler, calls_wait
 from grid.api.extension import overridden as threads_overridden
 from grid.data.sharing import Sharing, load
 
@@ -152,14 +152,12 @@ class GridBackend(ParallelBackendBase):  # type: ignore[misc]
         if n_jobs == -1 and str(parallel.pre_dispatch).replace(" ", "") == "2*n_jobs":
             parallel.pre_dispatch = max(AHEAD_CALLS, 4 * job_count)
         options = self._options | {name: given[name] for name in _OPTIONS if name in given}
-        if (thread_count := self.inner_max_num_threads) is not None:
-            if not isinstance(thread_count, numbers.Integral) or thread_count < 1:
-                raise ValueError(
-                    f"inner_max_num_threads must be a whole number above 0, not {thread_count!r}"
-                )
-            # Machines of older releases may lack `limited_call`, so declare that the job needs the
-            # protocol feature that includes it.
-            current().need("libraries")
+        thread_count = self.inner_max_num_threads
+        is_valid = isinstance(thread_count, numbers.Integral) and int(thread_count) >= 1
+        if thread_count is not None and not is_valid:
+            raise ValueError(
+                f"inner_max_num_threads must be a whole number above 0, not {thread_count!r}"
+            )
         parallel._backend = backend = _Configured(self.nesting_level, thread_count, **options)
         backend._slots, backend.limit = self._slots, None if n_jobs == -1 else job_count
         return job_count
@@ -263,7 +261,6 @@ class _Run:
                 # These attributes are joblib's settings for nested uses of joblib.
                 args: tuple[Any, ...] = calls, batch._backend, batch._n_jobs
                 function: Callable[..., Any] = joblib_call
-                # Without a number of threads, the call is one that peers of every release can run.
                 if self._thread_count:
                     function, args = limited_call, (int(self._thread_count), *args)
                 future = self._calls.submit(self.named(function, batch), *args)

@@ -1,7 +1,6 @@
 """The objects that fsspec gets when it opens a file in `grid://` for reading.
 
 Such a file keeps the content that it had when it was opened, and so does a pickled copy of it.
-Its pickle names only `GridFileSystem.open`, so that workers of every release can load it.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ def _version(info: fs.Info) -> tuple[Any, ...]:
     """Return the fields of `info` that identify its content, beginning with the size.
 
     A packed file shares its blob with other small files, so it needs further fields that locate it
-    there. A release without packs fails on those fields, instead of reading the wrong bytes.
+    there.
     """
     if not info.pack_size:
         return info.size, info.blob

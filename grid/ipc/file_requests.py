@@ -63,9 +63,6 @@ class Write(_Request, frozen=True, tag=3):
 class WritePacked(Write, frozen=True, tag=8):
     """Stores files of which some share a staged file, a *pack*. `parts` has the offset and the size
     of each such file within its pack.
-
-    The request fails with ENOTSUP if a machine's release is too old for packs. A request without
-    files tests that.
     """
 
     parts: dict[str, tuple[Annotated[int, msgspec.Meta(ge=0)], Annotated[int, msgspec.Meta(ge=0)]]]

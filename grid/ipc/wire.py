@@ -70,7 +70,7 @@ the same shared memory, after `PROGRESS`:
 1. The first bundle that is recalled. It keeps its first task, so that the worker makes progress.
 2. The last bundle that is recalled.
 
-`grid.worker.recall` has the protocol. A peer before 0.10 shares no memory for this.
+`grid.worker.recall` has the protocol.
 """
 
 
@@ -190,9 +190,9 @@ class Options(Message, frozen=True):
     """For a process pool under `--as-is`: (its number, the most calls that one machine runs)."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # A task's function may refer to the result of `grid.options`, and be unpickled by a release
-        # that has no field `gpus`. The field is therefore left out unless it is used. Only an
-        # executor's private options have the last three fields.
+        # A task's function may refer to the result of `grid.options`, whose pickle is then part of
+        # the function's identity. To keep that the same in all releases, `gpus` is left out unless
+        # it is used. Only an executor's private options have the last three fields.
         fields = msgspec.structs.astuple(self)[:-3]
         return Options, fields if self.gpus is not None else fields[:-1]
 
@@ -339,12 +339,10 @@ class Setup(ToChild, tag=1, frozen=True):
     models: str = ""
     """The folder with the job's Hugging Face cache, or "" if no model travels with the job."""
     traces: bool = False
-    """True if the peer understands `Slow`. A running peer of an earlier release does not."""
+    """True if workers describe single tasks with `Slow`."""
     counts_ended: bool = False
-    """True if the peer answers `CountEnded`. An earlier release would end the job instead."""
-
     resumes_tasks: bool = False
-    """True if the peer answers `ResumeTask` and `SaveTask`."""
+    """Unused, like the previous field. Both remain so that later fields keep their positions."""
     logs_keys: bool = False
     """True if the peer writes `Stage.key` to the job's log, so that later jobs can reuse it."""
     reuse: str = ""
@@ -356,13 +354,13 @@ class Setup(ToChild, tag=1, frozen=True):
     limits_calls: bool = False
     """True if the peer enforces `Options.limit` for this job's driver."""
     counts_commands: bool = False
-    """True if the peer understands `CommandCounts`."""
+    """Unused. It remains so that the later fields keep their positions."""
     placeholders: str = ""
     """The folder of the job's table of stubs, or "" if the child may create none."""
     script_copy_bytes: int = 1 << 30
     """The size of the copies of input files for which this machine has room in the script."""
     worker_copy_bytes: int = 1 << 30
-    """The same size for each worker. A peer of an earlier release gives neither."""
+    """The same size for each worker."""
     notes_reads: bool = True
     """True if results say which files their tasks have read (see `grid.api.folders.merging`)."""
     in_place: bool = False
@@ -370,7 +368,7 @@ class Setup(ToChild, tag=1, frozen=True):
     none of the user's files.
     """
     kind: JobKind | None = None
-    """The job's kind. A running peer of an earlier release gives none."""
+    """The job's kind, or None for a script that was run directly."""
     keeps_records: bool = False
     """True if finished commands are recorded in the job's folder (`grid.api.commands.records`)."""
     stdin_path: str = ""
@@ -648,7 +646,7 @@ class ActorStart(ToChild, tag=92, frozen=True):
     snapshot: Parcel | None
     credit: int = 0
     """The bytes of answers (`data` and `printed`) that the actor may send before it needs more
-    credit. It is 0 if the leader is of an earlier release, which doesn't pace the answers.
+    credit.
     """
 
 
@@ -734,7 +732,7 @@ class Reusable(FromChild, tag=110, frozen=True):
 class Page(FromChild, tag=23, frozen=True):
     """Sends the peer the arguments of consecutive tasks of a stage, starting with task `first`.
 
-    The body holds several segments, one after the other. In a job with the feature "futures", a
+    The body holds several segments, one after the other. In a job with the trait "futures", a
     page may skip tasks, even if it is empty. That *reserves* them, and a later page brings their
     arguments, perhaps after the final one.
     """
@@ -1014,9 +1012,7 @@ class Repeated(FromChild, tag=121, frozen=True):
 
 
 class Need(FromChild, tag=61, frozen=True):
-    """Declares that the job uses an optional protocol feature. The peer replies once the job is
-    allowed to use the feature.
-    """
+    """Declares that the job has a trait, or uses GPUs. The peer replies once it is prepared."""
 
     id: int
     feature: str
@@ -1030,7 +1026,7 @@ class MayRetry(Need, FromChild, tag=140, frozen=True):
     a shared folder. The question also tells the leader of the failure, which it could otherwise not
     tell from a success.
 
-    As a `Need`, the question is repeated to a new leader, and refused for an earlier one.
+    As a `Need`, the question is repeated to a new leader.
     """
 
     feature: str = "orderly"

@@ -144,7 +144,7 @@ class FakePeer:
                 known = self.blobs / ref
                 assert known.stat().st_size == size
                 self.post(wire.Reply(id_, path=str(known)))
-            case wire.Need(id_, "futures" | "warnings" | "module-objects"):
+            case wire.Need(id_, "futures"):
                 self.post(wire.Reply(id_))
             case wire.Preview(id_, _, count):
                 preview = msgspec.msgpack.encode(self.recorded[:count])

@@ -19,7 +19,7 @@ from tests.api.fake_peer import FakePeer, driving
 
 @pytest.fixture
 def peer(tmp_path: Path) -> Iterator[FakePeer]:
-    with driving(tmp_path / "peer", counts_commands=True) as fake:
+    with driving(tmp_path / "peer") as fake:
         fake.release.clear()
         yield fake
 

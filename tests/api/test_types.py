@@ -26,7 +26,7 @@ with grid.Executor(max_workers=2) as pool:
 reveal_type(ref)
 reveal_type(ref.get())
 grid.submit(total, "wrong")
-grid.Executor(call_options=grid.options(retries=1))
+grid.Executor(options=grid.options(retries=1))
 grid.Executor(mp_context=3)
 """
 

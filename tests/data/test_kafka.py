@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import operator
 import pickle
-import subprocess
 from types import SimpleNamespace
 
 import pytest
@@ -18,8 +17,7 @@ from tests import PATIENCE_S
 from tests.data import kafka_broker as codes
 from tests.data.kafka_broker import Broker, Partition
 from tests.doubles.certificates import self_signed
-from tests.program import ROOT, until
-from tests.upgrade.releases import COMMITS, V0_1_0, in_history
+from tests.program import until
 
 pytestmark = pytest.mark.slow
 
@@ -282,16 +280,3 @@ def test_checkpoint_of_0_1_0_resumes(broker):
         follow=False,
     )
     assert progress.complete == [Window(10, 20, "k", 5, 65), Window(20, 30, "k", 1, 25)]
-
-
-@pytest.mark.skipif(not in_history(V0_1_0), reason="needs git's history")
-def test_this_release_and_0_1_0_take_turns_at_reading(broker):
-    old: dict = {}
-    show = ["git", "-C", ROOT, "show", f"{COMMITS[V0_1_0]}:grid/data/streams/kafka.py"]
-    exec(subprocess.check_output(show), old)
-    old["WAIT_S"] = PATIENCE_S
-    position = None
-    for turn, read in enumerate([kafka.read, old["read"], kafka.read]):
-        broker.partitions[0].commit(b"%d" % turn)
-        records, behind, position = read(broker.url, follow=False, position=position)
-        assert (records, behind, type(position)) == ({0: [b"%d" % turn]}, [], dict)

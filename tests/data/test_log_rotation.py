@@ -421,30 +421,6 @@ def test_checkpoint_of_the_earlier_release_between_copy_and_truncation(
     assert stream.drain() == log.written
 
 
-@pytest.mark.parametrize("source", ["app.log", ""])
-@pytest.mark.parametrize("options", ["create", "copytruncate"])
-def test_releases_take_turns_at_reading(
-    tmp_path: Path, earlier: Any, source: str, options: str
-) -> None:
-    earlier.BATCH_BYTES = files.BATCH_BYTES
-    log, stream = Log(tmp_path, options), Stream(tmp_path / source)
-    for turn, release in enumerate([earlier, files] * 5):
-        log.write()
-        if turn % 3 == 2:
-            log.rotate()
-            log.write()
-        stream.release = release
-        stream.poll()
-        assert [type(mark) for mark in stream.position.marks.values()].count(release.Mark) == len(
-            stream.position.marks
-        )
-    assert sorted(stream.lines) == sorted(log.written)
-    assert (files.Mark._fields, files.Position._fields) == (
-        earlier.Mark._fields,
-        earlier.Position._fields,
-    )
-
-
 SCRIPT = """
 import sys, grid
 

@@ -5,14 +5,13 @@ import time
 
 import pytest
 
-import grid as api
 from dht.core.invite import Invite
 from tests.e2e.grids import runs
 
 pytestmark = pytest.mark.slow
 
 
-def test_call_options_and_newline_reach_the_tasks(one):
+def test_options_and_newline_reach_the_tasks(one):
     script = """
         import grid
         def attempt(_):
@@ -20,8 +19,8 @@ def test_call_options_and_newline_reach_the_tasks(one):
                 raise ValueError("not yet")
             return "retried"
         def read(file):
-            return file.read_text(), file.read_text(newline=""), file.open("r", "latin-1").read()
-        with grid.Executor(call_options=grid.options(retries=3)) as executor:
+            return file.read_text(), file.read_text(newline=""), file.open("r", encoding="latin-1").read()
+        with grid.Executor(options=grid.options(retries=3)) as executor:
             print(executor.submit(attempt, 0).result())
             print(ascii(executor.submit(read, grid.files("lines.txt")[0]).result()))
     """
@@ -30,11 +29,6 @@ def test_call_options_and_newline_reach_the_tasks(one):
         one.job(textwrap.dedent(script), "--file", "lines.txt"),
         "retried\n" + ascii(("é\n", "é\r\n", "Ã©\n")) + "\n",
     )
-
-
-def test_an_executor_refuses_both_names_of_its_options():
-    with pytest.raises(TypeError, match="both options and call_options"):
-        api.Executor(options=api.options(), call_options=api.options())
 
 
 def test_an_invite_reports_what_was_signed(one):

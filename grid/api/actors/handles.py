@@ -131,7 +131,6 @@ def create(
         raise failure.error from None
     if session.in_process is not None:
         return Actor(local.create(factory, parcel), name, methods)
-    # Declare the protocol features that a machine must support to run this job.
     session.need("actors")
     if options.gpus or gpu_memory.need_in(options.tags):
         session.need("gpus")

@@ -50,8 +50,7 @@ SAVE_AFTER_S: Final = 1.0
 """A snapshot is due once a rebuild would spend this long repeating calls."""
 SAVE_AFTER_BYTES: Final = 1 << 20
 """A snapshot is also due once the calls since the last one take this much of the job's log, and
-more than that snapshot did. The latter is not required if the leader is of an earlier release,
-because such a leader can't move old calls from memory into blobs.
+more than that snapshot did.
 """
 SAVE_AFTER_STORED_BYTES: Final = 8 << 20
 """A snapshot is also due once it would free this many bytes of blobs, and more than it takes."""
@@ -59,10 +58,6 @@ ANSWER_SHARE: Final = 0.25
 """An answer's blob counts only in part, because its caller keeps it for some time anyway."""
 SAVE_SHARE: Final = 0.1
 """Snapshots that are due to time take at most this share of the time that the methods take."""
-UNPACED_ANSWER_BYTES_MAX: Final = 4 << 10
-"""The largest answer that is sent inline to a leader of an earlier release. Such a leader gives no
-credit, and holds all inline answers in memory.
-"""
 BATCH_ANSWERS_MAX: Final = 128
 TRACEBACK_CHARS_MAX: Final = 4 << 10
 _REPLAYED: Final = wire.Parcel(b"")
@@ -137,9 +132,7 @@ class _Server(open_stages.Stage):
         self._stored_bytes = self._snapshot_bytes = 0
         """The bytes in blobs of the calls since the last snapshot, and of that snapshot."""
         self._credit_bytes = self._sent_bytes = 0
-        """The totals of the leader's credit, and of the answers that count against it. A leader
-        of an earlier release gives no credit, so `_credit_bytes == 0` identifies such a leader.
-        """
+        """The totals of the leader's credit, and of the answers that count against it."""
 
     def take(self, message: wire.ActorStart | wire.ActorWork) -> None:
         """Queue a message from the leader. Any thread may call this."""
@@ -192,9 +185,7 @@ class _Server(open_stages.Stage):
         while True:
             work: wire.ActorWork = self._next()
             for arguments, recorded in work.calls:
-                # Wait for more credit if it is used up. A leader that gives no credit sets no
-                # limit.
-                if 0 < self._credit_bytes < self._sent_bytes:
+                if self._credit_bytes < self._sent_bytes:
                     self._wait(lambda: self._sent_bytes <= self._credit_bytes)
                 began_s = time.monotonic()
                 answer = self._answer(arguments, recorded)
@@ -210,8 +201,7 @@ class _Server(open_stages.Stage):
                     # A rebuild would take long, also compared with the time for a snapshot.
                     self._rebuild_s > max(SAVE_AFTER_S, self._snapshot_s / SAVE_SHARE)
                     # The calls take too much of the job's log.
-                    or self._unsaved_log_bytes
-                    > max(SAVE_AFTER_BYTES, self._snapshot_bytes if self._credit_bytes else 0)
+                    or self._unsaved_log_bytes > max(SAVE_AFTER_BYTES, self._snapshot_bytes)
                     # The calls' blobs take more room than a snapshot would.
                     or self._stored_bytes > max(SAVE_AFTER_STORED_BYTES, self._snapshot_bytes)
                 ):
@@ -259,12 +249,11 @@ class _Server(open_stages.Stage):
             if self._session.error is not None:
                 raise
             error = raised
-        limit = parcels.ANSWER_BYTES_MAX if self._credit_bytes else UNPACED_ANSWER_BYTES_MAX
-        answer = _pack_error(error, limit) if error is not None else _pack_value(value, limit)
+        answer = _pack_error(error) if error is not None else _pack_value(value)
         # The method's printed text travels with its answer. That of a repeated call is dropped.
         printed = task_output.take_own()
         if recorded is None:
-            return _with_text(answer, printed, limit) if printed else answer
+            return _with_text(answer, printed) if printed else answer
         if not _is_alike(answer, recorded):
             why = (
                 f"the actor {type(self._object).__name__} was rebuilt in a new worker, "
@@ -335,10 +324,10 @@ class _Server(open_stages.Stage):
         )
 
 
-def _pack_value(value: Any, inline_bytes_max: int) -> wire.Parcel:
+def _pack_value(value: Any) -> wire.Parcel:
     """Pack a method's result. If it can't be pickled, pack an error for the caller instead."""
     try:
-        return parcels.pack(value, inline_bytes_max)
+        return parcels.pack(value, parcels.ANSWER_BYTES_MAX)
     except GridError as error:
         # This machine can't store the answer. Fail the task, because another machine may succeed.
         error.args = (
@@ -347,10 +336,10 @@ def _pack_value(value: Any, inline_bytes_max: int) -> wire.Parcel:
         )
         raise
     except Exception as error:
-        return _pack_error(UnpicklableResult(unpicklable(value, error)), inline_bytes_max)
+        return _pack_error(UnpicklableResult(unpicklable(value, error)))
 
 
-def _pack_error(error: BaseException, inline_bytes_max: int) -> wire.Parcel:
+def _pack_error(error: BaseException) -> wire.Parcel:
     """Pack a method's exception, without this module's frames at the start of its traceback."""
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals is globals():
@@ -366,17 +355,17 @@ def _pack_error(error: BaseException, inline_bytes_max: int) -> wire.Parcel:
         text,
     )
     data = serialize.dump_exception(error)
-    if len(data) <= inline_bytes_max:
+    if len(data) <= parcels.ANSWER_BYTES_MAX:
         return wire.Parcel(data, (), error_fields)
     parcel = parcels.stored([data], len(data), {})
     return wire.Parcel(parcel.data, parcel.blobs, error_fields)
 
 
-def _with_text(answer: wire.Parcel, printed: bytes, inline_bytes_max: int) -> wire.Parcel:
+def _with_text(answer: wire.Parcel, printed: bytes) -> wire.Parcel:
     """Attach a method's printed text to its answer, in a blob if the text is large."""
     blobs = answer.blobs
     # `STORED` is the marker for "in a blob", so a text that happens to equal it is stored too.
-    if len(printed) > inline_bytes_max or printed == parcels.STORED:
+    if len(printed) > parcels.ANSWER_BYTES_MAX or printed == parcels.STORED:
         blob = bytes.fromhex(current().requests.put([printed], len(printed)))
         blobs = (*blobs, (blob, len(printed)))
         printed = parcels.STORED

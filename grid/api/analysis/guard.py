@@ -47,7 +47,6 @@ from grid.api.analysis.kinds import (
 from grid.api.analysis.snapshots import View
 from grid.api.analysis.unknown import warning_on_failure
 from grid.api.analysis.uses import ARGUMENT, OBJECT, plain, uses_of
-from grid.api.analysis.ways import WHOLE
 from grid.api.errors import GridError, type_name
 from grid.api.folders import outside_writes
 from grid.api.pickling.functions import States
@@ -114,22 +113,18 @@ class Guard:
         that the script is sure to read is an error. If the read is only possible, or the change
         is in a library's object or in hidden state, it is a warning.
         """
-        # 1. Unpack the script's instructions. They are plain tuples under several keys, so that
-        # workers of other releases can load them.
+        # 1. Unpack the script's instructions. They are plain tuples under several keys.
         #
-        #   names, warn_only_names   the watched variables
         #   generators               the variables with random generators to reseed
         #   _marks                   values, such as checksums, that identify watched hidden state
         #   possible_paths           the parts that the script may read, by variable
         #   sure_paths               the parts that it is sure to read, by variable
         #   argument_paths           the parts of the tasks' arguments that it may read, by type
         #   read_attributes          the names of the attributes that it reads of any object
-        names, generators = states[lost_updates.NAME]
-        warn_only_names, self._marks = states.get(lost_updates.DOUBTFUL, ((), []))
-        # A script of an earlier release sends only names, whose values are then compared whole.
-        whole_paths = {name: [(WHOLE,)] for name in (*names, *warn_only_names)}
+        _, generators = states[lost_updates.NAME]
+        _, self._marks = states.get(lost_updates.DOUBTFUL, ((), []))
         possible_paths, sure_paths, argument_paths, read_attributes = states.get(
-            lost_updates.PATHS, (whole_paths, {}, {}, ())
+            lost_updates.PATHS, ({}, {}, {}, ())
         )
         # The objects of libraries have no paths, but only *ways* of being read, such as by length
         # or as text (see `ways.py`). The plan lists those by variable (`variables`), by the class

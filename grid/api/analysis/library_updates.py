@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from grid.api.analysis.visible_changes import View
 
 NAME: Final = "library objects"
-"""The key of the `GuardPlan` in the process state. Earlier releases ignore it."""
+"""The key of the `GuardPlan` in the process state."""
 _OVERWRITING: Final = ("clear", "fit", "load", "reset", "set")
 """By convention, a method whose name starts with one of these replaces its object's state."""
 
@@ -68,7 +68,7 @@ _Ways: TypeAlias = dict[str, list[str]]
 
 
 class GuardPlan(NamedTuple):
-    """The objects that a worker watches. It is sent as a plain tuple, which any release loads."""
+    """The objects that a worker watches. It is sent as a plain tuple."""
 
     variables: _Ways
     """The ways (see `ways.py`) in which the script reads each variable that tasks can reach."""

@@ -109,7 +109,6 @@ DOUBTFUL: Final = "watched for a warning"
 identify objects with hidden state, such as a tensor's gradient (see `hidden_state.py`).
 
 This entry and the next three don't affect which results `--reuse` takes from an earlier job.
-Workers of earlier releases ignore this entry and `PATHS`.
 """
 PATHS: Final = "watched parts"
 """The key of the entry with the access paths to watch (see `access_paths.py`). It has four parts:

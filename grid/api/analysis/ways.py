@@ -4,7 +4,7 @@ The way decides which of a task's lost changes the script could notice: `len(row
 row, but not an edited one. A *path* is a tuple of steps into a value, and ends with a way. For
 example, `print(x.rate)` reads `x` with the path `(".rate", TEXT)`.
 
-Workers of all releases receive the strings, so they must not be changed.
+Pickles of functions hold the strings, so they must not be changed.
 """
 
 from __future__ import annotations

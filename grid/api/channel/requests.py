@@ -90,12 +90,8 @@ class Requests:
     def need(self, feature: str) -> None:
         """Tell the leader, once, that this process is about to use `feature`.
 
-        A feature is a capability that machines with an older release may lack. This request is for
-        the features that were added up to release 0.10.0. Later features are declared when a job is
-        submitted, except for "module-objects", whose absence causes only a warning.
-
-        A leader of this release agrees at once. One of an earlier release first takes the machines
-        that lack the feature out of its job. Raises GridError if the leader refuses.
+        It is a value of `grid.protocol.traits.Trait`, or "gpus", which makes the leader look for
+        GPUs. Raises GridError if the leader refuses.
         """
         if feature not in self._granted:
             self.ask(lambda number: wire.Need(number, feature))

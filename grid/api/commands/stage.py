@@ -134,9 +134,7 @@ class CommandStage(MapStage):
         done_max = (
             self.returned if self._is_stopped else self._total - self._unfinished
         ) - self._failures
-        # A peer of an earlier release doesn't know this message.
-        if current().setup.counts_commands:
-            current().send(wire.CommandCounts(self._total, self._failures, done_max))
+        current().send(wire.CommandCounts(self._total, self._failures, done_max))
 
     def _take(self, deadline: Deadline) -> Arrived | None:
         """Return the next result in the order of the items, and hold those that arrive early.

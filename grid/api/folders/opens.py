@@ -149,12 +149,6 @@ def watch(setup: wire.Setup) -> int:
     if setup.role == "worker":
         copy_bytes_max = min(setup.worker_copy_bytes, large_files.COPY_BYTES_MAX)
         large_files.share_bytes = large_files.COPY_BYTES_MAX // setup.slots
-    # A peer of this release always says where the table of stubs is (see step 3).
-    if setup.defers_inputs and not setup.placeholders:
-        raise OSError(
-            "the peer runs an earlier release than is installed: restart the peer with "
-            "grid set --restart"
-        )
     # If `base_snapshot` names the folder of submitted files, this process works in a copy of that
     # folder, at `setup.code`.
     if setup.base_snapshot:

@@ -120,9 +120,6 @@ def missed_in_session(name: str) -> str:
 
 def is_session(setup: wire.Setup) -> bool:
     """Return True if the job was started by `grid.connect`, and so has no script."""
-    if setup.kind is None:
-        # A running peer of an earlier release gives no kind, but such a job has this dummy script.
-        return bool(setup.home) and setup.script.endswith("/session")
     return setup.kind is wire.JobKind.SESSION
 
 
@@ -183,7 +180,7 @@ def explain(error: BaseException, setup: wire.Setup) -> None:
                 continue
             # The process that raised the error may already have added a more precise version of
             # this note. To avoid a duplicate, we skip the note if an existing one begins with the
-            # same words. Python's notes are plain strings, and earlier releases send nothing else.
+            # same words.
             opening_words = re.split(" on peer |; if|(?<=with the job):|(?<=^the sandbox)", note)[0]
             if not any(existing_note.startswith(opening_words) for existing_note in notes):
                 # `add_note` fails on a frozen exception.
@@ -221,8 +218,7 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
     name = error.filename
     # Without a file name, only general advice is possible.
     if not isinstance(name, str | bytes | os.PathLike):
-        # `grid.files` gives this advice itself. Its error may come from a worker of an earlier
-        # release, which sends a plain FileNotFoundError.
+        # `grid.files` gives this advice itself.
         return (
             ""
             if "--file" in str(error) or "no file matches" in str(error)

@@ -9,7 +9,7 @@ For example, `lib.half` loads as `f = lib["half"]`, followed by `setattr(f, "res
 and so on. Each step is a `CallOnLoad`, an object that unpickles as the result of a call. A
 *reduction* is such a call in the format of `__reduce__`.
 
-The pickles name only the standard library, so workers of every release can load them.
+The pickles name only the standard library.
 """
 
 from __future__ import annotations

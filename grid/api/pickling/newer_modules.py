@@ -35,7 +35,6 @@ NEWER_MODULES = frozenset(
         "grid.api.settings.diffs",
         "grid.api.settings.hashed_keys",
         "grid.api.settings.imported_modules",
-        "grid.api.settings.legacy_history",
         "grid.api.settings.module_capture",
         "grid.api.settings.object_graph",
         "grid.api.settings.past_views",

@@ -220,7 +220,7 @@ def _reduce_context_variable(variable: contextvars.ContextVar[Any]) -> Reduced:
 
 
 def _load_library(kind: type, name: str | None, functions: dict[str, tuple[Any, Any]]) -> Any:
-    """Load a ctypes library from an earlier release's pickle. See `foreign.py` for today's."""
+    """Load a ctypes library from a stored pickle. `foreign.py` makes the new ones."""
     library = kind(name)
     for function, (result, arguments) in functions.items():
         getattr(library, function).restype = result

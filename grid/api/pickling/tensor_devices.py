@@ -21,7 +21,7 @@ ON_CPU: Final = (
 
 
 def _mover() -> Callable[[Any, Any], Any]:
-    """Return a local function, which is pickled with its code, so that any release can load it."""
+    """Return a local function, which is pickled with its code."""
 
     def moved(tensor: Any, device: Any) -> Any:
         backend = getattr(sys.modules["torch"], device.type, None)

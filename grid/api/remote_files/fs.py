@@ -340,7 +340,7 @@ def put(
     the batch and their total size in bytes.
 
     If `pack_with` is given, the small files of each batch are stored as one pack. It must compute
-    a BLAKE3 hash. Call `check_packs` first.
+    a BLAKE3 hash.
     """
     copy_counts = []
     for batch, size in _batches(files):
@@ -377,12 +377,6 @@ def put(
         if done is not None:
             done(len(batch), size)
     return min(copy_counts, default=0)
-
-
-def check_packs() -> None:
-    """Raise OSError, with advice, unless all the machines concerned can handle packed files."""
-    # A write of no files changes nothing, but fails if a machine's release is too old for packs.
-    link.ask(file_requests.WritePacked((), overwrite=True, parts={}))
 
 
 def _batches(files: Iterable[packs.Source]) -> Iterator[tuple[list[packs.Source], int]]:

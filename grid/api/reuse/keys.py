@@ -45,7 +45,7 @@ from grid.api.reuse.outline import DIGEST_BYTES, Outline, digest
 from grid.api.session.initializers import FRESH
 from grid.api.session.setups import Step
 from grid.api.settings.captured_objects import LINKED
-from grid.api.settings.modules import HISTORY, IMPORTS
+from grid.api.settings.modules import IMPORTS
 from grid.api.settings.update_format import pickles_in
 from grid.ipc.wire import Buffer
 
@@ -69,7 +69,6 @@ _HASHED_SEPARATELY: Final = (
     "process",
     "main",
     "folder",
-    HISTORY,
     IMPORTS,
     LINKED,
 )

@@ -168,16 +168,6 @@ class Functions:
             data = wrap(bytes(unwrap(pickled)[1]), states | extra_states)
         # 3. Send the function, or a blob's name if it is large, unless the peer has it already.
         size = len(data)
-        for feature in process_state.features(states):
-            self._requests.need(feature)
-        # Workers must update some module's object in place, which earlier releases can't do. `need`
-        # declares such a feature of the job, and raises GridError if that is refused.
-        if MODULES.changes_in_place:
-            try:
-                self._requests.need("module-objects")
-            # Earlier releases have run such scripts, and often rightly, so the job goes on.
-            except GridError as error:
-                warn(f"tasks may miss changes to your modules, as {error}", about="module-objects")
         if len(data) - MODULES.spare_bytes() > CAPTURED_BYTES_WARN:
             warn(
                 f"{name} captures {format_size(len(data))}, which are sent to every worker: "

@@ -21,8 +21,7 @@ from grid.api.settings.process import PROCESS
 
 POOL: Final = "pool"
 """The key of an entry in the process state that identifies a pool with an initializer. All of that
-pool's functions share one `__main__` in a worker, as they would in a forked process. Earlier
-releases ignore it, and run the initializer again for each function.
+pool's functions share one `__main__` in a worker, as they would in a forked process.
 """
 FRESH: Final = "fresh"
 """The key of another entry, which identifies any pool or executor. Each one's functions are thus

@@ -24,7 +24,7 @@ from grid.api.pickling.functions import States, unwrap, wrap
 from grid.api.session import initializers
 from grid.api.session.added_classes import ADDED_CLASSES
 from grid.api.session.setups import SETUPS
-from grid.api.settings import modules, process, warning_hooks
+from grid.api.settings import modules, process
 from grid.api.settings.prototypes import PROTOTYPES
 from grid.api.settings.sources import SOURCES
 
@@ -74,19 +74,6 @@ def include_setups() -> None:
 def capture() -> States:
     """Return the current state of each aspect that differs from a fresh process, by name."""
     return {aspect.name: state for aspect in ASPECTS if (state := aspect.capture()) is not None}
-
-
-def features(states: States) -> list[str]:
-    """Return the protocol features without which a worker would ignore a part of `states`.
-
-    The names are those of `grid.protocol.features`. Users' processes don't import that package.
-    """
-    needed = {
-        "compiled": PROTOTYPES.name in states or modules.MODULES.changes_compiled,
-        "setup": SETUPS.name in states,
-        "warnings": bool(warning_hooks.read()),
-    }
-    return [name for name, is_needed in needed.items() if is_needed]
 
 
 def changed(states: States, closed: bool = False) -> bool:

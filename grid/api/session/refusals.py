@@ -34,7 +34,7 @@ def note(name: str, text: str) -> None:
 
 def note_failure(name: str, failure: wire.Failure) -> None:
     """Keep a task's failure, unless it comes from the task's own code or exceeds its limits."""
-    # Earlier releases report these like any exception of the task, so only the text shows them.
+    # Workers report these like any exception of the task, so only the text shows them.
     is_ours = failure.message.startswith((NO_FUNCTION, NO_ARGUMENTS, *_GENERATOR))
     if failure.kind == "unpicklable" or failure.type_name == "GridError" or is_ours:
         note(name, failure.message)

@@ -152,7 +152,7 @@ class Session:
     # ---- threads ----
 
     def need(self, feature: str) -> None:
-        """Declare that the job needs a protocol feature, unless its tasks run in this process."""
+        """Call `Requests.need`, unless the job's tasks run in this process."""
         if self.in_process is None:
             self.requests.need(feature)
 

@@ -41,7 +41,7 @@ These files send them. Start with `updates.py`:
 - `change_groups.py` finds the changes that must be pickled together.
 - `hashed_keys.py` finds the changes that may alter a key's hash.
 - `past_views.py` describes the modules as they were at the time of each import.
-- `update_format.py` defines what is sent, and `legacy_history.py` converts that for 0.12.0.
+- `update_format.py` defines what is sent.
 
 These files apply them in a worker:
 

@@ -109,7 +109,6 @@ class AppliedChanges:
         log: ImportLog,
         warn: Callable[[str], None],
         overwritten: Counter[Target],
-        load_copy: copies.Loader = copies.load,
     ) -> None:
         self.updates = updates
         self.history = history
@@ -117,7 +116,6 @@ class AppliedChanges:
         self._log = log
         self._warn = warn
         self._overwritten = overwritten
-        self._load_copy = load_copy
         self._sources = [_Source(diff, update) for update in updates for diff in update.diffs]
         self._changed = {target for source in self._sources for target in source.diff.changed}
         self._waiting: dict[str, list[_Source]] = {}
@@ -351,7 +349,7 @@ class AppliedChanges:
 
     def _apply_copy(self, source: _Source) -> None:
         update = source.update
-        copy = self._load_copy(update.copy or b"", self._snapshots)
+        copy = copies.load(update.copy or b"", self._snapshots)
         # Loading the copy may have imported the modules that the diff was lacking.
         needed = source.diff.needed
         if source.diff.data is not None and needed and self._is_exact(source.diff):
@@ -387,7 +385,7 @@ class AppliedChanges:
         keep = self._copies_alive.append
         values = copies.merge(copy._replace(values=values), writable, self._node_at, edit, keep)
         source.changed |= {target for each in others for target in each.diff.changed}
-        # An earlier release doesn't say beforehand which variables it has changed.
+        # An update that overwrites no originals only binds names.
         if not update.copied:
             source.changed |= values.keys()
             self._changed |= values.keys()

@@ -14,7 +14,7 @@ from __future__ import annotations
 import io
 import pickle
 from collections.abc import Callable, Container
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from grid.api.call_types import SCALARS
 from grid.api.settings import contents, diffs
@@ -38,9 +38,6 @@ class Copy(NamedTuple):
     def targets(self) -> list[Target]:
         """Return the variables to which the copy's originals belong."""
         return [target for _, (target, _), _ in self.origins]
-
-
-Loader: TypeAlias = Callable[[bytes, dict[str, ModuleSnapshot]], Copy]
 
 
 def load(data: bytes, snapshots: dict[str, ModuleSnapshot]) -> Copy:

@@ -11,7 +11,7 @@ import sys
 import types
 from typing import Final
 
-from grid.api.settings import addresses, compiled, legacy_history
+from grid.api.settings import addresses
 from grid.api.settings.applied_changes import AppliedChanges
 from grid.api.settings.assignments import assigned
 from grid.api.settings.change_groups import value_at
@@ -55,7 +55,7 @@ class _Capture:
         self.updates: list[Update] = []
         self.state: bytes | None = None
         self.is_cached = True
-        self.history: tuple[bytes, legacy_history.Entry] | None = None
+        self.history: bytes | None = None
 
 
 class ModuleCapture:
@@ -67,10 +67,6 @@ class ModuleCapture:
         self._views = PastViews(modules.snapshots, modules.log)
         self._last = _Capture({}, None)
         self._applied: AppliedChanges | None = None
-        self.changes_compiled = False
-        """True once a change was found in a compiled module."""
-        self.changes_in_place = False
-        """True once an object was found that workers must update in place."""
 
     def capture(
         self, changes: Changes, applied: AppliedChanges | None, is_quick: bool
@@ -124,11 +120,6 @@ class ModuleCapture:
             return capture
         capture.updates = [*updates, *self._updates.make(changes, self._modules.unobserved())]
         capture.is_cached = self._updates.are_cached and not SOURCES.reloaded
-        self.changes_in_place |= any(change.version for change in changes.values())
-        self.changes_compiled |= any(
-            compiled.is_compiled(sys.modules.get(module_of(owner))) for owner, _ in changes
-        )
-        # Workers of earlier releases look for the source code of reloaded modules here.
         if capture.updates or SOURCES.reloaded:
             capture.state = dump_state(capture.updates, dict(SOURCES.reloaded))
         return capture
@@ -182,8 +173,8 @@ class ModuleCapture:
             if all(diff.data not in (None, update.copy) for diff in update.diffs)
         )
 
-    def history(self) -> tuple[bytes, legacy_history.Entry] | None:
-        """Return the pickle of the `History` for the last `capture`, and its form for 0.12.0."""
+    def history(self) -> bytes | None:
+        """Return the pickle of the `History` for the last `capture`, if workers need it."""
         capture = self._last
         is_needed = (
             capture.state is not None or self._modules.log.has_changes or self._modules.unobserved()
@@ -192,7 +183,7 @@ class ModuleCapture:
             capture.history = self._history(capture)
         return capture.history
 
-    def _history(self, capture: _Capture) -> tuple[bytes, legacy_history.Entry]:
+    def _history(self, capture: _Capture) -> bytes:
         imports = self._views.imports(capture.all_changes, capture.undated, self._updates.set_up)
         diffs = [diff for update in capture.updates for diff in update.diffs]
         sent = {target for diff in diffs for target in (*diff.changed, *diff.values)}
@@ -217,9 +208,6 @@ class ModuleCapture:
             tuple(self._modules.unobserved()),
             tuple(self._modules.received),
         )
-        legacy = legacy_history.dump(
-            capture.updates, history, self._modules.snapshots, self._modules.log
-        )
         # A task that makes calls of its own passes on its caller's history too.
         if self._applied is not None:
             callers = self._applied.history
@@ -231,7 +219,7 @@ class ModuleCapture:
                 callers.unobserved,
                 callers.received,
             )
-        return pickle.dumps(history, 5), legacy
+        return pickle.dumps(history, 5)
 
     def _doubtful_modules(self, capture: _Capture, imports: dict[str, Import]) -> list[str]:
         """Return the modules whose imports may compute other values in a worker."""

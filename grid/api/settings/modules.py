@@ -50,10 +50,8 @@ if TYPE_CHECKING:
 
 IMPORTS: Final = "module imports"
 """The key of the entry in the process state that holds the pickle of a `History`."""
-HISTORY: Final = "module history"
-"""The key of the entry for workers of 0.12.0. See `legacy_history.py`."""
 _Missing = MISSING
-"""Pickles refer to that class by this name, and other releases must be able to load them."""
+"""Stored pickles refer to that class by this name."""
 
 
 class Modules:
@@ -87,16 +85,6 @@ class Modules:
     @property
     def snapshots(self) -> dict[str, ModuleSnapshot]:
         return self.imported.snapshots
-
-    @property
-    def changes_compiled(self) -> bool:
-        """True once `capture` has found a change in a compiled module."""
-        return self._capture is not None and self._capture.changes_compiled
-
-    @property
-    def changes_in_place(self) -> bool:
-        """True once `capture` has found an object that workers must update in place."""
-        return self._capture is not None and self._capture.changes_in_place
 
     # ---- imports ----
 
@@ -206,13 +194,13 @@ class Modules:
         return self._capture.spare_bytes() if self._capture else 0
 
     def history(self) -> dict[str, Any]:
-        """Return the entries `IMPORTS` and `HISTORY` of the process state, for the last `capture`.
+        """Return the entry `IMPORTS` of the process state, for the last `capture`.
 
-        They are no part of a function's identity, because a replay may import some modules at other
+        It is no part of a function's identity, because a replay may import some modules at other
         times.
         """
-        entries = self._capture.history() if self._capture else None
-        return {IMPORTS: entries[0], HISTORY: entries[1]} if entries else {}
+        history = self._capture.history() if self._capture else None
+        return {IMPORTS: history} if history else {}
 
     def changed(self, state: bytes | None) -> bool:
         """Return True if the modules no longer match `state`, an earlier result of `capture`.
@@ -265,13 +253,19 @@ class Modules:
         self.applied = self._entered = None
         self._pool = pool
         self._latest_pool = pool or self._latest_pool
-        if state is None and HISTORY not in entries:
+        if state is None and IMPORTS not in entries:
             SOURCES.run(SOURCES.sent)
             return
-        make_applied, sources = self._receive(state, entries)
+        from grid.api.settings.applied_changes import AppliedChanges
+        from grid.api.settings.update_format import load_state
+
+        updates, sources = load_state(state)
+        history = _load_history(entries[IMPORTS])
+        worker = self.snapshots, self.imported.log, self.warn, self.overwritten
+        make_applied = functools.partial(AppliedChanges, updates, history, *worker)
         # A module that runs again must see the changes to the others, as it did in the caller. But
         # those may refer to classes that only its new code defines, so they are then applied anew.
-        if sources is not None and (SOURCES.sent or sources) != SOURCES.given:
+        if (SOURCES.sent or sources) != SOURCES.given:
             self.applied = make_applied()
             with self.applied.tentatively():
                 SOURCES.run(SOURCES.sent or sources)
@@ -280,26 +274,6 @@ class Modules:
         for value, earlier_contents in left_by_tasks:
             contents.add_missing(value, earlier_contents)
         self._entered = state, SOURCES.sent
-
-    def _receive(
-        self, state: bytes | None, entries: Mapping[str, Any]
-    ) -> tuple[Callable[[], AppliedChanges], dict[str, bytes] | None]:
-        """Return a function that makes the `AppliedChanges` for a state, and the code of the
-        caller's reloaded modules. That is None if only loading the changes will reveal it.
-        """
-        from grid.api.settings import copies, legacy_history, update_format
-        from grid.api.settings.applied_changes import AppliedChanges
-
-        load_copy: copies.Loader = copies.load
-        sources: dict[str, bytes] | None
-        if IMPORTS in entries:
-            history = _load_history(entries[IMPORTS])
-            updates, sources = (update_format.load_state(state) if state else None) or ([], {})
-        else:
-            updates, history, load_copy = legacy_history.load(state, entries.get(HISTORY))
-            sources = {} if SOURCES.sent or state is None else None
-        worker = self.snapshots, self.imported.log, self.warn, self.overwritten
-        return functools.partial(AppliedChanges, updates, history, *worker, load_copy), sources
 
     def commit(self, targets: tuple[Target, ...]) -> None:
         """Keep the next `enter` from undoing what a set-up has stored in these names' values."""
@@ -315,10 +289,8 @@ class Modules:
 
 @functools.lru_cache(2)
 def _load_history(data: bytes) -> Any:
+    """Unpickle a history. It may be large, and usually stays while the script changes values."""
     return pickle.loads(data)
-
-
-"""A history may be large, and usually stays the same while the script changes values."""
 
 
 MODULES = Modules()

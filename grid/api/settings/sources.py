@@ -150,7 +150,7 @@ class Sources:
         """In a worker, the sources that `run` last applied, by whichever route they came."""
         self.sent: _Texts = {}
         """In a worker, the sources that came by route 2, as the caller's result of `capture`. This
-        is empty on route 1, if the caller had nothing to send, or if it runs an earlier release.
+        is empty on route 1, and if the caller had nothing to send.
         """
         self._reloads = count()
         self.on_run: Any = None

@@ -566,8 +566,8 @@ PYTHON_SETTINGS: dict[str, Setting] = {
         warning_hooks.read,
         warning_hooks.apply,
         # The value is True if the process intercepts warnings, as with its own `showwarning`. Its
-        # workers then send theirs to it, and have the value `FORWARDED`. Earlier releases reject
-        # this setting's name, so it is sent only if the caller has a hook or began with one.
+        # workers then send theirs to it, and have the value `FORWARDED`. The setting is sent
+        # only if the caller has a hook or began with one.
         pack=lambda value, base: bool(value) if value or base in (True, FORWARDED) else {},
         unpack=lambda packed, _: FORWARDED if packed else False,
         polled=True,

@@ -1,12 +1,9 @@
-"""Defines what a caller sends about its modules, in a form that earlier releases understand too.
+"""Defines what a caller sends about its modules.
 
-A worker of a release before 0.13.0 unpickles the entry "modules" of the process state, and expects
-the pair (the new values of names, the source code of reloaded modules). Our entry therefore has two
-pickles. The first has the `Update`s, and ends with the opcode that discards a result. The second
-builds that pair from the updates' copies, which it shares with the first. A header gives the end of
-the first pickle, and is discarded too.
-
-A worker of 0.12.0 also reads the entry `HISTORY`, and `legacy_history.py` converts to and from it.
+The entry "modules" of the process state has two pickles. The first has the `Update`s, and ends with
+the opcode that discards a result. A header gives its end. The second builds the pair (the new
+values of names, the source code of reloaded modules), and no worker loads it. It stays because the
+entry's bytes are part of a function's identity, by which stored results and checkpoints are found.
 """
 
 from __future__ import annotations
@@ -80,7 +77,7 @@ class Import(NamedTuple):
 class History(NamedTuple):
     """The facts that a worker needs besides the updates. They may differ in a replay.
 
-    It is sent as a pickle of its own, which an earlier release never loads.
+    It is sent as a pickle of its own.
     """
 
     imports: dict[str, Import]
@@ -102,7 +99,6 @@ def dump_state(updates: list[Update], sources: Sources) -> bytes:
     out = io.BytesIO()
     pickler = pickle.Pickler(out, 5)
     out.write(bytes(_HEADER.size))
-    # An earlier release doesn't have our classes.
     plain = [(list(map(tuple, diffs)), *others) for diffs, *others in updates]
     pickler.dump((plain, sources))
     end = out.tell()
@@ -115,10 +111,10 @@ def dump_state(updates: list[Update], sources: Sources) -> bytes:
     return out.getvalue()
 
 
-def load_state(state: bytes) -> tuple[list[Update], Sources] | None:
-    """Undo `dump_state`, without loading any diff or copy. Return None for an earlier release's."""
-    if not state.startswith(_MARK):
-        return None
+def load_state(state: bytes | None) -> tuple[list[Update], Sources]:
+    """Undo `dump_state`, without loading any diff or copy. None stands for no changes."""
+    if state is None:
+        return [], {}
     _, end, _ = _HEADER.unpack_from(state)
     plain, sources = pickle.loads(state[_HEADER.size : end - 1] + pickle.STOP)
     updates = [Update(tuple(map(Diff._make, diffs)), *others) for diffs, *others in plain]
@@ -130,10 +126,7 @@ def pickles_in(state: bytes | None, history: bytes | None) -> list[bytes | None]
 
     `history` is a pickle of a `History`.
     """
-    loaded = load_state(state) if state else ([], {})
-    if loaded is None:
-        return [state]
-    updates, sources = loaded
+    updates, sources = load_state(state)
     imports: dict[str, Import] = pickle.loads(history).imports if history else {}
     views = {id(view): view for each in imports.values() for view in (each.before, each.after)}
     diffs = [diff for update in updates for diff in update.diffs]

@@ -15,7 +15,7 @@ For example, `roads.py` has `CITIES` and a `TOLL` whose keys are pairs of those 
 A diff is only right for a worker whose import gave the same values. An import may compute a time or
 a random number, though, and a worker may lack some of the modules. So an update also has a *copy*
 of the variables, with those that share objects with them, and says which original each object in
-it stands for. Earlier releases use only the copies.
+it stands for.
 
 Variables that share no objects are pickled separately (see `change_groups.py`), so one that can't
 be sent or loaded doesn't affect the others.

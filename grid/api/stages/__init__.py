@@ -14,7 +14,6 @@ creates the stages. Start with `stage.py`.
   them the files of the calls before them, and `dependent_map.py` maps over futures.
 - `outcomes.py` holds results and errors until a thread asks for them to be unpickled.
 - `stored_results.py` tracks references to large results that remain on their machines.
-- `setup_hints.py` points to `grid.setup` in errors that look like missing set-up.
 - `ordered_wait.py` makes `wait` and `as_completed` repeatable when a script is run again.
 - `checked_table.py` keeps newer variables out of the arguments of a pool with `--as-is`.
 """

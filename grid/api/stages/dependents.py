@@ -58,7 +58,7 @@ from grid.api.stages.outcomes import CANCELLED, Outcome, PickledSegment, Refs
 from grid.ipc import wire
 
 FUTURES = "futures"
-"""The protocol feature that a job with dependent calls needs (see `grid.protocol.features`)."""
+"""The trait of a job with dependent calls (see `grid.protocol.traits`)."""
 BATCH_CALLS_MAX = 256
 """The most calls that are filled in before they are sent. It bounds the delay of the first."""
 HINTS_MAX = 64

@@ -39,7 +39,6 @@ from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.values import OUT_OF_BAND_BYTES
 from grid.api.refs import Ref
 from grid.api.session.session import Session
-from grid.api.stages.setup_hints import add_hint
 from grid.ipc import wire
 from grid.ipc.segment_format import CHUNK, HEAD
 from grid.ipc.watching import task_notes
@@ -326,10 +325,7 @@ class Values(Outcome):
 def _exception_of(failure: wire.Failure, body: Body) -> BaseException:
     """Return the exception that is pickled in `body`, or else one that describes `failure`."""
     error = serialize.load_exception(body)
-    if error is not None:
-        # Add advice about `grid.setup`, if it applies to this error.
-        add_hint(error)
-    else:
+    if error is None:
         # There is no exception that can be loaded here. The `kind` is "raised" if the task did
         # raise one. Other kinds, such as "died" or "timeout", have their own classes.
         text = failure.message

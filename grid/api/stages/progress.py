@@ -58,8 +58,7 @@ class Meter:
     def ask_peer(self) -> None:
         """Count the tasks that have ended, including those whose results haven't arrived yet."""
         stage = self.stage
-        # `counts_ended` is false if the peer is of a release that doesn't know this request.
-        if stage is not None and stage.session.setup.counts_ended and not stage.has_ended:
+        if stage is not None and not stage.has_ended:
             with contextlib.suppress(GridError):
                 reply = stage.session.requests.ask(
                     lambda id_: wire.CountEnded(id_, stage.number, self.total)

@@ -95,7 +95,7 @@ class Stage(open_stages.Stage):
         `segment_format` that says how the arguments are packed. `capture` is passed to the
         stage's `ClassTable`.
         """
-        # 1. Send the function. `need` declares a protocol feature that the job's peers must have.
+        # 1. Send the function. `need` makes the leader look for GPUs.
         if options.gpus or (options.tags and gpu_memory.need_in(options.tags)):
             session.need("gpus")
         definition = session.functions.define(function, given, pool=options.pool)

@@ -30,7 +30,7 @@ from dask.local import get_async
 from dask.sizeof import sizeof
 
 import grid
-from grid.api.extension import current, warn
+from grid.api.extension import warn
 from grid.data.dask import settings
 from grid.data.dask.nodes import KeyNumbers, anonymize, function_name
 from grid.data.dask.results import Results
@@ -124,9 +124,6 @@ class _Run:
         # `share` replaces a large value by a proxy for a copy on the grid. `Parts` wraps a
         # collection whose items may be such proxies, and a task's `load` resolves them.
         self._settings = Parts(map_values(self._sharing.share, settings.changed()))
-        if self._settings.items:
-            # Only peers with this protocol feature can run `configured_task`.
-            current().need("libraries")
         self._number = KeyNumbers()
         for key in wanted:
             self._number(key)
@@ -178,7 +175,6 @@ class _Run:
             else:
                 inputs = Parts([self._sharing.share(data[name]) for name in input_numbers.keys])
                 args = self._number(key), anonymous_node, inputs, key not in self._read_whole
-                # Without settings, the call is one that peers of every release can run.
                 if self._settings.items:
                     future = self._calls.submit(configured_task, self._settings, *args)
                 else:

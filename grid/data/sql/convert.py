@@ -30,8 +30,8 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.files import drift
 from grid.data.sql.readers import Chunk, CutInQuotes
 from grid.data.sql.reading import blocks, columns, csv_files, findings, json_files, schemas
-from grid.data.sql.reading.columns import Evidence, Reading, TableEvidence
-from grid.data.sql.reading.options import OPTIONS_0_1_0, checked
+from grid.data.sql.reading.columns import Evidence, TableEvidence
+from grid.data.sql.reading.options import checked
 from grid.data.sql.reading.share import Share, read_share
 from grid.data.sql.table import Partitions, Table
 
@@ -52,10 +52,7 @@ CSV = ("csv", "tsv")
 
 
 class Converted(NamedTuple):
-    """The result of `read_files`: the schema that a share's rows need, and the Parquet file.
-
-    `file` is None if later rows didn't fit the schema with which the task began to write.
-    """
+    """Nothing makes this, but stored pickles name it."""
 
     schema: Any
     file: grid.File | None
@@ -353,17 +350,5 @@ def _shares(chunks: list[Chunk]) -> Iterator[list[Chunk]]:
         yield share
 
 
-def read_files(chunks: list[Chunk], schema: Any = None) -> Converted:
-    """Convert a share for a leader of release 0.1.0, which sends this function as a task.
-
-    The file has the given `schema`, or by default the schema that the share's rows need.
-    """
-    if schema is not None:
-        readings = {field.name: Reading(field.type) for field in schema}
-        return Converted(schema, read_share(chunks, readings, schema).file)
-    result = read_share(chunks)
-    column_types = {
-        name: evidence.reading(columns.rules_of(name, OPTIONS_0_1_0)).kind
-        for name, evidence in result.evidence.items()
-    }
-    return Converted(pa.schema(column_types), result.file)
+read_files = read_share
+"""Nothing calls this, but stored pickles name it."""

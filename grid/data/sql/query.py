@@ -158,7 +158,7 @@ def _share(query: str, tables: Tables, scope: ViewScope | None) -> tuple[str, Vi
                 f"get different rows. It can't run by itself: {str(error).splitlines()[0]}\n"
                 "If the uses must agree, save its rows with a separate query, and read those"
             ) from None
-        # A `hidden` table is visible only to views. `is_rewritable` lets `refit` rewrite its files.
+        # A `hidden` table is visible only to views.
         parts = [file.part() for file in files]
         tables[key] = Table(parts, hidden=scope is not None, is_rewritable=True)
         query = shared.rest
@@ -226,9 +226,6 @@ def _tables(text: str, given: Mapping[str, Any], read: bool = True) -> Tables:
     """Check the query and return its tables. Unless `read` is true, fetch no database rows."""
     _check_installed()
     _check_supported(text, given)
-    # Declare that the job uses this protocol feature. A leader of an earlier release then takes the
-    # machines that lack it out of the job.
-    current().need("sql-guards")
     return gather(text, given, read)
 
 

@@ -1,6 +1,6 @@
 """Defines `Chunk`, the piece of a file that a task reads. The readers are in `reading/`.
 
-Leaders of earlier releases send pickles that name `Chunk` in this module, so it can't move.
+Stored pickles name `Chunk` in this module, so it can't move.
 """
 
 from __future__ import annotations
@@ -42,12 +42,8 @@ class Chunk(NamedTuple):
     """The lower-case names of the columns that the query may need. Empty means all columns."""
     rows: int | None = None
     """Reading may stop after this many rows. None means that all rows are read."""
-    options: dict[str, Any] | None = None
-    """The options of a call such as `read_csv(...)`.
-
-    None means that a leader of release 0.1.0 sent the chunk. It must then be read by that
-    release's rules, because its other chunks may be read by peers of that release.
-    """
+    options: dict[str, Any] = {}
+    """The options of a call such as `read_csv(...)`."""
     layout: Any = None
     """The `Layout` of the whole CSV file, if this chunk is only a part of it."""
     model: Any = None

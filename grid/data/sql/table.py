@@ -40,7 +40,7 @@ class Reader:
     as_text: tuple[str, ...] = ()
     """The columns that the query treats as text, as `reading/text_uses.py` finds them."""
     takes_parts: bool = False
-    """True if the script understands `Table.parts`, which those of earlier releases don't."""
+    """Nothing reads this. It is part of the pickles by which stored results are found."""
 
 
 class Remark(NamedTuple):
@@ -89,7 +89,7 @@ class Table:
     mixes: bool = False
     """True if a column becomes text when its types in different files have no common type."""
     is_rewritable: bool = False
-    """True if the script can answer `engine.refit.Needed`, which earlier releases can't."""
+    """Nothing reads this. It is part of the pickles by which stored results are found."""
     why_text: dict[str, str] = field(default_factory=dict)
     """A sentence for each column that is text although the user may expect another type. It names
     the column, the table and the cause.
@@ -103,7 +103,7 @@ class Table:
     """
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Load a pickle. That of an earlier release lacks some fields, which get their defaults."""
+        """Load a pickle. A stored one may lack some fields, which get their defaults."""
         vars(self).update(vars(Table(())) | state)
 
     def path(self, index: int) -> str:

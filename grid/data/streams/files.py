@@ -19,10 +19,8 @@ starts with the named files, and skips the text that was rotated out of them bef
 Lines are grouped into partitions, and are in order within each partition. If the source is a single
 file, all its generations form one partition. Otherwise each generation is a partition.
 
-The script, this task and the next one may each run on another release. Release 0.1.0 knows only
-one `Mark` for each inode, and can't unpickle other classes or more fields. A position therefore has
-such marks, and carries the generations as bytes in one more mark, which that release drops. If they
-are missing, they are rebuilt from the marks.
+A position carries the generations as bytes in one `Mark`. Those in checkpoints of release 0.1.0
+have a mark for each inode instead, from which `_state_of` rebuilds the generations.
 """
 
 from __future__ import annotations
@@ -60,7 +58,7 @@ _TAGS_HINT: Final = "if only some machines have it, tag them and pass tags=[...]
 
 
 class Mark(NamedTuple):
-    """The record of how far one file has been read, as release 0.1.0 understands it."""
+    """The record of how far one file has been read, as release 0.1.0 has stored it."""
 
     path: str
     offset: int
@@ -76,7 +74,7 @@ class Position(NamedTuple):
     """The record of how far all files of the source have been read."""
 
     marks: dict[int, Mark]
-    """The mark of each file by its inode, and the mark under `STATE_KEY`."""
+    """The mark under `STATE_KEY`, or else the mark of each file by its inode."""
     machine: str
     """The host name of the machine that did the read."""
     folder: int
@@ -261,7 +259,7 @@ class _Poll:
         return [file for file in files if not file.path.endswith(log_files.UNREADABLE)]
 
     def _read(self, holders: Holders) -> Batch:
-        """Read one batch, and record the generations and their marks for the next poll."""
+        """Read one batch, and record the generations for the next poll."""
         records: dict[Hashable, list[bytes]] = {}
         behind: list[Hashable] = []
         # The first read returns no lines and only records which files exist. Its result is
@@ -290,14 +288,6 @@ class _Poll:
             if generation.behind:
                 behind.append(partition)
             generation.sightings = [generations.sight(generation, each) for each in holding_files]
-            # This mark is needed only if the next poll runs on release 0.1.0. `known_length` is
-            # None for a compressed file that has not been measured.
-            self._after.marks[file.inode] = Mark(
-                file.path,
-                min(generation.offset, file.known_length or 0),
-                generation.fingerprint,
-                None if generation.behind else (file.size, file.mtime_ns),
-            )
         # `damage` says why a file can't be decompressed, perhaps because it is still being written.
         # If nothing was read from it, forget its generation, so that it is tried again as new.
         self._state.generations = [
@@ -333,8 +323,6 @@ class _Poll:
             # `carried` is the start of the first line, if a rotation cut that line in two.
             data = generation.carried + data
             generation.carried = b""
-        if not file.compressed:
-            generation.fingerprint = file.fingerprint(min(generation.offset, file.length))
         return data
 
     def _skip_before_ns(self, holders: Holders) -> float:

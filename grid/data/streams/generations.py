@@ -132,7 +132,7 @@ class Generation(msgspec.Struct, array_like=True, eq=False):
     carried: bytes = b""
     """The beginning of the first line, if a truncation left it in the previous generation."""
     fingerprint: bytes = b""
-    """The fingerprint of the text that has been read, for `files.Mark`."""
+    """Unused. Checkpoints have this field."""
 
 
 Holders = dict[Generation, list[File]]

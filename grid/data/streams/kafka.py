@@ -7,8 +7,7 @@ the aggregates of the unfinished time windows. After a failure, the offsets ther
 those aggregates.
 
 A position is a plain dict from partitions to offsets, and a read needs nothing else from the reads
-before it. Machines of all releases can therefore take turns at reading one stream, and at running
-its script.
+before it. Machines can therefore take turns at reading one stream, and at running its script.
 
 An attempt to read gives a whole batch or nothing, so a failed one can simply be repeated. Kafka has
 dozens of transient errors, and librdkafka doesn't mark them for consumers. We therefore retry every

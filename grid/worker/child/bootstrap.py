@@ -21,8 +21,8 @@ The -S option stops Python from running the `site` module, so this script does t
 itself. Interpreters that a job starts through multiprocessing get the same imports (see
 `Spawning`).
 
-A peer of an older release may start this file after an upgrade, so its path and arguments must
-not change.
+Between an upgrade and the peer's restart, the running peer starts this file too, so its path and
+arguments must not change.
 """
 
 from __future__ import annotations

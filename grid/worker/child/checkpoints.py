@@ -85,9 +85,7 @@ class WorkerAttempt(Attempt):
         """The files of the current loop. It is None before `grid.resume`, and unless saving."""
         self._is_saving = False
         """True if the peer has agreed to store this task's checkpoints."""
-        if not session.setup.resumes_tasks:
-            _warn("this machine's peer is of an earlier release; restart it: grid set --restart")
-        elif may_save:
+        if may_save:
             # Ask for the last checkpoint of this (stage, index). If there is one, it is at `path`.
             reply = session.requests.ask(lambda id_: wire.ResumeTask(id_, *self._task[:2]))
             self._is_saving = reply.text == wire.SAVES

@@ -352,7 +352,7 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, shutdown.SIGNALS)
     child_fds = _arrange_descriptors(fds)
-    # A peer of an earlier release may still be running after an upgrade. It sends no stack file.
+    # A shell has no stack file.
     if "stack" in child_fds:
         stacks.install(child_fds["stack"])
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))

@@ -91,9 +91,7 @@ smaller result reaches the leader in a few milliseconds, and the caller then nee
 FILE_BYTES_MIN: Final = 1 << 20
 """A task's file of at least this size stays on this machine, and the result only names its blob."""
 OUTPUTS: Final = "outputs"
-"""The name of the protocol feature that lets files stay here. Older releases lack it, so the worker
-asks the job's leader before it first uses the feature.
-"""
+"""The trait of a job whose files stay here. The leader refuses it if the job has no log."""
 COPY_BYTES_PER_NS: Final = 0.1
 """The assumed speed of copying a result, which is that of a gigabit network."""
 SCALARS_MAX: Final = 1 << 14
@@ -332,14 +330,14 @@ class Reporter:
         """Store a file of task `index` as a blob on this machine, and return its hash and size.
 
         Return None if the file must travel inside the result. That is so if it is small, if the
-        leader compares results, or if one of the job's machines could not read such a result.
+        leader compares results, or if the job has no log from which to compute it again.
         """
         if size < FILE_BYTES_MIN or self._session.setup.verify:
             return None
         requests = self._session.requests
         spooled = requests.spool_path()
         try:
-            # This raises GridError if the job can't use the feature.
+            # This raises GridError if the job has no log.
             requests.need(OUTPUTS)
             # The task may only have renamed a file that is not downloaded yet (a stub). Opening the
             # file downloads it.

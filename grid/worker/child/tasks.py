@@ -103,10 +103,8 @@ class TaskLoop:
         """
         self.loader = Loader()
         self._cell = cell
-        self._recall = cell[4:] or memoryview(bytes(wire.RECALL.size)).cast("q")
-        """The last two integers of the shared memory. If the peer's cell lacks them, they are
-        private zeros, which recall nothing.
-        """
+        self._recall = cell[4:]
+        """The last two integers of the shared memory (see `wire.RECALL`)."""
         self._cleanup_reasons: list[str] = []
         """Labels for whatever the current task has changed, such as the process's settings. If the
         list is not empty, `_after_task` must run when the task ends.

@@ -92,8 +92,7 @@ class Worker:
         self._tasks = TaskLoop(channel, setup, progress, self._handle_message)
         self._session = self._tasks.session
         self._dump_stack = stacks.dump
-        # A running peer of an earlier release may have given no stack file.
-        if setup.kind is wire.JobKind.COMMANDS and stacks.descriptor >= 0:
+        if setup.kind is wire.JobKind.COMMANDS:
             from grid.api.commands import task
             from grid.worker.child.program.host import Host
 

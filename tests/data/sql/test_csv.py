@@ -344,26 +344,3 @@ def test_limit_of_a_row_holds_wherever_the_row_is(
     assert len(read(f'{start}2,"{filler * 195}"\n3,z\n')[0]) == before + 2
     with pytest.raises(grid.SqlError, match="longer than the limit"):
         read(f'{start}2,"{filler * 196}"\n3,z\n')
-
-
-def test_share_of_an_earlier_leader_is_read_by_that_release_s_rules() -> None:
-    import pyarrow as pa
-    import pyarrow.parquet as pq
-
-    write("a.csv", "1;2;3\n12/25/2023;1,5;7\n;;\n")
-    (file,) = grid.files(Path("a.csv").absolute())
-    whole = readers.Chunk(file, "csv", {})
-    part = readers.Chunk(file.part(6, file.size - 6), "csv", {}, b"1;2;3\n", 6)
-    schema = pa.schema({"1": pa.string(), "2": pa.string(), "3": pa.int64()})
-    assert convert.read_files([whole]).schema == convert.read_files([part]).schema == schema
-    wider = schema.set(2, pa.field("3", pa.float64()))
-    written = pq.read_table(Path(convert.read_files([part], wider).file))
-    assert written.schema == wider
-    assert written.to_pydict() == {"1": ["12/25/2023", None], "2": ["1,5", None], "3": [7.0, None]}
-
-
-def test_share_of_an_earlier_leader_has_one_column_for_names_that_differ_in_case() -> None:
-    write("a.csv", "id\n1\n")
-    write("b.csv", "ID\n2\n")
-    chunks = [readers.Chunk(file, "csv", {}) for file in grid.files(Path("*.csv").absolute())]
-    assert convert.read_files(chunks).schema.names == ["id"]

@@ -12,9 +12,9 @@ import pyarrow as pa
 import pytest
 
 import grid
-from grid.data.sql import formats, tables, tasks
+from grid.data.sql import formats, tables
 from grid.data.sql.engine import refit
-from grid.data.sql.table import Reader, Table
+from grid.data.sql.table import Reader
 from tests.data.sql.test_tables import rows, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
@@ -183,10 +183,3 @@ def test_pointer_in_place_of_parquet_is_named() -> None:
     write("a.parquet", "version https://git-lfs.github.com/spec/v1\n")
     with pytest.raises(grid.SqlError, match="git lfs pull"):
         grid.sql("FROM 'a.parquet'")
-
-
-def test_script_of_an_earlier_release_is_not_asked_to_rewrite_files(here: Path) -> None:
-    duck("a.parquet", f"SELECT '{ID}'::UUID u")
-    table = Table(grid.files(here / "a.parquet"))
-    result = grid.submit(tasks.whole_query, "FROM t", {"t": table}, frugal=False).result()
-    assert list(result) == [(bytes.fromhex(ID.replace("-", "")),)]

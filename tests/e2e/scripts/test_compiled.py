@@ -186,22 +186,6 @@ print(same(lambda: (binding.lib.first(numpy.array([1.5])), speedy.apply(1))))
     runs(done, "(1.5, (4, {}))\n")
 
 
-def test_only_changes_to_compiled_code_exclude_earlier_releases(one: Peer) -> None:
-    script = """
-import ctypes, grid, binding, os, speedy
-from grid.api.session.current import current
-def needs():
-    grid.submit(os.getpid).result()
-    return [*current().requests._granted]
-binding.lib.half, binding.load().half
-print(needs())
-%s
-print(needs())
-"""
-    for change in ("speedy.FACTOR = 2", "binding.lib.half.restype = ctypes.c_double"):
-        runs(one.job(script % change), "[]\n['compiled']\n")
-
-
 @pytest.mark.skipif(not shutil.which("linux32"), reason="linux32 imitates another processor")
 def test_machine_with_another_processor_is_skipped_with_a_reason(
     grid: Grid, tmp_path: Path

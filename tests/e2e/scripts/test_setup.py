@@ -1,4 +1,4 @@
-"""Tests `grid.setup`, and the errors that point to it. A few lines imitate each library."""
+"""Tests `grid.setup`, and the errors about what can't be sent. A few lines imitate each library."""
 
 from __future__ import annotations
 
@@ -21,8 +21,6 @@ def register(name): names.append(name)
 def look_up(name):
     if name not in names:
         raise LookupError(f"unsupported kind {name}")
-def flag(): raise RuntimeError("read before flags were parsed")
-def parse(text): raise ValueError(f"{text} could not be parsed")
 class Proxy:
     def __init__(self, inner): self.inner = inner
     def __getattr__(self, name): return getattr(self.inner, name)
@@ -271,44 +269,6 @@ def test_a_setup_that_fails_says_so_and_is_tried_again_in_a_new_worker(tmp_path:
     assert "the map of abs began before this grid.setup" in err
 
 
-HINTS = """
-made = sys.modules["made"] = type(sys)("made")
-registry.register("double")
-for call in (
-    lambda: made,
-    lambda: registry.look_up("double"),
-    registry.flag,
-    lambda: registry.look_up("typo"),
-    lambda: registry.parse("x"),
-    lambda: {}["double is not registered"],
-    lambda: __import__("nowhere"),
-):
-    error = grid.submit(call).exception()
-    # From Python 3.15 on, the repr of an ImportError also has the module's name.
-    text = f"{type(error).__name__}({error.args[0]!r})"
-    print(text, "grid.setup" in "".join(getattr(error, "__notes__", ())))
-"""
-
-
-@pytest.fixture(scope="module")
-def errors(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[str], list[str]]:
-    """The lines that `HINTS` and `UNSENDABLE` print. Neither has a set-up, so they share a job."""
-    lines, _ = python(tmp_path_factory.mktemp("errors"), f"{HINTS}print('next'){UNSENDABLE}")
-    return lines[: lines.index("next")], lines[lines.index("next") + 1 :]
-
-
-def test_only_errors_that_look_like_missing_setup_point_to_it(errors) -> None:
-    assert errors[0] == [
-        """ModuleNotFoundError("No module named 'made'") True""",
-        "LookupError('unsupported kind double') True",
-        "RuntimeError('read before flags were parsed') True",
-        "LookupError('unsupported kind typo') False",
-        "ValueError('x could not be parsed') False",
-        "KeyError('double is not registered') False",
-        """ModuleNotFoundError("No module named 'nowhere'") False""",
-    ]
-
-
 UNSENDABLE = """
 import types
 bar, options = registry.Bar(), registry.Options()
@@ -340,7 +300,8 @@ print(grid.submit(len, options).result(), *grid.map(lambda each: 1, shapeless), 
 """
 
 
-def test_an_object_that_cannot_be_sent_is_named(errors) -> None:
+def test_an_object_that_cannot_be_sent_is_named(tmp_path: Path) -> None:
+    lines, _ = python(tmp_path, UNSENDABLE)
     bar = "a registry.Bar, which can't be unpickled (RecursionError in a registry.Proxy)"
     said = [
         ("TypeError", f"work uses the global bar, {bar}: use bar only outside the task"),
@@ -354,7 +315,7 @@ def test_an_object_that_cannot_be_sent_is_named(errors) -> None:
         ("UnpicklableResult", "it holds result['rows'], a generator"),
         ("0 1 1", ""),
     ]
-    for line, (kind, text) in zip(errors[1], said, strict=True):
+    for line, (kind, text) in zip(lines, said, strict=True):
         assert line.startswith(kind), line
         assert text in line
 

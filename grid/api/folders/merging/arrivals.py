@@ -153,10 +153,11 @@ class Arrivals:
             must_merge = is_present and (change.kind != WHOLE or change.basis is Basis.LOOKED)
             if must_merge or not changes.can_defer(path):
                 return False
-        if change.kind != changes.FOLDER:
+        if change.kind == changes.FOLDER:
+            if keep_links and os.path.islink(path) and os.path.isdir(path):
+                return True
+        elif not _is_joblib_source(name):
             self.siblings.changed(name, key, is_new=not is_present)
-        elif keep_links and os.path.islink(path) and os.path.isdir(path):
-            return True
         self._merge_and_log(change._replace(name=name), key, path)
         self._note_made(name)
         return True
@@ -378,6 +379,8 @@ class Arrivals:
         self._note_made(change.name)
 
     def _warn_overwritten(self, name: str) -> None:
+        if _is_joblib_source(name):
+            return
         self._warn(
             "several tasks wrote {} without seeing each other's versions; "
             "the last task's version is kept. "
@@ -445,6 +448,14 @@ def _version_name(name: str, label: str) -> str:
     """Return the name of a saved version, such as "out/grid-versions/a.csv.~3-0~"."""
     folder, base = os.path.split(name)
     return os.path.join(folder, VERSIONS, f"{base}.~{label}~")
+
+
+def _is_joblib_source(name: str) -> bool:
+    """Return True for the file in which `joblib.Memory` keeps the source of a cached function.
+
+    Each task that doesn't find it writes the same text, so it is no reason for a warning.
+    """
+    return name.endswith("/func_code.py") and "joblib" in name.split("/")
 
 
 def _is_rival(piece: _Piece, key: Key) -> bool:

@@ -147,9 +147,7 @@ def register(
             sum_bounds.update(footers.sum_bounds(footer, summed_columns))
             has_bad_stats = has_bad_stats or footers.has_constant_floats(footer, read_columns)
             has_bad_stats = has_bad_stats or footers.has_partial_statistics(footer, read_columns)
-            files_by_schema.setdefault(_stored_schema(footer, schema_cache, table), []).append(
-                position
-            )
+            files_by_schema.setdefault(_stored_schema(footer, schema_cache), []).append(position)
         # 2. Merge the files' schemas into one, and mark the columns that can't be scanned.
         table_layout = layouts[name] = layout.of_table(
             table, list(files_by_schema.items()), functools.partial(_footer, table, links)
@@ -297,7 +295,7 @@ def _footer(table: Table, links: Sequence[Path], index: int) -> Any:
         ) from None
 
 
-def _stored_schema(footer: Any, cache: list[tuple[Any, Any, Any]], table: Table) -> Any:
+def _stored_schema(footer: Any, cache: list[tuple[Any, Any, Any]]) -> Any:
     """Return the Arrow schema that describes how a file stores its columns.
 
     It can tell more than the schema that Arrow itself derives, for example that some bytes are an
@@ -307,9 +305,7 @@ def _stored_schema(footer: Any, cache: list[tuple[Any, Any, Any]], table: Table)
     for *cached_form, schema in cache:
         if tuple(cached_form) == form:
             return schema
-    # The script of an earlier release can't rewrite files (`is_rewritable` is false). For it,
-    # `is_literal` leaves UUIDs and intervals as the bytes that hold them.
-    cache.append((*form, types.stored_schema(footer, is_literal=not table.is_rewritable)))
+    cache.append((*form, types.stored_schema(footer)))
     return cache[-1][2]
 
 
@@ -457,10 +453,7 @@ def _rewrite_request(
     used: list[_Column],
     queries: list[str],
 ) -> Exception:
-    """Return the exception that asks the script to rewrite files for the `used` columns.
-
-    That is `refit.Needed`, or SqlError if the script runs a release that can't rewrite files.
-    """
+    """Return the exception that asks the script to rewrite files for the `used` columns."""
     read_columns = _read_columns(queries)
     # For `SELECT * FROM t LIMIT n`, the rewrite can stop after n rows.
     row_limit = text.rows(queries[0]) if len(queries) == 1 else None
@@ -468,11 +461,6 @@ def _rewrite_request(
     for name in dict.fromkeys(name for name, _ in used):
         table_layout = layouts[name]
         unfit_columns = [column for table, column in used if table == name]
-        if not tables[name].is_rewritable:
-            return SqlError(
-                f"the files of {name} spell the column {unfit_columns[0]} differently, or give it "
-                "different types. Upgrade peergrid on the machine that runs the job's script"
-            )
         # A rewritten file replaces the original, so it also needs the other columns that the query
         # may read.
         other_columns = [

@@ -122,16 +122,12 @@ def of_table(
             # With `union_by_name` (`mixes`), a flat column of clashing types is read as text.
             if not (table.mixes and is_flat):
                 layout.conflicts.add(name)
-        # Find the files that must be rewritten before the column can be scanned as `kind`. A script
-        # of an earlier release can't rewrite files (`is_rewritable` is false), so an unfit file
-        # fails its query. For such a script, we trust the values to fit, and report nothing about a
-        # declared table.
-        checks_statistics = table.is_rewritable and not is_declared
+        # Find the files that must be rewritten before the column can be scanned as `kind`.
         unfit_files: list[int] = []
         if name not in table.partitions:
             for variant in variants:
-                unfit_files += _unfit(variant, name, kind, footer if checks_statistics else None)
-        if unfit_files and (table.is_rewritable or not is_declared):
+                unfit_files += _unfit(variant, name, kind, None if is_declared else footer)
+        if unfit_files:
             layout.unfit[name] = unfit_files
         if is_declared:
             fields.append(table.schema.field(name).with_type(kind))

@@ -126,7 +126,7 @@ def register(session: Any) -> None:
 @functools.cache
 def _functions() -> list[Any]:
     # DataFusion pickles `on_batch` into the plan, together with `pa`. That must be the real module,
-    # because the lazy proxy from `arrow.py` can't be unpickled, and earlier releases lack it.
+    # because the lazy proxy from `arrow.py` can't be unpickled.
     import pyarrow as pa
     from datafusion import udf
 

@@ -33,16 +33,13 @@ TICKS = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
 """The number of ticks in a second, for each unit of time."""
 
 
-def stored_schema(footer: Any, is_literal: bool = False) -> Any:
-    """Return the stored types of the file with this footer, as a schema.
-
-    With `is_literal`, UUIDs and intervals are the bytes that hold them.
-    """
+def stored_schema(footer: Any) -> Any:
+    """Return the stored types of the file with this footer, as a schema."""
     # Parquet has one physical column for each leaf. `retyped` visits the leaves in that order, so
     # `stored` takes the next column for each leaf.
     columns = enumerate(footer.schema)
     schema = footer.schema.to_arrow_schema()
-    intervals = () if is_literal else (schema.metadata or {}).get(INTERVALS, b"").split()
+    intervals = (schema.metadata or {}).get(INTERVALS, b"").split()
 
     def stored(kind: Any) -> Any:
         if isinstance(kind, pa.BaseExtensionType):
@@ -55,7 +52,7 @@ def stored_schema(footer: Any, is_literal: bool = False) -> Any:
             return pa.timestamp("us")
         if column.physical_type == "BYTE_ARRAY" and column.converted_type == "ENUM":
             return pa.string()
-        if column.physical_type == "FIXED_LEN_BYTE_ARRAY" and not is_literal:
+        if column.physical_type == "FIXED_LEN_BYTE_ARRAY":
             if column.converted_type == "INTERVAL":
                 return pa.month_day_nano_interval()
             if column.logical_type.type == "UUID":

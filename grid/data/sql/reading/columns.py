@@ -161,9 +161,9 @@ def rules_of(name: str, options: Options) -> Rules:
     if kind is None and options.get("all_varchar"):
         kind = pa.string()
     missing = ("",) if "nullstr" in options else notations.MISSING
-    # A column that must be text has no notations. `verbatim` allows only the plain one.
-    if kind == pa.string() or options.get("verbatim"):
-        return Rules(() if kind else (PLAIN,), kind, missing)
+    # A column that must be text has no notations.
+    if kind == pa.string():
+        return Rules((), kind, missing)
     # `as_text` is an internal option, which names the columns that the query treats as text.
     as_text = {*map(schemas.folded, options.get("as_text", ()))}
     is_used_as_text = kind is None and not as_text.isdisjoint(("*", schemas.folded(name)))

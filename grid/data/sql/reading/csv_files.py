@@ -9,8 +9,7 @@ a `first_line` if it is only a part. A `Layout` has a file's delimiter and quote
 header and its column names. A chunk's `model` is the layout of the table's first file. Types are
 decided later, for the whole table (`columns.py`). `tell(kind, row)` records one of the `WARNINGS`.
 
-In the regular expressions, D is the delimiter and Q is the quote (`Syntax.pattern`). The internal
-option `verbatim` turns off all repairs, to read a file as release 0.1.0 does.
+In the regular expressions, D is the delimiter and Q is the quote (`Syntax.pattern`).
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from grid.data.sql.readers import Chunk, Note, opened
 from grid.data.sql.reading import columns, csv_layout, csv_text
 from grid.data.sql.reading.csv_layout import Layout
 from grid.data.sql.reading.csv_text import Tell, shown
-from grid.data.sql.reading.options import OPTIONS_0_1_0, Options, literal
+from grid.data.sql.reading.options import Options, literal
 from grid.data.sql.reading.schemas import folded
 
 WARNINGS = {
@@ -64,8 +63,7 @@ def layout_of(chunk: Chunk) -> tuple[Layout, bool]:
 
 def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     """Yield the rows of `chunk` as tables of text, with `Note`s between them."""
-    options = OPTIONS_0_1_0 if chunk.options is None else chunk.options
-    verbatim = options.get("verbatim", False)
+    options = chunk.options
     repair_examples = dict[str, bytes]()
     # Keep the first example of each kind of repair.
     tell: Tell = repair_examples.setdefault  # type: ignore[assignment]
@@ -77,10 +75,6 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     if not chunk.start:
         layout, lines = csv_layout.guess(lines, chunk.kind, options, chunk.model)
         lines = csv_layout.without_lines(lines, len(layout.header.splitlines()))
-    elif layout is None:
-        # This later part of a file came with only the first line, as release 0.1.0 sends it.
-        header = chunk.first_line.decode("utf-8-sig").encode()
-        layout, _ = csv_layout.guess(iter([header]), chunk.kind, options)
     if not layout.names:
         return
     # 2. Choose the columns. If the query needs none, keep one, so that the rows still count.
@@ -109,7 +103,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     # 3. Parse the rows. The notes so far precede each table, because the caller may stop once it
     # has enough rows. Only one note of each kind is printed.
     block = b""
-    for block in csv_text.rows(lines, layout.syntax, tell, bool(chunk.first_line), verbatim):
+    for block in csv_text.rows(lines, layout.syntax, tell, bool(chunk.first_line)):
         rows = as_untyped_text(_table(block, layout, kept_names, options, tell))
         if "joined" not in repair_examples and "quote" not in options:
             _check_joined(block, len(rows), layout, tell)
@@ -148,7 +142,7 @@ def _table(block: bytes, layout: Layout, kept: list[str], options: Options, tell
         # `cut` splits a block into its rows.
         block = b"".join(_padded(row, layout) for row in syntax.cut(block))
     table = _parsed(block, layout, kept, options)
-    if options.get("verbatim") or width == 1:
+    if width == 1:
         return table
     # Looking at each row is slow, so first check whether the block can have a row to leave out. The
     # tests for an empty row go from cheap to costly: each column has a null, some row is all null,
@@ -233,7 +227,7 @@ def _parsed(block: bytes, layout: Layout, kept: list[str], options: Options) -> 
 
     def on_ragged(row: Any) -> str:
         # Arrow calls this for a row of the wrong width. 0x1A is the end-of-file mark of DOS.
-        is_blank = not row.text.strip(f' \t\x1a"{delim}') and not options.get("verbatim")
+        is_blank = not row.text.strip(f' \t\x1a"{delim}')
         if is_blank or options.get("ignore_errors") or row.text.encode() == layout.header:
             return "skip"
         ragged.append(row)

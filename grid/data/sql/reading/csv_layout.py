@@ -20,9 +20,6 @@ and not like a name. Words above a column of values are the main sign of a heade
 2. `title_rows` skips the rows that are too narrow or too empty for the table. "Sales report" has
    one cell, and an empty row sets it off.
 3. `is_header` judges the next row. The word "amount" stands above a number, so it is a header.
-
-The internal option `verbatim` asks for the simpler rules of release 0.1.0, which guessed only the
-delimiter. It is used when a machine of that release runs the query's script.
 """
 
 from __future__ import annotations
@@ -144,7 +141,7 @@ def _doubts_of_tabs(
     sample: bytes, syntax: Syntax, rows: list[Row], options: Options
 ) -> dict[str, str]:
     """Return the doubt about a TSV file without tabs, if another delimiter would fit it."""
-    if "delim" in options or options.get("verbatim") or any(len(row) != 1 for row in rows):
+    if "delim" in options or any(len(row) != 1 for row in rows):
         return {}
     other = _syntax(sample, "", options)
     # The first value of `_delimiter_score` is the fraction of rows that are as wide as the header.
@@ -171,7 +168,6 @@ def _with_names(
     """
     first_row, *body = rows
     user_names = options.get("names", ())
-    verbatim = options.get("verbatim", False)
     has_header = options.get("header")
     if has_header is None:
         has_header, is_sure = is_header(first_row, body, user_names or model_names)
@@ -182,11 +178,7 @@ def _with_names(
                 "read_csv(…, header = true) or header = false"
             )
     # If all rows but the first end with a delimiter, they have one more column, without a name.
-    if (
-        not verbatim
-        and body
-        and all(len(row) == len(first_row) + 1 and not row[-1] for row in body)
-    ):
+    if body and all(len(row) == len(first_row) + 1 and not row[-1] for row in body):
         first_row = [*first_row, ""]
     if len(user_names) > len(first_row) and not options.get("null_padding"):
         raise ValueError(
@@ -206,12 +198,12 @@ def _with_names(
     is_padded = layout.is_padded
     # The file is padded, as in `a, b, c`, if a space follows every delimiter outside quotes. In a
     # `syntax.pattern`, D stands for the delimiter and Q for the quote.
-    if "delim" not in options and not verbatim and syntax.delim.encode() + b" " in raw_row:
+    if "delim" not in options and syntax.delim.encode() + b" " in raw_row:
         is_padded = not re.search(syntax.pattern(r"D[^ ]"), _unquoted(raw_row, syntax))
     return layout._replace(
         names=tuple(unique(names)),
         header=raw_row if has_header else b"",
-        unnamed=unnamed if has_header and not verbatim else 0,
+        unnamed=unnamed if has_header else 0,
         is_padded=is_padded,
     )
 
@@ -278,10 +270,6 @@ def _syntax(sample: bytes, delim: str, options: Options) -> Syntax:
     quote = options.get("quote", '"')
     escape = options.get("escape")
     syntax = Syntax(delim or ",", quote, "" if escape == quote else escape or "")
-    # `verbatim` asks for the rule of release 0.1.0: take the most frequent delimiter of line 1.
-    if not delim and options.get("verbatim"):
-        header = _unquoted(sample, syntax).partition(b"\n")[0].decode()
-        delim = max((each for each in DELIMITERS if each in header), key=header.count, default=",")
     # Rank the delimiters that occur in the sample. If none fits, the comma or `delim` stays.
     candidates = [
         syntax._replace(delim=each)
@@ -296,7 +284,7 @@ def _syntax(sample: bytes, delim: str, options: Options) -> Syntax:
     syntax = candidates[0] if candidates else syntax
     # `\"` may be an escaped quote, or the end of a value such as "C:\". The backslash is an escape
     # only if a trial repair finds a field that needs it.
-    if escape is None and b'\\"' in sample and not options.get("verbatim"):
+    if escape is None and b'\\"' in sample:
         repair_kinds = set()
         csv_text.repaired(sample, syntax, lambda kind, text: repair_kinds.add(kind), is_last=True)
         syntax = syntax._replace(escape="\\" if "escape" in repair_kinds else "")

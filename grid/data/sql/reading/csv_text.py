@@ -9,8 +9,6 @@ There are two steps. `lines` decodes the file, and yields blocks that end at lin
 value may span lines, so `rows` regroups those into blocks that end at row ends, and repairs them.
 For example, `1,"a "b" c"` becomes `1,"a ""b"" c"`. Repairs are reported through `tell`.
 
-With `verbatim`, nothing is repaired. That is how release 0.1.0 reads a file (`options.py`).
-
 In the regular expressions, D is the delimiter, Q the quote and E the escape (`Syntax.pattern`).
 Three idioms recur:
 
@@ -210,9 +208,7 @@ def _too_long(row: bytes) -> ValueError:
     )
 
 
-def rows(
-    blocks: Iterator[bytes], syntax: Syntax, tell: Tell, is_part: bool, verbatim: bool
-) -> Iterator[bytes]:
+def rows(blocks: Iterator[bytes], syntax: Syntax, tell: Tell, is_part: bool) -> Iterator[bytes]:
     """Regroup `blocks` of lines into blocks of well-formed rows.
 
     Raises ValueError if a row is too long or a quote is never closed. `is_part` means that the
@@ -223,9 +219,9 @@ def rows(
     # `open_row` is the last row so far, if it ends within a quoted value that the next block may
     # close.
     for line_block in blocks:
-        block, open_row = _complete_rows(open_row + line_block, syntax, tell, verbatim)
+        block, open_row = _complete_rows(open_row + line_block, syntax, tell)
         if len(open_row) > ROW_BYTES_MAX:
-            block = block + _despite_open_quote(open_row, syntax, tell, verbatim)
+            block = block + _despite_open_quote(open_row, syntax, tell)
             open_row = b""
         if (
             len(block) > ROW_BYTES_MAX
@@ -237,16 +233,16 @@ def rows(
     if open_row and is_part:
         raise CutInQuotes
     if open_row:
-        yield _despite_open_quote(open_row, syntax, tell, verbatim)
+        yield _despite_open_quote(open_row, syntax, tell)
 
 
-def _despite_open_quote(rest: bytes, syntax: Syntax, tell: Tell, verbatim: bool) -> bytes:
+def _despite_open_quote(rest: bytes, syntax: Syntax, tell: Tell) -> bytes:
     """Return `rest`, which has a quote that is never closed, as well-formed rows.
 
     Most programs that write tab-separated files quote nothing, so there the quote is kept as a part
     of its value. Any other file was probably cut off, so ValueError is raised.
     """
-    if syntax.delim == "\t" and not verbatim:
+    if syntax.delim == "\t":
         return repaired(rest, syntax, tell, is_last=True)[0]
     if len(rest) > ROW_BYTES_MAX:
         raise _too_long(rest)
@@ -257,7 +253,7 @@ def _despite_open_quote(rest: bytes, syntax: Syntax, tell: Tell, verbatim: bool)
     )
 
 
-def _complete_rows(block: bytes, syntax: Syntax, tell: Tell, verbatim: bool) -> tuple[bytes, bytes]:
+def _complete_rows(block: bytes, syntax: Syntax, tell: Tell) -> tuple[bytes, bytes]:
     """Split `block` into well-formed rows, and a last row that ends within a quoted value."""
     quote = syntax.quote.encode()
     if not quote or quote not in block:
@@ -275,9 +271,9 @@ def _complete_rows(block: bytes, syntax: Syntax, tell: Tell, verbatim: bool) -> 
             start = block.rfind(b"\n", 0, block.rfind(quote, 0, end)) + 1
             end, quote_count = start, quote_count - block.count(quote, start, end)
         if _is_well_formed(block[:end], syntax):
-            repaired_tail, open_row = repaired(block[end:], syntax, tell, verbatim=verbatim)
+            repaired_tail, open_row = repaired(block[end:], syntax, tell)
             return block[:end] + repaired_tail, open_row
-    return repaired(block, syntax, tell, verbatim=verbatim)
+    return repaired(block, syntax, tell)
 
 
 def _is_well_formed(block: bytes, syntax: Syntax) -> bool:
@@ -333,13 +329,12 @@ def matches(block: bytes, pattern: bytes) -> bool:
 
 
 def repaired(
-    block: bytes, syntax: Syntax, tell: Tell, is_last: bool = False, verbatim: bool = False
+    block: bytes, syntax: Syntax, tell: Tell, is_last: bool = False
 ) -> tuple[bytes, bytes]:
     """Rewrite each field of `block` that begins with a quote in the standard form.
 
     Returns the complete rows, and the unchanged last row if a quoted value is still open at the end
-    of the block. With `is_last`, such a quote is taken literally instead. With `verbatim`, nothing
-    is rewritten.
+    of the block. With `is_last`, such a quote is taken literally instead.
 
     One regular expression finds these fields. It has a named group for each form:
 
@@ -353,7 +348,7 @@ def repaired(
     if not quote:
         return block, b""
     field_end = r" *(?=D|[\r\n]|\Z)"
-    standard = rf"Q(?P<standard>(?:[^Q]++|QQ)*+)Q{'' if verbatim else field_end}"
+    standard = rf"Q(?P<standard>(?:[^Q]++|QQ)*+)Q{field_end}"
     escaped = rf"Q(?P<escaped>(?:[^QE]++|E.)*+)Q{field_end}"
     unclosed = r"(?P<unclosed>Q(?:[^QE]++|QQ|E.)*+\Z)" if syntax.escape else ""
     # The first form that matches wins. With a declared escape, the order is escaped, standard,
@@ -366,7 +361,7 @@ def repaired(
         rf"Q(?P<nested>(?:[^Q\n]*+Q[^\sQD][^Q\n]*+Q)+[^Q\n]*+)Q{field_end}",
         r"(?P<stray>Q.*?)" + field_end,
     ]
-    field_start = rf"(?s)(?:(?<![^\r\n])|(?<=D)){'' if verbatim else ' *'}"
+    field_start = r"(?s)(?:(?<![^\r\n])|(?<=D)) *"
     pieces: list[bytes] = []
     # `pieces` is the output for `block[:consumed]`. The current row begins at `block[row_start]`
     # and at `pieces[row_piece]`, so that an unclosed value can take back its whole row.

@@ -79,9 +79,8 @@ def explained(
     function = FUNCTIONS.get(file_format, f"read_{file_format}")
     why_text = {}
     remarks = [*warnings(notes)]
-    # Semicolons between fields suggest a country with decimal commas. We look for the delimiter in
-    # the notes' text, because workers of earlier releases send it only there, and could not
-    # unpickle a `Note` with another field.
+    # Semicolons between fields suggest a country with decimal commas. Workers report the delimiter
+    # only in the notes' text.
     layouts = " ".join({note.text: None for note in notes if note.kind == "layout"})
     has_decimal_commas = "delim = ';'" in layouts or any(
         each.notation in (COMMA, EITHER) for each in readings.values()

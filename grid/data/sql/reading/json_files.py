@@ -20,9 +20,7 @@ Throughout, `kind` is an Arrow type, and `tell(warning, example)` records one of
 
 from __future__ import annotations
 
-import codecs
 import contextlib
-import io
 import itertools
 import json
 import re
@@ -30,7 +28,6 @@ from collections.abc import Iterator
 from decimal import Decimal
 from typing import Any
 
-from grid.data.sql import readers
 from grid.data.sql.arrow import pa, pc
 from grid.data.sql.readers import Chunk, CutInQuotes, Note
 from grid.data.sql.reading import columns, csv_text, json_records, notations, times
@@ -69,10 +66,6 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     Raises ValueError for invalid JSON. A part of a file raises CutInQuotes instead, because it may
     have been cut within a row, and because only the whole file tells the number of a line.
     """
-    # Only release 0.1.0 sends chunks without options.
-    if chunk.options is None:
-        yield from _blocks_as_in_0_1_0(chunk, data, schema)
-        return
     # Its `setdefault` serves as `tell`, and so keeps the first example of each warning.
     warning_examples: dict[str, Any] = {}
     encoding = chunk.options.get("encoding") or csv_text.encoding_of(data.peek(200)[:200])
@@ -331,24 +324,3 @@ def _with_times(values: Any, kind: Any, notation: notations.Calendar) -> Any:
         return values
     # `parsed` returns the parsed values by notation, and leaves out a notation that doesn't fit.
     return notations.parsed(values, [notation], kind).get(notation, values)
-
-
-def _blocks_as_in_0_1_0(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
-    """Read a chunk exactly as that release does, since its peers read the table's other chunks."""
-    import pyarrow.json
-
-    head = data.readline().removeprefix(codecs.BOM_UTF8)
-    # The file is one JSON array, or its objects span several lines. Read all of it at once.
-    if not chunk.first_line and not is_record(head):
-        head += data.read()
-        if head.lstrip().startswith(b"["):
-            head, data = b"", io.BytesIO("\n".join(map(json.dumps, json.loads(head))).encode())
-    parsing = pyarrow.json.ParseOptions(explicit_schema=schema, newlines_in_values=True)
-    while block := head + data.read(readers.BLOCK_BYTES) + data.readline():
-        head = b""
-        if not block.isspace():
-            yield pyarrow.json.read_json(
-                pa.BufferReader(block),
-                pyarrow.json.ReadOptions(use_threads=False, block_size=len(block) + 1),
-                parsing,
-            )

@@ -28,16 +28,6 @@ ALIASES = {
     "date_format": "dateformat",
     "timestamp_format": "timestampformat",
 }
-OPTIONS_0_1_0: dict[str, Any] = {
-    "header": True,
-    "skip": 0,
-    "encoding": "utf-8",
-    "quote": '"',
-    "verbatim": True,
-}
-"""The options that give the reading of release 0.1.0. `verbatim`, which users can't give, turns
-off all repairs and all notations but the plain one.
-"""
 RANGE = re.compile(r"([A-Z]{1,3})?([1-9][0-9]*)?(?::([A-Z]{1,3})?([1-9][0-9]*)?)?")
 """Matches cells of a sheet, such as `B2:D9`. A side that is left out is the sheet's edge."""
 TYPE_NAMES = {

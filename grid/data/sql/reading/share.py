@@ -40,7 +40,6 @@ from grid.data.sql.files import drift
 from grid.data.sql.readers import Chunk, Note
 from grid.data.sql.reading import blocks, columns, schemas
 from grid.data.sql.reading.columns import Evidence, Readings, TableEvidence
-from grid.data.sql.reading.options import OPTIONS_0_1_0
 
 DICTIONARY_BYTES_MAX = 128 << 10
 """The size at which Parquet's writer gives up a column's dictionary. With its default of 1 MiB, it
@@ -156,13 +155,8 @@ class _Reader:
         self._chunks = chunks
         self._input_schema = input_schema
         self._is_second_pass = decided is not None
-        # A chunk without options was sent by release 0.1.0, and is read by that release's rules.
-        options = OPTIONS_0_1_0 if first.options is None else first.options
-        # Column names match in any case, except that release 0.1.0 keeps the keys `id` and `ID` of
-        # JSON apart. A chunk's `kind` is its file format, but a reading's is its Arrow type.
-        self._matches_names = first.options is not None or first.kind != "json"
         # `_rules(name)` gives the types and notations that the user's options allow for a column.
-        self._rules = functools.cache(functools.partial(columns.rules_of, options=options))
+        self._rules = functools.cache(functools.partial(columns.rules_of, options=first.options))
 
     def tables(self) -> Iterator[Any]:
         """Yield the typed rows. After a decision is overturned, only gather evidence."""
@@ -252,8 +246,7 @@ class _Reader:
 
     def _names(self, rows: Any) -> list[str]:
         """Return the block's column names as earlier blocks spell them, such as `id` for `ID`."""
-        known = (self.evidence or self.readings or ()) if self._matches_names else ()
-        return schemas.respelled(rows.schema.names, known)
+        return schemas.respelled(rows.schema.names, self.evidence or self.readings or ())
 
     def _blocks(self) -> Iterator[_Block]:
         """Yield the blocks of all chunks, and then add notes about columns that some files lack."""

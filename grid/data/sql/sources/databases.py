@@ -7,8 +7,8 @@ databases to the `Database` protocol.
 A table is read with a single statement, so its rows form a consistent snapshot. The rows are
 streamed in batches and need not fit into memory.
 
-Scripts on peers of release 0.1.0 submit these tasks too, and unpickle their results. `Column`,
-`Statement` and `Described` therefore can't gain fields.
+Stored results are found by the pickles of `Column`, `Statement` and `Described`, so a new field
+would make a replay read its tables again.
 """
 
 from __future__ import annotations

@@ -78,7 +78,6 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
 
         `is_own` is true if `within` is the user's query, and false if it is a view's.
         """
-        # `takes_parts` says that we handle `Table.parts` (see `keep`), unlike earlier releases.
         reader = replace(reader, as_text=as_text, takes_parts=True)
         try:
             found = _open(name, source, reader, within, is_own)
@@ -110,8 +109,7 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
                 keep(part_key, part, is_own=False)
             found = Table((), view=(" UNION ALL ".join(f"FROM {each}" for each in scope), scope))
         # `File.part()` is unrelated to those parts. It makes a file lazy, so that a task downloads
-        # only the bytes that it reads. `is_rewritable` tells tasks that they may ask this script to
-        # rewrite files that can't be scanned as they are, which earlier releases can't do.
+        # only the bytes that it reads.
         tables[key] = replace(
             found,
             files=[file.part() for file in found.files],
@@ -235,7 +233,7 @@ def _open(
         return Sqlite(file, next(iter(wal_files), None), place.table, name)
     if place.kind == "delta":
         return delta.snapshot(place, _lake_files(place))
-    return iceberg.snapshot(place, _lake_files(place), takes_parts=True)
+    return iceberg.snapshot(place, _lake_files(place))
 
 
 def _open_remote(

@@ -37,8 +37,7 @@ _RENAMED = b"renamed"
 """A key in the metadata of the schema that `read_iceberg_metadata` returns. Its value is JSON.
 
 For example, `{"2": ["id", "town"]}` says that `other_files[2]` needs no rewriting, and has the
-table's columns under these names. Scripts of earlier releases ignore the key and rewrite all of
-`other_files`, so such a file stays in that list.
+table's columns under these names.
 """
 STRAYS_MAX = 8
 """The number of metadata files outside the current one's history that are read to see whether
@@ -46,24 +45,22 @@ they belong to a later table.
 """
 
 
-def snapshot(place: Place, files: Files, takes_parts: bool) -> Table:
+def snapshot(place: Place, files: Files) -> Table:
     """Return the table at the snapshot or time that `place` names, or else at its latest snapshot.
 
-    This function runs in the script. If `takes_parts` is false, the table gets no `parts`, and
-    their files are rewritten instead. Raises SqlError if the table can't be read.
+    This function runs in the script. Raises SqlError if the table can't be read.
 
     `place` is the table's parsed location. `files` has the files of all its snapshots, by their
     paths relative to the table's folder.
     """
-    # `True` is `marks_uuids`. As a keyword, it would keep this call from matching the same call in
-    # the record of a job that an earlier release has started.
+    # The last argument has no effect, but stored results are found by a call's arguments.
     schema, ready_files, other_files = grid.submit(
         read_iceberg_metadata,
         place,
         files,
         True,  # noqa: FBT003
     ).result()
-    stored_names = json.loads((schema.metadata or {}).get(_RENAMED, "{}") if takes_parts else "{}")
+    stored_names = json.loads((schema.metadata or {}).get(_RENAMED, "{}"))
     schema = schema.remove_metadata()
     rewrites = []
     # Files that store the columns under the same names form one part.
@@ -84,14 +81,13 @@ def snapshot(place: Place, files: Files, takes_parts: bool) -> Table:
 
 
 def read_iceberg_metadata(
-    place: Place, files: Files, marks_uuids: bool = False
+    place: Place, files: Files, _unused: bool
 ) -> tuple[Any, list[grid.File], list[tuple[Any, ...]]]:
     """Read the table's metadata. This function runs as a task.
 
     Return three things:
 
-    - The table's Arrow schema, with `_RENAMED` in its metadata. It tells UUIDs from other bytes
-      only with `marks_uuids`, which the scripts of earlier releases don't pass.
+    - The table's Arrow schema, with `_RENAMED` in its metadata.
     - `ready_files`, which can be queried as they are.
     - `other_files`, which has the arguments `(files, work)` of `rewrite_iceberg_file` for each
       remaining data file.
@@ -114,7 +110,7 @@ def read_iceberg_metadata(
         )
         # A file scan is PyIceberg's `FileScanTask`: a data file together with its delete files.
         file_scans = sorted(scan.plan_files(), key=lambda file_scan: file_scan.file.file_path)
-        schema = _arrow(columns, marks_uuids)
+        schema = _arrow(columns, marks_uuids=True)
         ready_files = []
         stored_names = {}
         other_files: list[Any] = []
@@ -143,8 +139,6 @@ def read_iceberg_metadata(
                 continue
             if names:
                 stored_names[len(other_files)] = names
-            # A file that needs only other names gets `work` too, because the script may rewrite it
-            # anyway (see `_RENAMED` and `takes_parts`).
             work = grid.put(
                 (trimmed_metadata, columns, file_scan.file, list(file_scan.delete_files))
             )

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import grid
-from grid.api.extension import current, fs
+from grid.api.extension import fs
 from grid.data.sql import formats, progress, shuffle
 from grid.data.sql.arrow import pa
 from grid.data.sql.engine import local
@@ -39,7 +39,6 @@ def write(
     """Write the rows in `pieces` as a table, partitioned by `names`. Raises SqlError or OSError."""
     keys = hive.keys_among(schema, names)
     targets.check(table, keys, if_exists)
-    current().need("writes-tables")
     # These tasks have effects, so none may run twice at once, or be answered by `--reuse`.
     once = grid.options(pure=False)
     (write_id,) = once.map(progress.Named("begin", _begin), [table], [if_exists], [schema])

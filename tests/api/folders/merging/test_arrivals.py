@@ -168,3 +168,12 @@ def test_readers_that_saw_what_a_loop_would_get_no_warning(arrivals, capsys):
     assert capsys.readouterr().err == ""
     arrivals.make([FileChange("out/a.csv", WHOLE, FILE, b"1")], (call, 0))
     assert "listed 'out' while other tasks wrote 'out/a.csv'" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("folder", "warnings"), [("cache/joblib/job/f", 0), ("generated", 2)])
+def test_only_joblibs_copy_of_a_function_gets_no_warning(arrivals, capsys, folder, warnings):
+    name = f"{folder}/func_code.py"
+    for index in range(2):
+        arrivals.siblings.read(name, (0, index))
+        arrivals.make([FileChange(name, WHOLE, FILE, b"def f(): pass")], (0, index))
+    assert capsys.readouterr().err.count(name) == warnings

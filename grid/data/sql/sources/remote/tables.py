@@ -79,7 +79,7 @@ def open_table(name: str, given: list[Place], query: str, reader: Reader) -> Tab
                 raise SqlError(f"{place.path} can't be combined with other files. Use UNION ALL")
             if table_kind != "files":
                 access.check_package(table_kind, name)
-                return _snapshot(table_kind, place, files, reader.takes_parts)
+                return _snapshot(table_kind, place, files)
             if place.kind == "web":
                 # A web URL names one file, so no folders lie between the table and the file.
                 data_files += [listing.Found(file, files.url, ()) for file in files.values()]
@@ -93,11 +93,8 @@ def open_table(name: str, given: list[Place], query: str, reader: Reader) -> Tab
         return of_files(name, data_files, query, reader)
 
 
-def _snapshot(kind: str, place: Place, files: Folder, takes_parts: bool) -> Table:
-    """Return the version of a Delta or Iceberg table that `place` names.
-
-    `takes_parts` is False for a script of an earlier release, which doesn't know `Table.parts`.
-    """
+def _snapshot(kind: str, place: Place, files: Folder) -> Table:
+    """Return the version of a Delta or Iceberg table that `place` names."""
     # An S3 place has `?version=3` in its options. A web place still has it in its path, because it
     # could have been a parameter for the server.
     url, _, query = place.path.partition("?")
@@ -108,7 +105,7 @@ def _snapshot(kind: str, place: Place, files: Folder, takes_parts: bool) -> Tabl
     try:
         if kind == "delta":
             return delta.snapshot(lake, files)
-        return iceberg.snapshot(lake, files, takes_parts)
+        return iceberg.snapshot(lake, files)
     except SqlError as error:
         # The library that reads the table names the missing file only in its error's text.
         if place.kind == "web" and "deletion_vector_" in str(error):
