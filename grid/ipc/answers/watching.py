@@ -83,5 +83,3 @@ class Traced(Struct):
     """The answer to "trace", which follows the events that carry the machines' records."""
 
     job: Description
-    outdated: list[str] = []
-    """The ids of the job's machines whose release records no trace."""
