@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from types import SimpleNamespace
 from typing import Final
 
 import grid
@@ -20,7 +19,6 @@ FIRST: Final = "0.1.0"
 RESTART_HINT: Final = "restart the peer: grid set --restart"
 UPGRADE_HINT: Final = "install the newest peergrid on this machine, and type: grid set --restart"
 MINIMUM_VERSION: Final = "0.10.0"
-NOTICE: Final = SimpleNamespace(show=print)
 
 
 def order(version: str) -> tuple[int, ...]:
@@ -38,11 +36,6 @@ def can_talk(one: str, other: str) -> bool:
         case (major, minor, _), (other_major, other_minor, _):
             return major == other_major and abs(minor - other_minor) <= 1
     return False
-
-
-def is_below_minimum(version: str) -> bool:
-    """Return True for a release that gets no work. An unknown version gives False."""
-    return bool(version) and order(version) < order(MINIMUM_VERSION)
 
 
 def minimum_version_advice(names: Sequence[str]) -> str:
