@@ -308,11 +308,12 @@ def _stage_inputs(folder: Path, count: int) -> dict[str, Any]:
     rows = []
     for number in range(count):
         data = input_of(number)
-        (folder / f"{number}.pack").write_bytes(data)
-        rows.append((f"{number}.bin", len(data), blake3(data).hexdigest(), 0))
-    packs = sorted(map(str, folder.iterdir()))
+        name = blake3(data).hexdigest()
+        (folder / name).write_bytes(data)
+        rows.append((f"{number}.bin", len(data), name, 0))
+    (folder / "packs").write_bytes(b"".join(bytes.fromhex(name) for _, _, name, _ in rows))
     (folder / "manifest").write_text(json.dumps(rows))
-    return {"manifest": str(folder / "manifest"), "pack_paths": packs}
+    return {"manifest": str(folder / "manifest"), "packs": str(folder / "packs")}
 
 
 # ---- running one ----

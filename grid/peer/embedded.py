@@ -42,9 +42,9 @@ from grid.ipc.errors import PackError
 from grid.ipc.temporary import TemporaryFolder
 from grid.ipc.units import too_little_memory
 from grid.platform import capacity, descriptors, resources
-from grid.protocol import features
 from grid.protocol.job import JobId
 from grid.protocol.signed import StageOptions
+from grid.protocol.traits import Trait
 from grid.scheduler.driver import serve_driver, shared_bytes
 from grid.scheduler.extension_list import start_extensions
 from grid.scheduler.local_gpus import offer_local_gpus
@@ -255,11 +255,11 @@ def _defaults(options: dict[str, Any]) -> StageOptions:
 async def _offer_gpus_on_demand(scheduler: Scheduler, slots: Slots, nursery: trio.Nursery) -> None:
     """Offer this machine's GPUs as soon as the script's header or one of its calls asks for one.
 
-    A process sends a `wire.Need` before it uses a feature, and `hooks.need` answers that request.
+    A process sends a `wire.Need` before its first such call, and `hooks.need` answers that request.
     """
 
     async def answer(request: wire.Need, post: Post) -> None:
-        if request.feature == features.GPUS:
+        if request.feature == Trait.GPUS:
             await offer_local_gpus(scheduler, slots, _tell)
         allow_feature(request, post)
 

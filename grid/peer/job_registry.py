@@ -83,7 +83,7 @@ class JobRegistry:
         self.me = me
         self._board = board
         self.needs = board.needs
-        """The features that each job requires, and those of this peer."""
+        """The release and the traits of each job, and this peer's release."""
         self._led: dict[JobId, JobRun] = {}
         self._hosted: dict[JobId, HostedJob] = {}
         self._archived = archive

@@ -185,9 +185,8 @@ class Peer:
             local.machine,
             local.rng,
         )
-        # Tell the board which optional features this peer has. They are read from its greeting,
-        # because a simulated peer of an earlier release has fewer than this release.
-        self.board.needs.own = local.profile.hello().features
+        # This is read from the peer's greeting, because a simulated peer may have another release.
+        self.board.needs.own_release = local.profile.hello().version
         net: Connections = Connections(
             local,
             self.mesh,

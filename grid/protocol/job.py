@@ -222,7 +222,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     sealed_env: bytes = b""
     """The encrypted variables from `--env`. See `env_encryption.py`."""
     needs: features.Names = ()
-    """The optional protocol features that a peer must have to run the job."""
+    """The job's traits and its release. See `grid.protocol.job_needs`."""
     priority: Annotated[int, msgspec.Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
     """Among one owner's jobs, those with a higher priority get slots first."""
     gpus: Gpus = 0.0
@@ -231,7 +231,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """The packages of `lock` that other machines may be unable to get from an index."""
     platforms: features.Names = ()
     """The kinds of machine that can load the job's compiled code, such as "compiled for Linux
-    x86_64". Empty means any machine. Where a peer ignores this field, the code fails to load.
+    x86_64". Empty means any machine.
     """
     reuse: BlobRef | None = None
     """The file that lists the earlier job's results for `--reuse`. See `grid.ipc.reuse.book`."""
@@ -250,9 +250,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     to write the file first.
     """
     placement: Placement | None = None
-    """Set if the queue may choose the machine that leads the job (`grid.peer.queue.placement`). A
-    leader whose release doesn't know this field starts the script itself.
-    """
+    """Set if the queue may choose the machine that leads the job (`grid.peer.queue.placement`)."""
     arguments: str = ""
     """The arguments, for display in job lists. `argv` won't do for a batch job (one of shell
     commands), where it lists the programs that a machine must have.
@@ -262,11 +260,9 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     limits_threads: bool = False
     """True if the user has chosen `options.cpus`. See `grid.worker.thread_limits`."""
     is_coreless: bool = False
-    """True for `--cpus 0`. `options.cpus` is then 1, because it is what each task takes. A release
-    that doesn't know this field reserves that one core for the script.
-    """
+    """True for `--cpus 0`. `options.cpus` is then 1, because it is what each task takes."""
     grace_s: Annotated[float, msgspec.Meta(ge=0, le=STOP_S_MAX)] = 0.0
-    """The value of `--grace`, or 0 for the usual time. Read it only through `grace_of`."""
+    """The value of `--grace`, or 0 if it is unknown. Read it only through `grace_of`."""
     idle_s: Annotated[float, msgspec.Meta(ge=0, le=IDLE_S_MAX)] = 0.0
     """A shell job ends after it has been idle for this long, unless this is 0."""
     linked: Annotated[tuple[str, ...], msgspec.Meta(max_length=LINKED_FOLDERS_MAX)] = ()
@@ -280,9 +276,6 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
         That release had an unused text option in the position of `JobOptions.alone_after_s`. Apart
         from that, its spec consists of the first `FORMAT_1_FIELDS` fields of `JobSpec`.
         `codec.decode` calls this method when normal decoding fails.
-
-        Peers of the next release (0.1.0) cannot read such a spec. To keep them out of the
-        job, the returned spec lists the feature `FORMAT_1` in its `needs`.
         """
         try:
             fields = codec.decode(payload, list[Any])
@@ -295,10 +288,9 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
             ):
                 return None
             options[option_index] = JobOptions().alone_after_s
-            spec = codec.decode(codec.encode(fields), cls)
+            return codec.decode(codec.encode(fields), cls)
         except (codec.CodecError, IndexError, TypeError, ValueError, RecursionError):
             return None
-        return msgspec.structs.replace(spec, needs=(features.FORMAT_1,))
 
     @property
     def is_batch(self) -> bool:

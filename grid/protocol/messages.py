@@ -103,8 +103,7 @@ class Announcement(Message, tag=1, frozen=True):
 class LoneFailure(Announcement, tag=3, frozen=True):
     """The announcement of a failure that was reached without the majority of the job's replicas.
 
-    It is sent only to peers with the feature `MINORITY_FAILURES`. Any other peer would let it end
-    the job on its healthy branches too.
+    It doesn't end the job on its healthy branches.
     """
 
 
@@ -129,8 +128,6 @@ class Resting(Message, tag=97, frozen=True):
     """Tells a connected peer that the sender has stopped or resumed running tasks.
 
     A machine *rests* while it is paused, for example (see `grid.peer.rest`).
-
-    It is sent only to peers with the feature `REST`.
     """
 
     rests: bool
@@ -139,10 +136,7 @@ class Resting(Message, tag=97, frozen=True):
 
 
 class Describe(Message, tag=66, frozen=True):
-    """A request for the receiver's resources and their holders. The reply is `Described`.
-
-    Only peers with the feature `DESCRIBE` understand this message.
-    """
+    """A request for the receiver's resources and their holders. The reply is `Described`."""
 
 
 class Described(Message, tag=67, frozen=True):
@@ -154,7 +148,7 @@ class Described(Message, tag=67, frozen=True):
 class SharesWanted(Message, tag=167, frozen=True):
     """Asks which of the receiver's shared folders are on file servers that don't answer.
 
-    The reply is `SilentShares`. Only peers with the feature `SILENT_SHARES` understand this.
+    The reply is `SilentShares`.
     """
 
 
@@ -174,7 +168,7 @@ ReservedJobs: TypeAlias = Annotated[tuple[bytes, ...], msgspec.Meta(max_length=R
 class Reserve(Message, tag=169, frozen=True):
     """Lists all jobs for which the sender wants a reservation on the receiver's machine.
 
-    It also subscribes to that machine's `Offer`. Only peers with the feature `QUEUE` understand it.
+    It also subscribes to that machine's `Offer`.
     """
 
     jobs: ReservedJobs = ()
@@ -183,7 +177,7 @@ class Reserve(Message, tag=169, frozen=True):
 
 
 class DiskWanted(Message, tag=178, frozen=True):
-    """Asks a peer with the feature `DISK` what its folders hold. The reply is `DiskReport`."""
+    """Asks a peer what its folders hold. The reply is `DiskReport`."""
 
 
 class DiskReport(Message, tag=179, frozen=True):
@@ -229,10 +223,7 @@ class Offer(Message, tag=170, frozen=True):
 
 
 class Capacity(Message, tag=171, frozen=True):
-    """Tells a connected peer what the sender offers in total, to remember while it is away.
-
-    Only peers with the feature `ORDERLY` understand it.
-    """
+    """Tells a connected peer what the sender offers in total, to remember while it is away."""
 
     offer: Offer
     until_s: codec.Time = 0.0
@@ -242,8 +233,7 @@ class Capacity(Message, tag=171, frozen=True):
 class StopCommands(Message, tag=172, frozen=True):
     """Asks a helper to stop a job's running commands in order, because the job is being ended.
 
-    The reply is `Nothing`, once the leader has their output and files. Only peers with the feature
-    `ORDERLY` understand it.
+    The reply is `Nothing`, once the leader has their output and files.
     """
 
     job: bytes
@@ -319,12 +309,11 @@ class Give(Message, tag=11, frozen=True):
 
 
 class Needs(Message, tag=64, frozen=True):
-    """Lists the optional protocol features that a job uses.
+    """Lists a job's traits and its release (see `grid.protocol.job_needs`).
 
-    The leader sends this to its helpers when the job starts to use a feature. From then on, each
-    reply to `Steal` that grants tasks is wrapped in this message, as the field `give`. Every peer
-    that holds tasks or passes them on therefore knows which features the tasks need. Only peers
-    with the feature `NEEDS` understand this message.
+    The leader sends this to its helpers when the job gains a trait. Each reply to `Steal` that
+    grants tasks is wrapped in this message too, as the field `give`. Helpers pass tasks on, so they
+    must know the job's release with their first task, and a separate message could come too late.
     """
 
     job: bytes
@@ -409,10 +398,9 @@ class Claims(Message, tag=15, frozen=True):
     """True while the helper is still installing the job's packages."""
     returned: tuple[StageRange, ...] = ()
     """The ranges (stage, lo, hi) that the helper has just given up. The leader queues them at once.
-    A leader of an earlier release does so when it finds that no helper lists them.
     """
     running: tuple[tuple[int, int, Amount], ...] = ()
-    """The tasks that have begun, each as (stage, task, attempt). Earlier releases list none."""
+    """The tasks that have begun, each as (stage, task, attempt)."""
 
 
 class Beat(Message, tag=59, frozen=True):
@@ -435,7 +423,7 @@ class Completed(Message, tag=20, frozen=True):
     exposure: int = 1
     """Bit flags for what the helper's tasks could reach outside the job, such as the network.
     `--reuse` needs them (see `grid.ipc.reuse.book.OUTSIDE`). The default 1 is the flag
-    `UNREPORTED`, because earlier releases don't send this field.
+    `UNREPORTED`.
     """
 
 
@@ -555,10 +543,7 @@ _Hash: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=32)]
 
 
 class TaskResume(Message, tag=150, frozen=True):
-    """Asks the leader for the newest checkpoint of a task. The answer is `TaskSaved`.
-
-    This message and the next two belong to the feature `TASK_CHECKPOINTS`.
-    """
+    """Asks the leader for the newest checkpoint of a task. The answer is `TaskSaved`."""
 
     job: bytes
     id: int
@@ -602,7 +587,7 @@ class TaskSaved(Message, tag=152, frozen=True):
     """The reason why the task's checkpoints can't be kept."""
 
 
-# ---- combined messages, which need the feature `HUBS` (see `grid.peer.jobs.hubs`) ----
+# ---- combined messages (see `grid.peer.jobs.hubs`) ----
 
 LETTER_BYTES_MAX = 8 << 10
 LETTERS_MAX = 128
@@ -909,8 +894,7 @@ class Prepare(Message, tag=62, frozen=True):
     this.
 
     The test runs in the background. The receiver replies at once with its progress (`Prepared`),
-    and the sender repeats the request until the test is over. Only peers with the feature `PREPARE`
-    understand this message.
+    and the sender repeats the request until the test is over.
     """
 
     job: bytes
@@ -986,7 +970,7 @@ class Discard(Message, tag=75, frozen=True):
     blobs: tuple[bytes, ...]
 
 
-# ---- usage reports, which need the feature `USAGE` ----
+# ---- usage reports ----
 
 
 class UsageWanted(Message, tag=110, frozen=True):
@@ -1007,7 +991,7 @@ class Usage(Message, tag=112, frozen=True):
     ledgers: tuple[Ledger, ...] = ()
 
 
-# ---- wheels for machines without an index, which need the feature `SUPPLY` ----
+# ---- wheels for machines without an index ----
 
 TAGS_MAX = 16_384
 """The most tags in a request for wheels. Python has about 1,000 on Linux, and 4,000 on macOS."""
@@ -1035,7 +1019,7 @@ class Wheels(Message, tag=121, frozen=True):
     """
 
 
-# ---- what jobs and machines are doing, which needs the feature `TRACE` ----
+# ---- what jobs and machines are doing ----
 
 
 class TraceWanted(Message, tag=130, frozen=True):
@@ -1083,7 +1067,7 @@ class MachineStacks(Message, tag=136, frozen=True):
     """True if the script is a user's own process on that machine, which `grid.connect` serves."""
 
 
-# ---- ended jobs, which need the feature `KEEPING` (see `grid.peer.kept`) ----
+# ---- ended jobs (see `grid.peer.kept`) ----
 
 PARTS_ASKED_MAX = 10_000
 """The most parts or jobs in one question. A part takes 70 bytes, and a message may have 1 MiB."""

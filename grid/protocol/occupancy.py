@@ -45,7 +45,7 @@ class Device(codec.Struct, frozen=True):
     name: Text = ""
     memory_bytes: Amount = 0
     use: DeviceUse | None = None
-    """Its current use, or None if the driver doesn't tell it. It is None before 0.13.0."""
+    """Its current use, or None if the driver doesn't tell it."""
     withheld_because: Text = ""
     """The reason why some or all jobs don't get it, as words that follow its name, or ""."""
 
@@ -104,17 +104,15 @@ class Occupancy(codec.Struct, frozen=True):
     is_shared: bool = True
     """False if the machine runs only its own jobs."""
     is_whole: bool = True
-    """False if the machine may offer more than is listed. Either its release tells only its slots,
-    or its tags exceed the limits.
-    """
+    """False if the machine may offer more than is listed, because its tags exceed the limits."""
     until_s: codec.Time | None = None
     """The time by which a borrowed machine leaves."""
     load: Load | None = None
     """The current load, or None if the machine doesn't measure it, or has only just begun to."""
     idle_because: Text | None = None
-    """The reason why the machine doesn't help with some job, or "". It is None before 0.12.0."""
+    """The reason why the machine doesn't help with some job, or ""."""
     is_draining: bool | None = None
-    """True if the machine starts no tasks because `until_s` is near. It is None before 0.12.0."""
+    """True if the machine starts no tasks because `until_s` is near."""
 
     @property
     def gpus_busy(self) -> float:

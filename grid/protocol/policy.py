@@ -51,7 +51,7 @@ class Refusal(enum.Enum):
     ROLE = "no-role"
     TRUST = "no-trust"
     NETWORK = "no-network"
-    FEATURE = "no-feature"
+    RELEASE = "no-feature"
 
     @property
     def reason(self) -> str:
@@ -60,7 +60,7 @@ class Refusal(enum.Enum):
             Refusal.ROLE: "joined only to submit",
             Refusal.TRUST: "no sandbox, and the job's submitter isn't trusted",
             Refusal.NETWORK: "jobs aren't allowed to use the network",
-            Refusal.FEATURE: "the job needs a feature that only a later release has",
+            Refusal.RELEASE: "the job needs a later release of peergrid",
         }[self]
 
     def remedy(self, spec: JobSpec) -> str:

@@ -4,8 +4,7 @@ A batch job, or a detached script with a `Placement`, waits until a machine rese
 it (see `grid.peer.queue`). The log records why it waits and how much of its `--timeout` it has
 used, so that both survive a change of leader.
 
-The record is a note (a key and a value in the log), which earlier releases store without reading
-it.
+The record is a note (a key and a value in the log).
 
 For example, a job with `--timeout 60s` is queued for an hour, and then waits 20 s without any
 machine that fits it. Only the second wait counts, so 40 s remain when the job is admitted.

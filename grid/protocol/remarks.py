@@ -1,6 +1,6 @@
 """Keeps the facts about a job that its user must see with its state, in the job's log.
 
-Each remark is a note (a key and a value), which earlier releases store without reading it. Lists of
+Each remark is a note (a key and a value). Lists of
 jobs show its code, and the job's status and summary show its text.
 """
 

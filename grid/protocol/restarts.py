@@ -1,7 +1,7 @@
 """Records in a job's log each time that its script, or one of its commands, starts over.
 
 Hours of work may be lost that way, so the user must learn of it without watching. The record is a
-note (a key and a value in the log), which earlier releases store without reading it.
+note (a key and a value in the log).
 """
 
 from __future__ import annotations

@@ -33,9 +33,7 @@ GRANT_DOMAIN: Final = "grid/bundle/1"
 COMPLETION_DOMAIN: Final = "grid/completion/1"
 
 EXCEPTION_BLOB: Final = struct.Struct("<4x32sI")
-"""The hash and size of a blob that holds a large exception. No pickled exception is this short.
-Because of the leading zeros, a leader up to 0.11.0 treats it as an exception that can't be loaded.
-"""
+"""The hash and size of a blob that holds a large exception. No pickled exception is this short."""
 
 T = TypeVar("T")
 
@@ -75,14 +73,13 @@ class StageOptions(msgspec.Struct, array_like=True, frozen=True):
     pure: bool = True
     """True if the tasks have no side effects, so that running extra copies of them is harmless."""
     gpus: Gpus = 0.0
-    """Releases without the feature `GPUS` ignore this field."""
     seed: int = 0
     """If not 0, the tasks' seeds are derived from this number instead of from the stage's, which is
-    new when a nested stage's parent runs again. Only jobs that need the feature `ACTORS` set it.
+    new when a nested stage's parent runs again. Only jobs with `Trait.ACTORS` set it.
     """
     per_machine: tuple[int, int] | None = None
-    """The number of a pool, and how many of its calls each machine may run at once. Only jobs that
-    need the feature `AS_IS` set it.
+    """The number of a pool, and how many of its calls each machine may run at once. Only jobs with
+    `Trait.AS_IS` set it.
     """
 
     @property

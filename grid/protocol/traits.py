@@ -1,5 +1,6 @@
 """Names the facts about a job that change how machines treat it."""
 
+from collections.abc import Collection
 from enum import StrEnum
 
 
@@ -14,6 +15,8 @@ class Trait(StrEnum):
     """The job is a query of `grid sql`."""
     MODELS = "models"
     """The job's models are presented as a Hugging Face cache. See `grid.worker.model_cache`."""
+    GPUS = "gpus"
+    """A call of the job asks for GPUs. Only its leader acts on this, so it is not logged."""
     ACTORS = "actors"
     """The job has actors."""
     FUTURES = "futures"
@@ -39,3 +42,8 @@ class Trait(StrEnum):
     """The job keeps `~/.cache` for its owner's later jobs. See `grid.worker.owner_caches`."""
     SHELLS = "shells"
     """The job is a shell. See `grid.peer.shells`."""
+
+
+def traits_in(needs: Collection[str]) -> list[Trait]:
+    """Return the traits among a job's needs, in alphabetical order."""
+    return sorted(trait for trait in Trait if trait in needs)

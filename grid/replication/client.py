@@ -173,14 +173,14 @@ class ReplicaClient:
         """
         return {peer: rank for peer, rank in self.ages().items() if self.runs(peer, spec)}
 
-    def features_of(self, peer: PeerId) -> tuple[str, ...] | None:
-        """Return the features of another peer, or None if it is not connected."""
+    def release_of(self, peer: PeerId) -> str:
+        """Return the release of another peer, or "" if it is not connected."""
         hello = self._links.hello(peer)
-        return hello.features if hello is not None else None
+        return hello.version if hello is not None else ""
 
     def is_connected(self, peer: PeerId) -> bool:
         """Return whether this peer has a connection to another one."""
-        return self.features_of(peer) is not None
+        return self._links.hello(peer) is not None
 
     def has_left(self, peer: PeerId) -> bool:
         """Return whether `peer` has announced that it is leaving, and has disconnected."""

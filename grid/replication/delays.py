@@ -16,8 +16,7 @@ period, and is at least `GRACE_S_MIN`. These count as delays:
 A leader asks its followers for its own grace period, and each follower promises at least that.
 
 The invariant: a leader's lease depends only on the promises that it has received, never on its own
-estimate (see `LeaderRole.quorum_until_s`). Members may thus disagree about the timeout, and earlier
-releases, which promise no grace period, can be among them.
+estimate (see `LeaderRole.quorum_until_s`). Members may thus disagree about the timeout.
 
 For example, a heartbeat arrives 0.5 s late. The follower then waits 6 s for a silent leader, and
 that time falls back to 2.3 s while heartbeats are punctual. This module does no I/O.

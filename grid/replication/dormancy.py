@@ -59,11 +59,10 @@ class Dormancy:
         is_short = connected_count < spec.options.replicas
         return is_short and bool(placement.newcomers(client.candidates(spec), members))
 
-    def put_to_sleep(self, replica: Replica, feature: str) -> None:
+    def put_to_sleep(self, replica: Replica) -> None:
         """Close the group that `replica` leads, unless it needs repair.
 
-        Nothing happens unless all its connected members are voters, have the whole log, and support
-        the protocol feature named `feature`.
+        Nothing happens unless all its connected members are voters, and have the whole log.
         """
         raft = replica.raft
         if self.needs_repair(replica.spec, replica.members):
@@ -72,8 +71,7 @@ class Dormancy:
             is_current = (
                 follower in raft.log.config.voters and progress.match == raft.log.last_index
             )
-            peer_features = self.client.features_of(PeerId(follower.peer))
-            if peer_features is not None and not (is_current and feature in peer_features):
+            if self.client.is_connected(PeerId(follower.peer)) and not is_current:
                 return
         # The list of members must be committed too.
         is_settled = replica.has_lease() and membership.is_settled(raft)

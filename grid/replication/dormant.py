@@ -10,7 +10,7 @@ it first, so other peers see only a slow answer. A member that has missed the le
 an election, which wakes the rest.
 
 The record is also written beside the journal, or a restart would open all replicas at once. That
-file is only a hint. Without it the replica is loaded as usual, as it is by earlier releases.
+file is only a hint. Without it the replica is loaded as usual.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from dht.core.callbacks import Clock, Entropy, PeerPredicate
-from grid.protocol.gossip.needs import NeedTable
 from grid.protocol.job import JobId, JobSpec, SignedSpec
+from grid.protocol.job_needs import NeedTable
 from grid.replication.journal.journal import (
     FaultHook,
     no_fault,
@@ -47,6 +47,6 @@ class ReplicaChecks:
     revoked: Callable[[], Collection[bytes]] = lambda: ()
     """A function that returns the peers whose membership of the grid was revoked."""
     needs: NeedTable | None = None
-    """The table of the features that each job requires of its peers."""
+    """The table of the jobs' releases and traits."""
     has_room: Callable[[], bool] = lambda: True
     """A function that returns whether this peer's disk has room for another replica."""

@@ -24,8 +24,8 @@ from grid.protocol import env_encryption
 from grid.protocol.branches import Branch
 from grid.protocol.codec import SizedBlob
 from grid.protocol.errors import PeerError, RefusedError
-from grid.protocol.gossip.needs import NeedTable, in_words
 from grid.protocol.job import SignedSpec, job_id
+from grid.protocol.job_needs import NeedTable
 from grid.protocol.lineage import prove
 from grid.protocol.messages import (
     Enlist,
@@ -193,18 +193,18 @@ class Founder:
         """
         group_size = max(1, parent.spec.options.replicas)
         # The branch inherits the parent's uncommitted entries, so its members must have the
-        # features that those entries require.
-        feature_events = (
+        # release that those entries require.
+        need_events = (
             event
             for payload in payloads
             for event in events.decode(payload)
             if isinstance(event, events.Needed)
         )
-        self.needs.add(parent.spec, (name for event in feature_events for name in event.needs))
+        self.needs.add(parent.spec, (name for event in need_events for name in event.needs))
         survivors = [
             peer
             for peer in survivors
-            if not self.needs.missing(parent.spec, self.client.features_of(peer) or ())
+            if self.needs.admits(self.client.release_of(peer), parent.spec)
         ]
         others = placement.newcomers(self.client.candidates(parent.spec), [self.me, *survivors])
         info = replace(parent.info, branch=branch, node=self._new_node())
@@ -230,8 +230,8 @@ class Founder:
         job, spec = self.admission.check(enlist.spec)
         if job not in self.replicas.held and not self.client.runs(self.me, spec):
             raise RefusedError("this peer may not run the job")
-        if missing := self.needs.missing(spec, self.needs.own):
-            raise RefusedError(f"this peer lacks {in_words(missing)}")
+        if not self.needs.admits(self.needs.own_release, spec):
+            raise RefusedError("the job needs a later release than this peer's")
         if not self.admission.has_room():
             raise RefusedError("this machine's disk is full")
         # The *lineage* is a chain of signatures by which each replica has enlisted the next,

@@ -32,8 +32,8 @@ task runs again before it can fail the job. The three notes then change like thi
     B joins C           empty       empty     yes
     the task reruns     empty       empty     empty
 
-Earlier releases write no such notes, so their histories count as having the majority. This module
-does no I/O: it reads a replica's state, and returns the events that its caller should log.
+A stored history without such notes counts as having the majority. This module does no I/O: it reads
+a replica's state, and returns the events that its caller should log.
 """
 
 from __future__ import annotations

@@ -182,9 +182,9 @@ class RaftLoop:
         elif isinstance(message, AppendReply | SnapshotReply) and message.term == raft.term:
             self._renew_lease(sender, message, now_s)
         elif from_leader and isinstance(message, RequestVote) and message.term > raft.term:
-            # Our leader is a candidate again, so it has lost its lease. An earlier release doesn't
-            # count grace periods, so this member's promise may still hold, and would block the
-            # election. `Disconnected` makes the state machine stop relying on that leader.
+            # Our leader is a candidate again, so it has lost its lease. This member's promise may
+            # still hold, and would block the election. `Disconnected` makes the state machine stop
+            # relying on that leader.
             self.push(fx.Disconnected(sender))
         if len(self._inbox) < INBOX_EVENTS_MAX and self._inbox_bytes + len(data) <= INBOX_BYTES_MAX:
             self.push(fx.Receive(sender, self.raft.node, message), len(data))

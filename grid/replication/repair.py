@@ -27,11 +27,9 @@ Meeting the job's requirements:
   group is full. No voter is removed in exchange, because any voter might hold the only copy of a
   result. The group returns to its normal size over time, because surplus members are not replaced
   when they are lost.
-- The *minimum version* is the oldest release that may work on a job (see
-  `grid.peer.takeover.minimum_version`). A job of an earlier release may have members below the
-  minimum version. Once this leader is about to run the job, it removes them. Lost members are
-  removed too, because their features are unknown. Only then is the minimum version written to the
-  log.
+- A job of an earlier release may have older members than this leader. Once the leader is about to
+  run the job, it removes them (see `grid.peer.takeover.older_replicas`). Lost members are removed
+  too, because their releases are unknown. Only then is the leader's release written to the log.
 
 Confirming and ending:
 
@@ -54,7 +52,6 @@ import trio
 from dht.core.callbacks import Clock
 from dht.core.identity import PeerId
 from dht.ticks import next_tick_s
-from grid.protocol import features
 from grid.protocol.branches import VOTERS_MAX
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.messages import Enlist
@@ -122,11 +119,8 @@ class GroupRepair:
             # Other code wakes the tasks in the parking lot `upkeep` to get a check at once.
             with trio.move_on_at(next_tick_s(UPKEEP_S)):
                 await self._replica.upkeep.park()
-            # A job's `needs` are the features of peergrid that a peer must have to work on it. The
-            # table `replica.needs` holds them for a limited number of jobs. We look this job up in
-            # every round, even if the result goes unused, because a lookup keeps its entry from
-            # being evicted.
-            needs = self._replica.needs.of(self._replica.spec)
+            # The lookup keeps the job's entry from being evicted from the table.
+            self._replica.needs.of(self._replica.spec)
             now_s = self._clock()
             self._running_s += min(now_s - last_s, 2 * UPKEEP_S)
             last_s = now_s
@@ -135,26 +129,21 @@ class GroupRepair:
             if self._replica.job_state.outcome is not None:
                 self._dissolve()
             elif self._replica.has_lease() and membership.is_settled(self._replica.raft):
-                await self._change_members(
-                    now_s, needs_minimum_version=features.MINIMUM_VERSION in needs
-                )
+                await self._change_members(now_s)
             elif not self._replica.has_lease():
                 self._being_removed = None
 
-    async def _change_members(self, now_s: float, *, needs_minimum_version: bool) -> None:
+    async def _change_members(self, now_s: float) -> None:
         """Make the next change of members that is due. The previous change must be committed, which
         `membership.is_settled` tests.
-
-        `needs_minimum_version` means that the job is to have a minimum version, and
-        `replica.has_minimum_version` that its spec or its log already says so.
 
         A user who detaches from a job may then close the laptop. Repairs pause while that machine
         is away (see `absence.py`). `is_away` also demotes or removes it when that is due.
         """
         is_away = self._detached.is_away(now_s, self._client.ages, self._ranked_candidates)
-        if needs_minimum_version and not self._replica.has_minimum_version:
+        if self._replica.removes_older_members and self._replica.is_of_earlier_release:
             # The script can't wait for the detached machine, which may stay off for days.
-            await self._enforce_minimum_version()
+            await self._raise_release()
         elif not is_away:
             await self._repair_members()
 
@@ -194,9 +183,8 @@ class GroupRepair:
             if node == self._replica.node or raft.progress[node].match >= raft.log.config_index
         ]
 
-    async def _enforce_minimum_version(self) -> None:
-        """Remove one member that may be below the minimum version, or else write the minimum
-        version to the log.
+    async def _raise_release(self) -> None:
+        """Remove one member that may be older than this peer, or else log this peer's release.
 
         Lost members are removed first. If a reachable member were removed first, the smaller group
         might need a lost member's vote for a majority, and no further change could be committed.
@@ -213,17 +201,15 @@ class GroupRepair:
             self._client.dismiss(replica.job, replica.branch.name, self._being_removed)
         self._being_removed = None
         others = [node for node in config.members if node != replica.node]
-        # A disconnected member's features are None, so it counts as too old.
-        features_of = {node: self._client.features_of(PeerId(node.peer)) for node in others}
-        too_old = [
-            node for node in others if features.MINIMUM_VERSION not in (features_of[node] or ())
-        ]
+        # A disconnected member's release is "", so it counts as older.
+        releases = {node: self._client.release_of(PeerId(node.peer)) for node in others}
+        too_old = [node for node in others if replica.needs.is_older(releases[node])]
         if not too_old:
             with suppress(NotLeadingError):
-                await replica.committed(replica.propose([Needed((features.MINIMUM_VERSION,))]))
+                await replica.committed(replica.propose([Needed((replica.needs.own_name,))]))
         elif lost := [node for node in others if self._is_lost(node)]:
             replica.change(membership.without(config, lost[0]))
-        elif None not in features_of.values():
+        elif all(releases.values()):
             self._being_removed = too_old[0]
             replica.change(membership.without(config, too_old[0]))
 
@@ -325,8 +311,8 @@ class GroupRepair:
         # The peer creates an empty replica, and returns the random number that identifies it. None
         # means that the request was refused or has failed.
         incarnation = await self._client.enlist(peer, enlist)
-        if replica.needs.missing(replica.spec, self._client.features_of(peer) or ()):
-            # The minimum version was raised while the request was under way, so the peer is not
+        if not replica.needs.admits(self._client.release_of(peer), replica.spec):
+            # The job's release was raised while the request was under way, so the peer is not
             # added. Its new replica stays empty, and an empty replica stops by itself.
             return
         may_change = replica.has_lease() and membership.is_settled(replica.raft)

@@ -8,7 +8,7 @@ replicas in the peer, and `Hooks` reports to the rest of it what happens to them
 - Every member applies the events in log order. An event is applied a second time only after a
   restart, or after a snapshot has replaced the state.
 - No event is ever skipped. A replica stops at an entry that it cannot decode, or that requires a
-  feature which this release lacks.
+  later release.
 - An elected leader must apply all earlier events before it starts to act (`Hooks.took_over`). A
   majority of the voters must also have signed a statement that it is the leader.
 - A leader may act only during its lease. The lease ends an election timeout after a majority last
@@ -34,7 +34,6 @@ import logging
 import random
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -45,12 +44,12 @@ from dht.core.callbacks import Clock
 from dht.core.identity import PeerId, peer_id, short_id
 from grid.ipc.phrases import format_size
 from grid.platform.host import BOOT_CLOCK
-from grid.protocol import features, queueing
+from grid.protocol import queueing
 from grid.protocol.branches import Branch, LeaderProof, Position
 from grid.protocol.codec import CodecError
-from grid.protocol.errors import NotLeadingError, RefusedError
-from grid.protocol.gossip.needs import NeedTable, in_words
+from grid.protocol.errors import NotLeadingError
 from grid.protocol.job import JobId, JobSpec
+from grid.protocol.job_needs import NeedTable, release_in, suffices
 from grid.replication.batch import PENDING_BYTES_MAX, Batch
 from grid.replication.dormant import Dormant
 from grid.replication.journal.journal import Journal
@@ -172,9 +171,8 @@ class Replica:
         """Build a replica from its `journal`, which is its log on disk.
 
         `found` is given if this replica founds a new group and is to lead it. `enlister` is the
-        peer that requested this replica, and `key` is the job's encryption key. The job may require
-        optional protocol features. Those are added to `needs`, this peer's table of required
-        features.
+        peer that requested this replica, and `key` is the job's encryption key. The needs
+        that the log states are added to the table `needs`.
 
         `collect` is called when this replica has applied its first entry as leader, and whenever
         the members change while it leads. It must gather the voters' signatures and then call
@@ -186,6 +184,8 @@ class Replica:
         self.spec = spec
         self.key = key
         self.needs = needs or NeedTable()
+        self.removes_older_members = False
+        """True while this leader waits to raise the job's release to its own (see `repair.py`)."""
         self.revoked = revoked
         """A function that returns the peers whose membership of the grid was revoked."""
         self.job_state = JobState()
@@ -376,9 +376,9 @@ class Replica:
         return self.branch.name, *self.final_end
 
     @property
-    def has_minimum_version(self) -> bool:
-        """True if the job's spec or its log keeps out the releases before 0.10.0."""
-        return features.MINIMUM_VERSION in (*self.spec.needs, *self.job_state.needs)
+    def is_of_earlier_release(self) -> bool:
+        """True if the job's spec and its log still admit a release before this peer's."""
+        return self.needs.is_older(release_in((*self.spec.needs, *self.job_state.needs)))
 
     def has_lease(self) -> bool:
         """Return whether this member may act as the leader at this moment.
@@ -554,7 +554,7 @@ class Replica:
             if entry.kind is Kind.DATA:
                 for event in events_of(entry):
                     if isinstance(event, events.Needed):
-                        await self._require_features(event.needs)
+                        await self._require(event.needs)
                     self.job_state.apply(event)
                     self._hooks.applied(self, event)
                     # A queued job changes its leader on purpose. Its note about the queue therefore
@@ -588,24 +588,18 @@ class Replica:
             timeout_s = ELECTION_S * 2 ** min(self._takeovers - 1, 16)
             self.loop.delays.lengthen(timeout_s - ELECTION_S, self._clock())
 
-    async def _require_features(self, needs: tuple[str, ...]) -> None:
-        """Record the features that the log requires, and stop the replica if this peer lacks one.
+    async def _require(self, needs: tuple[str, ...]) -> None:
+        """Record what the log says that the job needs, and stop if that is a later release.
 
-        A leader logs a requirement only when all members have the feature. A member can therefore
-        lack the feature only if its machine was later downgraded to an older release. The replica's
-        journal stays on disk.
+        A leader logs its release only when all members have it. This member can therefore lack it
+        only if its machine was downgraded since. The replica's journal stays on disk.
         """
-        # `add` raises RefusedError if the job requires too many features. The limit is far above
-        # the number of features that this release has. Such a job therefore requires features that
-        # this peer lacks. The peer is barred from the job anyway, so the error can be ignored.
-        with suppress(RefusedError):
-            self.needs.add(self.spec, needs)
-        # `self.needs.own` has the features that this peer supports.
-        if missing := [name for name in needs if name not in self.needs.own]:
+        self.needs.add(self.spec, needs)
+        if not suffices(self.needs.own_release, needs):
             log.warning(
-                "job %s needs %s: update peergrid on this machine",
+                "job %s needs peergrid %s: upgrade this machine",
                 short_id(self.job),
-                in_words(missing),
+                release_in(needs),
             )
             self.stop(StopReason.FAILED)
             await trio.sleep_forever()  # `stop` has cancelled this task.
@@ -617,7 +611,7 @@ class Replica:
             raise InvariantError(
                 f"{self!r}: the snapshot at entry {snapshot.index} is invalid: {error}"
             ) from error
-        await self._require_features(job_state.needs)
+        await self._require(job_state.needs)
         self.job_state, self.applied_index = job_state, snapshot.index
         self._hooks.restored(self)
         self._on_snapshot_loaded(self)

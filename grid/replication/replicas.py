@@ -44,8 +44,8 @@ from dht.core.identity import Identity, PeerId, short_id
 from grid.protocol import codec, queueing
 from grid.protocol.branches import endorse
 from grid.protocol.errors import RefusedError
-from grid.protocol.gossip.needs import NeedTable
 from grid.protocol.job import JobId, JobSpec
+from grid.protocol.job_needs import NeedTable
 from grid.protocol.messages import (
     Dismissed,
     Endorse,

@@ -28,8 +28,8 @@ from grid.protocol import codec, env_encryption
 from grid.protocol.branches import Standing
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
-from grid.protocol.gossip.needs import NeedTable
 from grid.protocol.job import JobId, JobSpec
+from grid.protocol.job_needs import NeedTable
 from grid.replication import aside, dormant
 from grid.replication.branch_choice import BranchChoice
 from grid.replication.client import ReplicaClient, collect_endorsements

@@ -207,12 +207,11 @@ class Execution:
         place: Workspace,
         new_helpers: Callable[[Workspace, trio.Nursery], Helpers],
         on_exceeded: Callable[[PeerError], None],
-        replicas_have: Callable[[str], bool] = lambda feature: True,
     ) -> Helpers:
         """Connect the scheduler to the workspace, the log, the extensions and the helpers.
 
         `on_exceeded` is called when the job's processes were killed for exceeding this machine's
-        limits. `replicas_have` returns True for a feature that all connected replicas support.
+        limits.
         """
         run, scheduler, nursery = self._run, self.scheduler, self.nursery
         assert scheduler is not None
@@ -220,7 +219,7 @@ class Execution:
         place.lead(on_exceeded)
         scheduler.use(place)
         if run.replica is not None:
-            self._attach_log(run.replica, scheduler, place, replicas_have)
+            self._attach_log(run.replica, scheduler, place)
         self.extensions = start_extensions(scheduler, place, nursery, run, self.script_output)
         if self.lost_blobs is not None:
             nursery.start_soon(self.lost_blobs.run)
@@ -246,7 +245,6 @@ class Execution:
         replica: Replica,
         scheduler: Scheduler,
         place: Workspace,
-        replicas_have: Callable[[str], bool],
     ) -> None:
         """Connect everything that needs the job's log.
 
@@ -273,15 +271,9 @@ class Execution:
         recorder.exposure.begin(run.epoch, replica.job_state.notes)
         scheduler.record_to(recorder, replica.job_state, leaders)
         if (recorded := self._recorded) is not None:
-            # The replayed script may write other files than its first run did. Results that don't
-            # depend on those files are still valid, but earlier releases can't tell which they are.
-            # Before it uses one, the replay calls `require`, which keeps such releases from leading
-            # the job. With None, it uses no such result (see `replay/changed_files.py`).
-            require = (
-                partial(run.record_need, Trait.FILE_FINGERPRINTS)
-                if replicas_have(Trait.FILE_FINGERPRINTS)
-                else None
-            )
+            # The replay calls this before it uses a result that was computed beside other files
+            # than the script has written this time (see `replay/changed_files.py`).
+            require = partial(run.record_need, Trait.FILE_FINGERPRINTS)
             scheduler.start_replay(
                 Replayer(recorded, scheduler, recorder, copies, nursery, place.data.counts, require)
             )

@@ -62,8 +62,8 @@ class Run(Protocol):
     def describe(self) -> Description:
         """Return the job's description."""
 
-    def record_need(self, feature: str) -> None:
-        """Note in the log that the job uses a feature."""
+    def record_need(self, trait: str) -> None:
+        """Note in the log that the job has a trait."""
 
     def printed(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
         """Pass a task's text on to the commands that follow the job."""

@@ -31,7 +31,7 @@ import trio
 
 from dht.core.identity import BadSignature, PeerId, short_id
 from grid.ipc.answers.jobs import Description
-from grid.protocol import features, remarks
+from grid.protocol import remarks
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import PeerError, cause_of, in_one_line
 from grid.protocol.job import (
@@ -116,10 +116,8 @@ class JobRun:
         self.epoch = epoch
         self.replica = replica
         self.needs = spec.needs
-        """The protocol features that the job requires, by its spec or by `record_need`."""
+        """The job's needs, by its spec or by `record_need`."""
         self.copies = links.copies
-        self.changes_modules = False
-        """True once the script has changed an object in one of its modules in place."""
         self.early: deque[tuple[PeerId, Message]] = deque()
         """The messages that arrived before the workspace was ready."""
         self.began_s = spec.created_s
@@ -215,13 +213,12 @@ class JobRun:
         self,
         place: Workspace,
         on_exceeded: Callable[[PeerError], None],
-        replicas_have: Callable[[str], bool] = lambda feature: True,
     ) -> None:
         """Connect the open workspace as `Execution.connect` does, and announce that the job
         runs.
         """
         new_helpers = partial(self._links.connect, self)
-        helpers = self.execution.connect(place, new_helpers, on_exceeded, replicas_have)
+        helpers = self.execution.connect(place, new_helpers, on_exceeded)
         self.execution.nursery.start_soon(self._handle_early_messages, helpers)
         self.life.advance(Event.SCRIPT_STARTED)
         self.announce()
@@ -286,11 +283,11 @@ class JobRun:
 
     # ---- tasks and helpers ----
 
-    def record_need(self, feature: str) -> None:
-        """Note in the log that the job uses a feature, ahead of all events that depend on it."""
-        if feature not in self.needs and self.scheduler is not None:
-            self.needs = *self.needs, feature
-            self.scheduler.recorder.record(Needed((feature,)))
+    def record_need(self, trait: str) -> None:
+        """Note in the log that the job has a trait, ahead of all events that depend on it."""
+        if trait not in self.needs and self.scheduler is not None:
+            self.needs = *self.needs, trait
+            self.scheduler.recorder.record(Needed((trait,)))
 
     def hold(self, peer: PeerId, message: Message) -> None:
         """Keep a message from another peer until the workspace is ready."""
@@ -329,15 +326,6 @@ class JobRun:
         if recorder := self.execution.recorder:
             recorder.tell(
                 f"idle:{reason[:64]}", f"{self._services.name_of(peer)} can't help: {reason}"
-            )
-
-    def report_outdated(self, peer: PeerId) -> None:
-        """Warn, once for the job, that a helper lacks the feature `MODULE_DIFFS`."""
-        if recorder := self.execution.recorder:
-            recorder.tell(
-                features.MODULE_OBJECTS,
-                f"warning: {self._services.name_of(peer)} runs a release before 0.13.0, whose "
-                "tasks may miss the script's changes to objects in its modules. Upgrade it",
             )
 
     # ---- status ----

@@ -39,9 +39,10 @@ from grid.ipc.answers.jobs import (
 )
 from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.wire import CHECK_STAGE, CommandCounts
-from grid.protocol import answers, codec, features, listing, queueing, remarks
+from grid.protocol import answers, codec, listing, queueing, remarks
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINISHED, JobId, JobKind, JobSpec, Outcome, Step, kind_of
+from grid.protocol.traits import traits_in
 from grid.scheduler.obstacles import in_words
 from grid.scheduler.tasks.dispatcher import COMMANDS_NOTE, Dispatcher
 
@@ -89,8 +90,7 @@ def describe(
         # new history (a branch). It has "failed alone" if it then failed in a minority partition.
         recovered=bool(known.branch or (outcome and outcome.recovered)),
         failed_alone=bool(outcome and outcome.alone_in and outcome.recovered) or UNSET,
-        # These are the protocol features that a machine must support to run the job.
-        needs=sorted({*spec.needs, *known.needs} - {features.MINIMUM_VERSION}),
+        needs=[*map(str, traits_in((*spec.needs, *known.needs)))],
         stages=known.stages,
         peers=known.peers,
         exit_code=outcome.exit_code if outcome else None,
@@ -158,9 +158,6 @@ def pack_shown(shown: Description) -> bytes:
     stored = to_builtins(
         replace(shown, uncopied_bytes=UNSET, phase=UNSET, arguments=UNSET, left_s=UNSET)
     )
-    # The log of a job without needs must stay as release 0.1.0 writes it.
-    if not shown.needs:
-        del stored["needs"]
     return zlib.compress(json.dumps(stored).encode())
 
 

@@ -102,7 +102,7 @@ def test_a_description_of_0_1_0_is_passed_on_with_the_same_keys_and_values() -> 
     }
     shown = answers.read("show", json.dumps(old | {"of a later release": [1]}).encode())
     assert plain(shown) == old | {"needs": []}
-    assert zlib.decompress(pack_shown(shown)) == json.dumps(old).encode()
+    assert json.loads(zlib.decompress(pack_shown(shown))) == old | {"needs": []}
 
 
 @pytest.mark.parametrize("key", ["blob", "start", "whole"])

@@ -44,7 +44,6 @@ class Peer:
             learn=lambda *known: None,
             unkeep=lambda peer: None,
             hello=lambda peer: None,
-            supports=lambda peer, feature: False,
         )
         self.gossip = Gossip(
             ME,

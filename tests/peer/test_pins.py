@@ -17,6 +17,7 @@ from trio.testing import MockClock
 from grid.ipc.control_client import ControlError
 from grid.peer.jobs.led_jobs import LedJobs
 from grid.peer.jobs.submission import Submissions, job_options
+from grid.protocol.job_needs import NeedTable
 from grid.storage.blobs.blob import BlobId, blob_id
 from grid.storage.blobs.store import BlobStore
 from tests.doubles.material import LEADER, MEMBERSHIP
@@ -26,7 +27,9 @@ from tests.storage.blobs.faulty import FaultyDisk
 def submissions(store: BlobStore) -> Submissions:
     mesh, node = SimpleNamespace(connected=list), SimpleNamespace(contacts=list)
     access: Any = SimpleNamespace(
-        runners=lambda peers, spec: [], refusal=lambda spec: None, missing=lambda peer, spec: ()
+        runners=lambda peers, spec: [],
+        refusal=lambda spec: None,
+        jobs=SimpleNamespace(needs=NeedTable()),
     )
     return Submissions(
         MEMBERSHIP,
@@ -41,13 +44,15 @@ def submissions(store: BlobStore) -> Submissions:
 
 def submission(folder: Path) -> dict[str, Any]:
     (folder / "code.tar").write_bytes(b"code")
-    (folder / "pack").write_bytes(b"pack" * 1000)
+    pack = b"pack" * 1000
+    (folder / blob_id(pack).hex()).write_bytes(pack)
+    (folder / "packs").write_bytes(blob_id(pack))
     return {
         "name": "job.py",
         "script": "job.py",
         "argv": [],
         "code": str(folder / "code.tar"),
-        "pack_paths": [str(folder / "pack")],
+        "packs": str(folder / "packs"),
         "python": "3.11",
         "lock": "six==1",
         "options": {"retries": 2, "timeout": 9.5},
@@ -102,7 +107,7 @@ async def test_stock_holds_its_packs_until_the_client_leaves(tmp_path: Path) -> 
         await replied.wait()
         assert bodies == [old]
         assert not store.discard(old)
-        packed = submission(tmp_path) | {"packs": params["hashes"], "pack_paths": []}
+        packed = submission(tmp_path) | {"packs": params["hashes"]}
         _, _, blobs, _ = await submissions(store).accept(packed, "submit:1")
         assert [(ref.id, ref.size) for ref in blobs[:2]] == [(old, 3000), (new, 3)]
         store.unpin("submit:1")

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 import trio
 
 from grid.ipc.control_client import ControlError
-from grid.peer.members.profile import Profile
-from grid.protocol import branches, codec, features
+from grid.protocol import branches, codec
 from grid.protocol.job import JobId
-from grid.protocol.messages import LoneFailure
 from grid.replication.state.snapshot import encode_state
 from simulations import world
 from simulations.programs import serial
@@ -185,35 +181,6 @@ def test_failure_stands_when_the_closed_laptop_is_opened_again(is_detached, offl
             assert "conflicts" not in await story.ask(host, "show")
 
     play(plot, 2)
-
-
-def test_earlier_release_is_not_told_of_a_minority_failure(monkeypatch):
-    hello = Profile.hello
-    earlier = tuple(
-        set(features.SUPPORTED) - {features.MINORITY_FAILURES, features.MINIMUM_VERSION}
-    )
-
-    def with_earlier_member(profile):
-        told = hello(profile)
-        return replace(told, features=earlier) if profile.name == "h2" else told
-
-    async def plot(story, laptop, desk, member):
-        await story.submit(24)
-        story.cut_off(laptop)
-        await story.outcome(laptop)
-        await trio.sleep(1)
-        failure = laptop.peer.board.get(story.id).announcement
-        assert isinstance(failure, LoneFailure)
-        story.reconnect(laptop)
-        await story.ends_everywhere("finished")
-        for host in (desk, member):
-            laptop.peer.replicas._replicas.hooks.led.gossip.send(host.identity.id, failure)
-        await trio.sleep(1)
-        assert story.meter.kinds[desk.name, "LoneFailure"]
-        assert not story.meter.kinds[member.name, "LoneFailure"]
-
-    monkeypatch.setattr(Profile, "hello", with_earlier_member)
-    play(plot, 3)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from dht.kademlia.contact import Contact
 from dht.kademlia.saved import SavedContacts
 from grid.peer.home import Home
 from grid.peer.migration import format1
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.protocol.job import JobOptions, JobSpec, Outcome, SignedSpec, is_format_1
 from simulations.doubles.disk import Inode, MemoryDisk
 from tests.upgrade import old_homes
@@ -212,7 +212,6 @@ def test_a_spec_of_format_1_keeps_its_options_but_for_the_one_that_had_no_effect
         JobOptions(3, 1.5, 60.0, 2, 1024, ("gpu",), 3, strict=True, network=True),
     )
     assert is_format_1(payload)
-    assert spec.needs == (features.FORMAT_1,)
     assert not is_format_1(codec.encode(spec))
     for damaged in (
         [*fields[:11], 5, *fields[12:]],

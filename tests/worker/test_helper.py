@@ -83,6 +83,9 @@ class World:
             lambda job: self.leads,
         )
 
+    def hello(self, peer: PeerId) -> None:
+        """Tell nothing of any peer's release."""
+
     async def request(self, peer: PeerId, message: bytes, timeout_s: float) -> bytes:
         """Deliver a request, in place of the real network."""
         self.asked.append(peer)

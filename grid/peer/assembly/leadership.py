@@ -51,6 +51,7 @@ from grid.peer.queue.dormancy import Dormancy
 from grid.peer.queue.job_queue import JobQueue
 from grid.peer.queue.machine_facts import machine_facts
 from grid.peer.queue.offers import Offers
+from grid.peer.queue.older_hosts import OlderHosts
 from grid.peer.queue.placement import Placer
 from grid.peer.queue.reserving import Reserving
 from grid.peer.rest.controller import RestController
@@ -113,7 +114,12 @@ class Leadership:
             local.home, local.profile, machine, mesh, net.outgoing, nursery
         )
         self.readiness = Readiness(
-            work.services, jobs, nursery, lambda: local.profile.leaving, net.mesh.connected
+            work.services,
+            jobs,
+            nursery,
+            lambda: local.profile.leaving,
+            net.mesh.connected,
+            lambda job, entry: self.older_hosts.withheld_readiness(job, entry),
         )
         self.led = LedJobs(
             membership.identity,
@@ -128,7 +134,7 @@ class Leadership:
             nursery,
             net.access,
             self.readiness,
-            Candidates(jobs, mesh, self._may_replicate, lambda: self.submissions.connect_widely()),
+            Candidates(jobs, mesh, self._may_run, lambda: self.submissions.connect_widely()),
             lambda: self.admission,
             work.helper,
             lambda job, spec, name_of: machine_facts(self.placer, net.access, job, spec, name_of),
@@ -164,11 +170,8 @@ class Leadership:
         self.offers: Offers = Offers(
             jobs,
             mesh,
-            net.inventory,
-            nursery,
             self._send,
             lambda: self.job_queue.request_round(),
-            lambda peer, offer: self.capacities.note_offer(peer, offer),
         )
         self.capacities: Capacities = Capacities(
             local.home, local.profile, work.services, mesh, net.outgoing, lambda: net.members.out
@@ -178,16 +181,20 @@ class Leadership:
             work.services,
             self.led.candidates,
             self.rest_controller.neighbours,
-            self._may_run,
             self.capacities,
         )
+        self.older_hosts: OlderHosts = OlderHosts(self.placer)
         self.job_queue: JobQueue = JobQueue(self.placer, self.dormancy)
         # Ended jobs: finding their files, passing them on for `--after`, and copying or removing
         # them.
         self.holdings = Holdings(jobs, local.archive, local.profile, mesh, net.node, net.fetcher)
         self.dependencies = Dependencies(self.queries, self.holdings, self.job_list)
         self.admission: admission.JobAdmission = admission.JobAdmission(
-            self.dependencies, self.led.kept, self.rest_controller.scripts, self.job_queue
+            self.dependencies,
+            self.older_hosts,
+            self.led.kept,
+            self.rest_controller.scripts,
+            self.job_queue,
         )
         self.adoption = Adoption(self.hosted, self.holdings, net.access)
         self.repair = Repair(jobs, self.holdings, self.adoption, net.access)
@@ -265,7 +272,7 @@ class Leadership:
             admission=ReplicaChecks(
                 check=lambda signed: open_spec(signed, self._check, local.membership.grid),
                 has_left=net.node.has_left,
-                runs=self._may_replicate,
+                runs=self._may_run,
                 revoked=lambda: net.members.out,
                 needs=local.jobs.needs,
                 has_room=lambda: has_room(local.store),
@@ -277,14 +284,8 @@ class Leadership:
         return self._local.membership.check(chain, time.time())
 
     def _may_run(self, peer: PeerId, spec: JobSpec) -> bool:
-        """Return True if the peer may run the job's tasks."""
+        """Return True if the peer may run the job's tasks, keep its log and lead it."""
         return self._net.access.runs(peer, spec) and not self.quarantine.bars(spec.owner, peer)
-
-    def _may_replicate(self, peer: PeerId, spec: JobSpec) -> bool:
-        """Return True if the peer may also keep the job's log, and so run its script."""
-        access = self._net.access
-        features = access.features_of(peer) or ()
-        return self._may_run(peer, spec) and not access.jobs.needs.missing(spec, features)
 
 
 def _count_expected(directory: Directory, node: Node) -> int:

@@ -31,7 +31,7 @@ from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from dht.core.membership import ANY_TIME, Certificate, Chain, verify_chain
 from dht.ticks import next_tick
-from grid.protocol import features, limits
+from grid.protocol import limits
 from grid.protocol.branches import wins
 from grid.protocol.gossip.announcements import check_announcement
 from grid.protocol.gossip.job_board import Entry, JobBoard, standing
@@ -95,12 +95,8 @@ class Gossip:
         self.hear(announcement, None)
 
     def send(self, peer: PeerId, announcement: Announcement) -> None:
-        """Send an announcement to a peer, unless that peer's release would misread it."""
-        # A `LoneFailure` announces that a job has failed without the majority of its replicas. An
-        # older peer would let it end the job's healthy branches too.
-        knows_minority_failures = self.mesh.supports(peer, features.MINORITY_FAILURES)
-        if knows_minority_failures or not isinstance(announcement, LoneFailure):
-            self.outgoing.post(peer, announcement)
+        """Send an announcement to a peer."""
+        self.outgoing.post(peer, announcement)
 
     def hear(self, announcement: Announcement, by: PeerId | None) -> None:
         """Verify an announcement, store it, and forward it if it is new.

@@ -122,8 +122,7 @@ class JobMessages:
         """
         job = _job_of(message)
         run = self.jobs.run_of(job)
-        # A job's required features are recorded even if this peer has no
-        # workspace for the job.
+        # A job's needs are recorded even if this peer has no workspace for the job.
         if isinstance(message, Needs):
             self.helper.needed(peer, message)
             return
@@ -156,19 +155,17 @@ class JobMessages:
         """Answer an idle peer's request for tasks. The answer holds tasks, or names peers that may
         have some.
 
-        If the job needs optional protocol features, the tasks are wrapped in a `Needs` message that
-        lists those features.
+        The tasks are wrapped in a `Needs` message, with the job's traits and its release.
         """
         job = JobId(message.job)
         job_record = self.jobs.run_of(job) or self.jobs.announced(job)
         if job_record is None and job in self.helper.jobs:
             # Without the job's description, we can't check that the peer may run the job.
             return Nothing()
-        needs = self.jobs.needs.of_helpers(job_record.spec) if job_record is not None else ()
+        needs = self.jobs.needs.of(job_record.spec) if job_record is not None else ()
         answer = await self._steal(job, peer, message)
         # A `bare` request asks only for the tasks' numbers, without their arguments. It comes from
-        # the leader, which is taking tasks back. The leader already knows the needed features, so
-        # they are not sent.
+        # the leader, which is taking tasks back. The leader already knows the needs.
         return (
             Needs(job, needs, answer)
             if needs and isinstance(answer, Give) and not message.bare

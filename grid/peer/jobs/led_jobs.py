@@ -17,10 +17,6 @@ A run begins in one of two ways:
 
 Either kind of run calls `connect` once it is ready to hand out tasks, and `announce` to publish its
 state.
-
-The machines of one grid may run different releases. A *feature* is a named capability, such as
-"actors", that older releases lack. Each peer lists the features that it has, and a job's *needs*
-are those that a peer must have to take part in it.
 """
 
 from __future__ import annotations
@@ -41,10 +37,8 @@ from grid.peer.asking import request
 from grid.peer.home import parse_address
 from grid.peer.takeover.kept_scripts import KeptScripts
 from grid.peer.takeover.replicated_run import Admitter, ReplicatedRun
-from grid.protocol import features
 from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.protocol.gossip.announcements import sign_announcement
-from grid.protocol.gossip.needs import in_words
 from grid.protocol.job import JobId, JobSpec, SignedSpec, first_leader, job_id
 from grid.protocol.messages import Announcement, LoneFailure, Needs
 from grid.protocol.traits import Trait
@@ -76,7 +70,7 @@ if TYPE_CHECKING:
     from grid.worker.workspace import Services, Workspace
 
 RECORDED: Final = Trait.ACTORS, Trait.FUTURES, Trait.OUTPUTS
-"""The features that are added to a job's needs when it first uses them. Other machines must learn
+"""The traits that are added to a job's needs when it first uses them. Other machines must learn
 of them, because they treat such a job differently.
 """
 
@@ -101,7 +95,7 @@ class LedJobs:
     """Keeps this peer's own copies of jobs' blobs."""
     nursery: Nursery
     access: Access
-    """Decides which peers may run a job, by their policies and features."""
+    """Decides which peers may run a job, by their policies and releases."""
     readiness: Readiness
     """Remembers for each job whether this machine can start its script."""
     candidates: Candidates
@@ -211,11 +205,10 @@ class LedJobs:
         policy = HelperPolicy(
             may_lead=may_lead,
             is_barred=members.is_barred,
-            lacks_feature=lambda peer: bool(self.access.missing(peer, run.spec)),
-            on_completed=partial(self._warn_if_outdated, run),
-            # `need` is called when a process of the job asks to use a feature. `request` is its
+            is_too_old=lambda peer: self.access.is_too_old(peer, run.spec),
+            # `need` is called when a process of the job tells of a trait. `request` is its
             # `wire.Need`, and the function that posts the reply.
-            need=lambda *request: nursery.start_soon(self._answer_feature_request, run, *request),
+            need=lambda *request: nursery.start_soon(self._answer_need, run, *request),
             on_blocked=run.report_blocked,
             end_shell=run.end_shell,
             machines=self.machine_facts(run.job, run.spec, lambda peer: members.names([peer])),
@@ -234,44 +227,22 @@ class LedJobs:
             run.copies,
         )
 
-    def _warn_if_outdated(self, run: JobRun, peer: PeerId) -> None:
-        """Warn if a helper's results come from a release that may have computed them wrongly.
-
-        That is so if the script has changed an object of one of its modules in place, and the
-        helper lacks `MODULE_DIFFS`, the feature that repeats such changes in its workers.
-        """
-        helper_features = self.access.features_of(peer) if run.changes_modules else None
-        if helper_features is not None and features.MODULE_DIFFS not in helper_features:
-            run.report_outdated(peer)
-
-    async def _answer_feature_request(self, run: JobRun, request: wire.Need, post: Post) -> None:
-        """Allow or refuse a process's request to use an optional feature, such as actors or GPUs.
-
-        The use of a feature in `RECORDED` is recorded, and the helpers are told. No helper has to
-        leave the job, because every release from 0.10.0 on has the features that are requested
-        here, except `MODULE_OBJECTS`.
-        """
-        feature = request.feature
+    async def _answer_need(self, run: JobRun, request: wire.Need, post: Post) -> None:
+        """Answer a process that is about to give the job a trait, as by making its first actor."""
+        trait = request.feature
         needs_table = self.jobs.needs
         error = ""
-        # The table has the needs of each job, and in `own` the features of this peer's release.
-        if feature not in needs_table.own:
-            leader = self.jobs.names([self.jobs.me])
-            error = f"{leader} leads the job and lacks {in_words([feature])}: update peergrid there"
-        elif feature == Trait.OUTPUTS and run.replica is None:
+        if trait == Trait.OUTPUTS and run.replica is None:
             # `OUTPUTS` lets a task's large files stay on its machine, where they may get lost.
             error = "a job without a log can't compute a lost file again"
-        elif feature == features.MODULE_OBJECTS:
-            # This only arms the warning in `_warn_if_outdated`.
-            run.changes_modules = True
-        elif feature == features.GPUS:
+        elif trait == Trait.GPUS:
             await run.execution.find_gpus()
-        elif feature in RECORDED and feature not in run.needs and run.scheduler is not None:
+        elif trait in RECORDED and trait not in run.needs and run.scheduler is not None:
             # Tell the job's log, the table, and the helpers that hold tasks of the job (`claims`).
-            run.record_need(feature)
-            needs_table.add(run.spec, [feature])
+            run.record_need(trait)
+            needs_table.add(run.spec, [trait])
             for peer in self.access.runners(run.scheduler.claims.peers(), run.spec):
-                self.outgoing.post(peer, Needs(run.job, needs_table.of_helpers(run.spec)))
+                self.outgoing.post(peer, Needs(run.job, needs_table.of(run.spec)))
         post(wire.Reply(request.id, error), b"")
 
     # ---- announcements ----
@@ -296,8 +267,6 @@ class LedJobs:
         `work` is True if the job has queued tasks that other peers could take.
         """
         job = job_id(signed.payload)
-        # A minority failure has a message type of its own. Older releases aren't sent that type,
-        # because they would end the job even where a majority still runs it.
         is_minority_failure = life.outcome is not None and life.outcome.is_minority_failure
         announcement = (LoneFailure if is_minority_failure else Announcement)(
             signed,

@@ -31,7 +31,7 @@ from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from dht.core.membership import Membership, Role
-from grid.ipc import gpu_memory, release, script_header
+from grid.ipc import gpu_memory, script_header
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import format_size
 from grid.ipc.units import IDLE_S_MAX, checked_gpus, checked_grace, too_little_memory
@@ -39,7 +39,6 @@ from grid.peer.asking import for_each
 from grid.peer.members.profile import user
 from grid.peer.params import bad_request
 from grid.protocol import env_encryption, features, limits
-from grid.protocol.gossip.needs import in_words
 from grid.protocol.job import (
     WHEEL_NAME,
     WHEELS_MAX,
@@ -54,9 +53,9 @@ from grid.protocol.job import (
     sign_spec,
 )
 from grid.protocol.policy import ALLOW_NETWORK, Refusal
-from grid.protocol.traits import Trait
+from grid.protocol.traits import Trait, traits_in
 from grid.replication.raft.limits import MEMBERS_MAX
-from grid.storage.blobs.blob import BlobId, BlobMissing, StoreFull, blob_id_from_hex
+from grid.storage.blobs.blob import BlobId, BlobMissing, StoreFull
 from grid.storage.blobs.manifest import names_in
 from grid.storage.blobs.store import BlobStore
 from grid.transport.errors import TransportError
@@ -219,6 +218,8 @@ class Submissions:
                 # `book` is the blob that lists the earlier results which this job may reuse.
                 spec, book = await self.reuse(spec, submission, pin_owner)
                 blobs.append(book)
+            # A retry too runs only on this release, whichever ran the job before.
+            spec = replace(spec, needs=(*traits_in(spec.needs), self.access.jobs.needs.own_name))
             # 2. Choose the replicas, and check that `--verify` has machines of enough owners.
             spec = await self._choose_replicas(
                 spec, bool((submission.get("options") or {}).get("here"))
@@ -270,12 +271,6 @@ class Submissions:
             )
         if problem := too_little_memory(spec.options.memory_bytes):
             notes.append(problem)
-        # A peer's *hello* is its greeting on a connection, with its name and its features.
-        hellos = filter(None, map(self.mesh.hello, self.mesh.connected()))
-        if outdated_names := sorted(
-            hello.name for hello in hellos if features.MINIMUM_VERSION not in hello.features
-        ):
-            notes.append(release.minimum_version_advice(outdated_names))
         if not self.access.trust.policy.sandbox and not self.access.refusal(spec):
             notes.append(
                 "this machine has no sandbox: here the job has all your user's rights. See: grid "
@@ -289,13 +284,6 @@ class Submissions:
         Raises ControlError if no peer may run the job. If `here` is true, the job has to run on
         this machine, so ControlError is also raised if this peer refuses it.
         """
-        if lacking := self.access.missing(self.membership.identity.id, spec):
-            text = f"the job needs {in_words(lacking)}, which this machine's running peer lacks"
-            raise ControlError(
-                Refusal.FEATURE.value,
-                text,
-                "update peergrid here, then type: grid set --restart",
-            )
         if spec.options.replicas > REPLICAS_MAX:
             spec = replace(spec, options=replace(spec.options, replicas=REPLICAS_MAX))
         # Connect to more peers if `choose` would have too few candidates. `access.runners` returns
@@ -352,18 +340,6 @@ class Submissions:
         if others and count > 0:
             await for_each(connect, self.rng.sample(others, min(count, len(others))), timeout_s)
 
-    def _all_keep_records(self) -> bool:
-        """Return True if each connected machine that can get work supports `Trait.RECORDS`.
-
-        With that feature, a batch job with `--in-place` records in its folder which commands have
-        finished. Requiring it would exclude the machines that lack it.
-        """
-        supports = self.mesh.supports
-        eligible_peers = [
-            peer for peer in self.mesh.connected() if supports(peer, features.MINIMUM_VERSION)
-        ]
-        return all(supports(peer, Trait.RECORDS) for peer in eligible_peers)
-
     async def _make(
         self, submission: dict[str, Any], pin_owner: str, key: bytes
     ) -> tuple[JobSpec, list[BlobRef]]:
@@ -372,23 +348,10 @@ class Submissions:
         store.leave_free(limits.FREE_BYTES_MIN)
         options = submission.get("options") or {}
         gpus, priority, grace_s = _checked_demands(options)
-        # 1. Collect the protocol features that a machine must have to take part in the job.
-        needs = {
-            features.MINIMUM_VERSION,
-            *msgspec.convert(submission.get("needs") or (), features.Names),
-        }
-        if options.get("gpu-memory"):
-            needs.add(features.GPU_MEMORY)
-        # Earlier releases would use Python 3.15 if it is installed, and give wrong results on it.
-        # `COMMANDS` marks a batch job, which runs shell commands and no Python script.
-        if submission["python"] == "3.15" and Trait.COMMANDS not in needs:
-            needs.add(features.PYTHON_315)
-        # A batch job with `--in-place` can record its finished commands. It does so only if that
-        # excludes no further machine: either all support it, or the job already requires the later
-        # feature `LATE_INPUTS`.
-        can_record = submission.get("in_place") and Trait.COMMANDS in needs
-        if can_record and (features.LATE_INPUTS in needs or self._all_keep_records()):
-            needs.add(Trait.RECORDS)
+        # 1. Collect the job's traits.
+        needs = msgspec.convert(submission.get("needs") or (), features.Names)
+        if submission.get("in_place") and Trait.COMMANDS in needs:
+            needs = *needs, Trait.RECORDS
         # 2. Store the files. `adopt` moves a staged file into the store, and `put` stores bytes.
         # Both add the blob to `blobs` through `needed`, and return its reference.
         blobs: list[BlobRef] = []
@@ -410,18 +373,6 @@ class Submissions:
 
         if submission.get("packs"):
             blobs += await self._adopt_packs(Path(submission["packs"]), pin_owner)
-        # Only the commands of earlier releases send "pack_paths" and "cached_files". The latter
-        # maps the hashes of models' files to their paths, and those files are copied, not moved.
-        for pack in submission.get("pack_paths") or ():
-            await adopt(str(pack))
-        for name, path in dict(submission.get("cached_files") or {}).items():
-            try:
-                await store.copy_in(Path(path), blob := blob_id_from_hex(name), pin_owner)
-            except ValueError as error:
-                raise ControlError(
-                    "staging", f"{path} changed during the submission: {error}", "submit again"
-                ) from None
-            needed(BlobRef(bytes(blob), store.size(blob) or 0))
         wheels = [WheelRef(path.name, await adopt(str(path))) for path in _wheels(submission)]
         stdin = options.get("stdin")
         lock = submission.get("lock")
@@ -452,7 +403,7 @@ class Submissions:
             left=tuple(submission.get("left") or ()),
             lay_out=bool(submission.get("lay_out")),
             unsent=await adopt(str(submission["unsent"])) if submission.get("unsent") else None,
-            needs=tuple(sorted(needs)),
+            needs=needs,
             priority=priority,
             gpus=gpus,
             wheels=tuple(wheels),
@@ -464,7 +415,7 @@ class Submissions:
             arguments=str(submission.get("arguments", "")),
             limits_threads=bool(options.get("limit-threads")),
             is_coreless=options.get("cpus") == 0,
-            grace_s=grace_s if features.GRACE in needs else 0.0,
+            grace_s=grace_s,
             idle_s=min(float(options.get("idle-timeout") or 0), IDLE_S_MAX),
             linked=msgspec.convert(submission.get("linked") or (), tuple[str, ...]),
         )

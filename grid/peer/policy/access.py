@@ -14,7 +14,7 @@ sender is the job's leader, are checked by the handlers.
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -26,11 +26,12 @@ from grid.filesystem.group import CATALOGUE
 from grid.filesystem.peers import NoAnswer
 from grid.ipc.answers.jobs import Reason
 from grid.ipc.control_client import ControlError
-from grid.protocol import codec, features, limits, messages, policy
+from grid.ipc.release import upgrade_command
+from grid.protocol import codec, limits, messages, policy
 from grid.protocol.errors import RefusedError
-from grid.protocol.gossip.needs import in_words
 from grid.protocol.grant_chain import was_granted
 from grid.protocol.job import JobId, JobSpec
+from grid.protocol.job_needs import release_in
 from grid.protocol.policy import Policy, Refusal
 from grid.protocol.signed import Completion, Signed
 from grid.replication import placement
@@ -43,11 +44,6 @@ if TYPE_CHECKING:
     from grid.transport.hello import Hello
     from grid.transport.mesh import Mesh
     from grid.transport.outgoing import OutgoingQueue
-
-LEFT_OUT_NAMED_MAX: Final = 16
-"""`grid explain` groups machines by the features that they lack. It names at most this many in each
-group, and only counts the rest.
-"""
 
 
 class Who(enum.Enum):
@@ -208,21 +204,18 @@ class Access:
 
     # ---- who runs what ----
 
-    def features_of(self, peer: PeerId) -> Collection[str] | None:
-        """Return the optional features of this peer or a connected peer, or None for any other."""
+    def is_too_old(self, peer: PeerId, spec: JobSpec) -> bool:
+        """Return True unless this peer or a connected one has at least the job's release."""
+        needs = self.jobs.needs
         if peer == self.jobs.me:
-            return self.jobs.needs.own
-        return hello.features if (hello := self.mesh.hello(peer)) else None
-
-    def missing(self, peer: PeerId, spec: JobSpec) -> tuple[str, ...]:
-        """Return the features that a job's tasks need and that a peer is not known to have."""
-        needs = self.jobs.needs.of_helpers(spec)
-        return tuple(name for name in needs if name not in (self.features_of(peer) or ()))
+            return not needs.admits(needs.own_release, spec)
+        hello = self.mesh.hello(peer)
+        return not needs.admits(hello.version if hello else "", spec)
 
     def refusal(self, spec: JobSpec) -> Refusal | None:
         """Return the reason why this peer refuses to run a job, or None if it may run the job."""
         refusal = policy.refusal(self.membership.certificate, self.trust.policy, spec)
-        return refusal or (Refusal.FEATURE if self.missing(self.jobs.me, spec) else None)
+        return refusal or (Refusal.RELEASE if self.is_too_old(self.jobs.me, spec) else None)
 
     def trusts(self, spec: JobSpec) -> bool:
         """Return whether this peer trusts a job's submitter."""
@@ -234,7 +227,7 @@ class Access:
         return (
             rights is not None
             and policy.refusal(*rights, spec) is None
-            and not self.missing(peer, spec)
+            and not self.is_too_old(peer, spec)
         )
 
     def runners(self, peers: Iterable[PeerId], spec: JobSpec) -> list[PeerId]:
@@ -248,49 +241,21 @@ class Access:
         """
         peers_by_refusal: dict[Refusal, list[PeerId]] = {}
         for peer in (self.jobs.me, *sorted(self.mesh.connected())):
-            if (
-                (rights := self._of(peer))
-                and (refusal := policy.refusal(*rights, spec))
-                and refusal.remedy(spec)
-            ):
-                peers_by_refusal.setdefault(refusal, []).append(peer)
-        texts = {
-            refusal: (
-                f"{names_or_count(peers, self.jobs.names)} won't run the job: "
-                f"{refusal.reason}. There, type: "
-                f"{refusal.remedy(spec)}"
-            )
-            for refusal, peers in peers_by_refusal.items()
-        }
-        return [
-            Reason(refusal.value, text) for refusal, text in texts.items()
-        ] + self._explain_missing_features(spec)
-
-    def _explain_missing_features(self, spec: JobSpec) -> list[Reason]:
-        """Return the lines of `grid explain` about machines that lack a feature the job needs.
-
-        The machines below the minimum version lack one for every job, so they are reported
-        separately.
-        """
-        peers_by_missing: dict[tuple[str, ...], list[PeerId]] = {}
-        for peer in (self.jobs.me, *sorted(self.mesh.connected())):
-            if (
-                (missing := self.missing(peer, spec))
-                and features.MINIMUM_VERSION not in missing
-                and (rights := self._of(peer))
-                and policy.has_role(rights.certificate, spec)
-            ):
-                peers_by_missing.setdefault(missing, []).append(peer)
+            if rights := self._of(peer):
+                if (refusal := policy.refusal(*rights, spec)) and refusal.remedy(spec):
+                    peers_by_refusal.setdefault(refusal, []).append(peer)
+                if refusal is not Refusal.ROLE and self.is_too_old(peer, spec):
+                    peers_by_refusal.setdefault(Refusal.RELEASE, []).append(peer)
         reasons = []
-        for missing, peers in peers_by_missing.items():
-            unnamed_count = len(peers) - LEFT_OUT_NAMED_MAX
-            names = self.jobs.names(peers[:LEFT_OUT_NAMED_MAX]) + (
-                f" (and {unnamed_count} more)" if unnamed_count > 0 else ""
-            )
-            text = (
-                f"{names} can't run the job, which needs {in_words(missing)}: update peergrid there"
-            )
-            reasons.append(Reason(Refusal.FEATURE.value, text))
+        for refusal, peers in peers_by_refusal.items():
+            if refusal is Refusal.RELEASE:
+                command = upgrade_command(sorted(self.jobs.names([peer]) for peer in peers))
+                release = release_in(self.jobs.needs.of(spec))
+                why = f"it needs peergrid {release} or later. To upgrade, type: {command}"
+            else:
+                why = f"{refusal.reason}. There, type: {refusal.remedy(spec)}"
+            text = f"{names_or_count(peers, self.jobs.names)} won't run the job: {why}"
+            reasons.append(Reason(refusal.value, text))
         return reasons
 
     # ---- who may send what ----

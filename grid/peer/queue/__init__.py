@@ -15,6 +15,7 @@ can't overfill a machine. Nor can they start the job twice, because only its Raf
 - `offers.py` sends those requests, and `reserving.py` answers them on each machine.
 - `placement.py` says which machines suit a job.
 - `capacities.py` remembers what the members offer, so that a job can wait for one that is off.
+- `older_hosts.py` leaves a job of the previous release to the older machines.
 - `shared_folders.py` queues a script again that has failed on a machine without its folders.
 - `machine_facts.py` passes this knowledge to running jobs, which choose machines for retries.
 - `starting.py` takes a job from its granted reservation to its start.

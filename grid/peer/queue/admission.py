@@ -9,6 +9,7 @@ from grid.peer.queue import shared_folders
 
 if TYPE_CHECKING:
     from grid.peer.queue.job_queue import JobQueue
+    from grid.peer.queue.older_hosts import OlderHosts
     from grid.peer.rest.scripts import Scripts
     from grid.peer.steps.waiting import Dependencies
     from grid.peer.takeover.kept_scripts import KeptScripts
@@ -21,6 +22,7 @@ class JobAdmission:
     """Admits the jobs that this peer leads."""
 
     dependencies: Dependencies
+    older_hosts: OlderHosts
     kept: KeptScripts
     scripts: Scripts
     queue: JobQueue
@@ -29,19 +31,21 @@ class JobAdmission:
         """Wait until a job that this peer has been elected to lead may start its script here.
 
         1. Wait for the jobs of `--after` to end.
-        2. If another voter is better suited, for example because this machine is paused, try
+        2. Hand a job of an earlier release to an older machine, if one can lead it.
+        3. If another voter is better suited, for example because this machine is paused, try
            briefly to hand it the leadership.
-        3. Wait until the queue admits the job.
+        4. Wait until the queue admits the job.
 
         The call is cancelled if the job moves to another leader meanwhile.
         """
         await self.dependencies.wait(run)
+        await self.older_hosts.hand_back(run, is_queued=self.queue.must_queue(run))
         if running_script := await self.kept.check(run.replica):
             # The script's process from an earlier term is still running here and has kept its
             # reservation, so the job doesn't queue again. `--timeout` counts from that start.
             run.began_s = running_script.began_s
             return
-        # Skip step 2 if the queue is about to choose the script's machine anyway. It may do that
+        # Skip step 3 if the queue is about to choose the script's machine anyway. It may do that
         # only for a job that has a `placement`.
         if run.spec.placement is None or not self.queue.must_queue(run):
             await self.scripts.elected(run)

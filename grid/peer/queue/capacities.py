@@ -2,7 +2,7 @@
 
 A job must not start without its GPU merely because the machine that has one is rebooting. Each peer
 therefore tells the others its `Capacity` when it connects, and whenever that changes. They save it
-in their homes. For a peer of an earlier release, its latest offer to this peer's queue is saved.
+in their homes.
 
 A machine doesn't count once it is revoked, has left with `--forget`, or was borrowed for a time
 that is up.
@@ -22,8 +22,8 @@ from dht.core.identity import PeerId
 from dht.core.membership import Certificate
 from grid.ipc.answers.machines import Members
 from grid.peer.members.directory import MET_MAX
-from grid.peer.queue.offers import machine_row, total_of, total_offer
-from grid.protocol import codec, features, policy, queueing
+from grid.peer.queue.offers import machine_row, total_offer
+from grid.protocol import codec, policy, queueing
 from grid.protocol.job import JobSpec
 from grid.protocol.messages import Capacity, Offer, encode
 from grid.replication import aside, placement
@@ -95,19 +95,12 @@ class Capacities:
             self._tell(peer)
 
     def _tell(self, peer: PeerId) -> None:
-        if self._mesh.supports(peer, features.ORDERLY):
-            self._outgoing.post(peer, Capacity(self.own(), self._profile.options.until_s or 0.0))
+        self._outgoing.post(peer, Capacity(self.own(), self._profile.options.until_s or 0.0))
 
     def withdraw(self) -> None:
         """Tell the connected peers not to wait for this machine, which is leaving for good."""
         for peer in self._mesh.connected():
-            if self._mesh.supports(peer, features.ORDERLY):
-                self._mesh.post(peer, encode(Capacity(Offer(), 0.0)))
-
-    def note_offer(self, peer: PeerId, offer: Offer) -> None:
-        """Remember the total in the offer of a peer that is too old to tell its capacity."""
-        if offer.slots and not self._mesh.supports(peer, features.ORDERLY):
-            self.note(peer, Capacity(total_of(offer)))
+            self._mesh.post(peer, encode(Capacity(Offer(), 0.0)))
 
     def note(self, peer: PeerId, capacity: Capacity) -> None:
         """Remember the capacity of a connected peer."""
@@ -171,7 +164,7 @@ class Capacities:
         offers = {
             other: member.capacity.offer
             for other, member in self.fitting(spec).items()
-            if self._mesh.supports(other, features.LINKS)
+            if self._mesh.hello(other)
         }
         if (own := self.own()).total.covers(queueing.needs_of(spec)):
             offers[self._mesh.id] = own

@@ -30,7 +30,6 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.peer.jobs.queries import recently_live
-from grid.protocol import features
 from grid.protocol.job import JobId
 from grid.protocol.lifecycle import ASLEEP, WAITING, Role
 
@@ -156,11 +155,7 @@ class Dormancy:
             return
         # This asks the replicas to keep the job's code and inputs, and is True once they do.
         if run.copies.entrust_to_replicas(dict(run.replica.info.blobs)):
-            # `feature` is what the members' releases must support. Release 0.11.0 has `DORMANT`,
-            # but takes every dormant job for a queued command, and would wake any other job.
-            is_simple_batch_job = spec.is_batch and not spec.after
-            feature = features.DORMANT if is_simple_batch_job else features.QUEUE
-            self.hosted.replicas.put_to_sleep(run.replica, feature)
+            self.hosted.replicas.put_to_sleep(run.replica)
 
 
 def _follows_leader(held: HostedJob) -> bool:

@@ -375,7 +375,8 @@ class JobQueue:
         if held.life.phase not in BEGUN or trio.current_time() > held.life.role_since_s + LEASE_S:
             return False
         machine = PeerId(queueing.read_note(held.notes).machine)
-        return self._offers.takes_reservations(machine) and machine not in self._offers.latest
+        is_present = machine == self._offers.jobs.me or bool(self._offers.mesh.hello(machine))
+        return is_present and machine not in self._offers.latest
 
     def _machines_for(self, held: HostedJob) -> tuple[bool, tuple[PeerId, ...]]:
         """Return whether any machine fits the job, and those that could start it."""

@@ -8,7 +8,6 @@ from grid.ipc.phrases import series
 from grid.peer.policy.access import Access
 from grid.peer.queue.placement import Placer
 from grid.peer.rest.neighbours import WORKING
-from grid.protocol import features
 from grid.protocol.job import JobId, JobSpec
 from grid.protocol.messages import Resting
 from grid.protocol.resources import Resources
@@ -60,9 +59,8 @@ def machine_facts(
         lambda peer: series(placer.capacities.missing_shares(peer, spec)),
         state_of,
         is_steady,
-        lambda peer: peer == me or mesh.supports(peer, features.ORDERLY),
-        name_of,
-        job,
-        idle,
-        lambda peer: bool(placer.capacities.missing_targets(peer, spec)),
+        name_of=name_of,
+        job=job,
+        idle=idle,
+        lacks_targets=lambda peer: bool(placer.capacities.missing_targets(peer, spec)),
     )

@@ -1,8 +1,7 @@
 """Asks the connected machines for reservations, and keeps their latest offers.
 
 An `Offer` lists a machine's free resources and the reservations that it has granted. Machines are
-asked only while jobs are queued on this peer. One with a release before 0.12.0 takes no
-reservations, so its offer is derived from the occupancy that it gives for `grid status`.
+asked only while jobs are queued on this peer.
 
 One message, `Reserve`, has two purposes. It lists all jobs for which this peer wants a reservation
 on a machine, and it subscribes to that machine's offers. An empty one only subscribes. Both lapse
@@ -24,17 +23,14 @@ import trio
 
 from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
-from dht.supervision import Nursery
 from grid.ipc.answers.machines import Gpu, Machine, SlotUse
-from grid.protocol import features, limits
 from grid.protocol.job import JobId
 from grid.protocol.messages import Insist, Offer, Reserve
-from grid.protocol.resources import GPUS_MAX, UNLIMITED_BYTES
+from grid.protocol.resources import GPUS_MAX
 from grid.worker.workspace import Services
 
 if TYPE_CHECKING:
     from grid.peer.job_registry import JobRegistry
-    from grid.peer.members.inventory import Inventory
     from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
 
@@ -59,12 +55,9 @@ class Offers:
 
     jobs: JobRegistry
     mesh: Mesh
-    inventory: Inventory
-    nursery: Nursery
     send: Callable[[PeerId, Reserve | Insist], None]
     """A function that sends a request to a peer, which may be this one."""
     on_change: Callable[[], None]
-    on_resize: Callable[[PeerId, Offer], None]
     latest: dict[PeerId, Offer] = field(default_factory=dict, init=False)
     resized_s: float = field(default=-math.inf, init=False)
     """The last time at which a machine came, went, or changed what it offers in total."""
@@ -88,7 +81,6 @@ class Offers:
         if peer in self._asked and (old := self.latest.get(peer)) != offer:
             if old is None or (old.total, old.shares) != (offer.total, offer.shares):
                 self.resized_s = trio.current_time()
-                self.on_resize(peer, offer)
             self.latest[peer] = offer
             self._heard.unpark_all()
             self.on_change()
@@ -98,10 +90,6 @@ class Offers:
         self.latest.pop(peer, None)
         self.resized_s = trio.current_time()
         self.on_change()
-
-    def takes_reservations(self, peer: PeerId) -> bool:
-        """Return True for this peer, and for a connected one that understands `Reserve`."""
-        return peer == self.jobs.me or self.mesh.supports(peer, features.QUEUE)
 
     @property
     def are_complete(self) -> bool:
@@ -144,7 +132,7 @@ class Offers:
         now_s = trio.current_time()
         for peer, asked in list(self._asked.items()):
             jobs = tuple(filter(self.jobs.hosts, requests.get(peer, ())))
-            if {*jobs} == {*asked.message.jobs} and not self._is_due(peer, asked, now_s):
+            if {*jobs} == {*asked.message.jobs} and not self._is_due(asked, now_s):
                 continue
             offer = self.latest.get(peer, Offer())
             # Specs are sent only for jobs that the machine may not know. It knows those that are
@@ -164,52 +152,24 @@ class Offers:
             self._send_insisted(peer)
 
     def _send_insisted(self, peer: PeerId) -> None:
-        if peer == self.jobs.me or self.mesh.supports(peer, features.INSIST):
-            for job in filter(self.insisted.__contains__, self._asked[peer].message.jobs):
-                self.send(peer, Insist(job))
+        for job in filter(self.insisted.__contains__, self._asked[peer].message.jobs):
+            self.send(peer, Insist(job))
 
-    def _is_due(self, peer: PeerId, asked: _Asked, now_s: float) -> bool:
+    def _is_due(self, asked: _Asked, now_s: float) -> bool:
         """Return True if an unchanged request must be repeated."""
         # An empty request only asks for the offer, so it is repeated only after a new `refresh`.
         if not asked.message.jobs and self._refreshed_s <= asked.last_s:
             return False
-        # An older peer doesn't report changes by itself, so it is polled more often.
-        interval_s = REPEAT_S if self.takes_reservations(peer) else limits.HEARTBEAT_S
-        return now_s >= asked.last_s + interval_s
+        return now_s >= asked.last_s + REPEAT_S
 
     def _ask(self, peer: PeerId, asked: _Asked) -> None:
-        """Send a request. A peer below the minimum version counts as offering nothing."""
+        """Send a request. A peer that is not connected counts as offering nothing."""
         self._asked[peer] = asked
-        if self.takes_reservations(peer):
+        if peer == self.jobs.me or self.mesh.hello(peer):
             self.send(peer, asked.message)
             self._send_insisted(peer)
-        elif self.mesh.supports(peer, features.MINIMUM_VERSION):
-            self.nursery.start_soon(self._ask_older_peer, peer)
         else:
             self.heard(peer, Offer())
-
-    async def _ask_older_peer(self, peer: PeerId) -> None:
-        """Answer for a peer that takes no reservations: grant one for each of its free slots.
-
-        One is granted even without a free slot. Only tasks take turns on such a machine, so queued
-        jobs would otherwise never get their share of it.
-        """
-        occupancy = await self.inventory.occupancy(peer)
-        if occupancy is None or peer not in self._asked:
-            return
-        free_slots = 0 if occupancy.rests_because else max(1, occupancy.slots - occupancy.busy)
-        granted = self._asked[peer].message.jobs[:free_slots]
-        offer = Offer(
-            slots=occupancy.slots,
-            memory_bytes=occupancy.memory_bytes,
-            gpus=len(occupancy.gpus),
-            tags=occupancy.tags,
-            free_slots=free_slots - len(granted),
-            free_memory_bytes=occupancy.memory_bytes or UNLIMITED_BYTES,
-            free_gpus=len(occupancy.gpus),
-            granted=granted,
-        )
-        self.heard(peer, offer)
 
 
 def total_offer(services: Services) -> Offer:
@@ -218,11 +178,6 @@ def total_offer(services: Services) -> Offer:
     shares = tuple(share.text for share in services.shares)
     tags = tuple(sorted(slots.tags))
     return Offer(slots.total, slots.memory_bytes, len(slots.gpus.devices), tags, shares=shares)
-
-
-def total_of(offer: Offer) -> Offer:
-    """Return an offer without its free part and its reservations."""
-    return Offer(offer.slots, offer.memory_bytes, offer.gpus, offer.tags, shares=offer.shares)
 
 
 def machine_row(peer: PeerId, offer: Offer) -> Machine:

@@ -32,6 +32,7 @@ from msgspec.structs import replace
 
 from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
+from grid.ipc.release import upgrade_command
 from grid.peer.rest import times
 from grid.peer.takeover.readiness import trial_key
 from grid.protocol import limits, queueing, restarts
@@ -39,7 +40,7 @@ from grid.protocol.attempts import MOVE, SCRIPT, Cause, decide
 from grid.protocol.job import JobKind, JobSpec, Placement, first_leader, kind_of
 from grid.protocol.lifecycle import Phase
 from grid.protocol.queueing import Notes
-from grid.replication.placement import MayRun, Tenure
+from grid.replication.placement import Tenure
 from grid.scheduler.obstacles import NAMED_MAX, in_words
 
 if TYPE_CHECKING:
@@ -72,13 +73,11 @@ class Placer:
     offers: Offers
     services: Services
     candidates: Candidates
-    """Knows the connected peers, and which of them may lead a job."""
+    """Knows the connected peers, and which of them may run a job."""
     neighbours: Neighbours
     """Rates a machine as a host for a script. Its `reluctance` is 0 for the best machines, and
     higher for those that are, for example, paused or about to leave.
     """
-    may_help: MayRun
-    """A function that returns True if a peer may run a job's tasks."""
     capacities: Capacities
     _failures: BoundedTable[tuple[PeerId, Hashable], _Failure] = field(
         default_factory=lambda: BoundedTable(limits.JOBS_KNOWN_MAX), init=False
@@ -135,14 +134,15 @@ class Placer:
         for peer, member in self.capacities.fitting(spec).items():
             if is_script and placement and not self._suits(peer, member, spec, placement):
                 continue
-            can_run = self.may_lead(peer, spec) if is_script else self.may_help(peer, spec)
+            can_run = self.candidates.may_run(peer, spec)
             if mesh.hello(peer) is None:
                 absent[peer] = f"has been away since {_moment(member.seen_s)}"
             elif can_run and peer not in self.offers.latest:
                 absent[peer] = "doesn't answer"
-            # A script that needs only a core loses nothing by starting beside older helpers.
+            # A script that needs only a core can start on its submitter instead.
             elif not can_run and (not is_script or in_words(queueing.needs_of(spec))):
-                absent[peer] = "needs an upgrade of peergrid"
+                command = upgrade_command([self.services.name_of(peer)])
+                absent[peer] = f"needs an upgrade: {command}"
         return absent
 
     @staticmethod
@@ -230,7 +230,7 @@ class Placer:
         offers = self.offers.latest
         # A machine that only runs tasks or commands need not be fit to host a script.
         if spec.placement is None or spec.is_batch:
-            allowed = [peer for peer in offers if self.may_help(peer, spec)]
+            allowed = [peer for peer in offers if self.candidates.may_run(peer, spec)]
         else:
             allowed = self._script_hosts(spec, spec.placement, notes)
         return [peer for peer in allowed if offers[peer].slots and offers[peer].total.covers(needs)]
@@ -255,13 +255,7 @@ class Placer:
             hosts = list(offers)
         if queueing.RETURNED_NOTE in notes:
             hosts = [peer for peer in hosts if not self.capacities.missing_targets(peer, spec)]
-        return [peer for peer in hosts if self.may_lead(peer, spec)]
-
-    def may_lead(self, peer: PeerId, spec: JobSpec) -> bool:
-        """Return True if a waiting job may be moved to this peer."""
-        # `takes_reservations` is false for a peer that is not connected, or whose release is too
-        # old. Unlike `may_help`, `candidates.may_run` asks whether the peer may lead the job.
-        return self.offers.takes_reservations(peer) and self.candidates.may_run(peer, spec)
+        return [peer for peer in hosts if self.candidates.may_run(peer, spec)]
 
     def preferred(self, peers: Iterable[PeerId], held: HostedJob) -> tuple[PeerId, ...]:
         """Return those of `peers` that have not failed to start such a job, the best one first."""
@@ -278,7 +272,6 @@ class Placer:
             is_avoided = peer == submitter if spec.placement else peer != self.services.me
             # The criteria are in order of importance, and False or a lower number is better.
             return (
-                not self.offers.takes_reservations(peer),  # Its release is too old.
                 bool(self.capacities.missing_targets(peer, spec)),
                 avoids_rests and self.neighbours.tenure(peer) != Tenure.STEADY,
                 is_avoided,

@@ -164,7 +164,7 @@ class Starts:
         )
         # But a leader runs commands too, so it mustn't stay where the job's links lead nowhere.
         must_leave = bool(placer.capacities.missing_targets(placer.services.me, spec))
-        return placer.may_lead(machine, spec) and (is_steady or must_leave)
+        return placer.candidates.may_run(machine, spec) and (is_steady or must_leave)
 
     async def _start(self, start: Start) -> None:
         """Take the steps that this module's docstring lists. Returning frees the reservation."""
@@ -195,12 +195,9 @@ class Starts:
                 return
             # The job starts here: this lets `JobQueue.admit` return.
             waiter.admitted.set()
-            # Step 4: keep the reservation. `UNUSED_S` applies only where resources are really set
-            # aside. A peer of an older release grants requests without doing so. Giving up such a
-            # grant would free nothing, but would make that peer seem to have room for another job.
-            is_reserved = machine is not None and self.placer.offers.takes_reservations(machine)
-            is_batch_job = run.spec.is_batch
-            with trio.move_on_after(UNUSED_S if is_reserved and is_batch_job else math.inf):
+            # Step 4: keep the reservation.
+            may_lapse = machine is not None and run.spec.is_batch
+            with trio.move_on_after(UNUSED_S if may_lapse else math.inf):
                 await self._keep_reservation(run, machine)
         finally:
             del self.under_way[hosted.job]

@@ -116,12 +116,6 @@ class ReuseRequests:
         hosted_job = self.jobs.hosted_job(job)
         if known_job is None or self.queries.mesh.owner_of(asker) != known_job.spec.owner:
             raise _not_owner_error(job)
-        hello = self.queries.mesh.hello(asker)
-        # Refuse if the job used the feature `OUTPUTS` (large files stored as blobs), and the
-        # asker's handshake (`hello`) doesn't list it.
-        if hello and Trait.OUTPUTS in set(known_job.describe().needs) - set(hello.features):
-            text = "reusing this job needs a later release of peergrid: update your machine"
-            raise ControlError("refused", text)
         folder = self.jobs.folders.of(job)
         if hosted_job is not None and hosted_job.replica is not None:
             # The job may have ended so recently that its record for reuse is not written yet.

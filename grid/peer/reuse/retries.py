@@ -43,7 +43,7 @@ from grid.ipc.phrases import first_few
 from grid.peer.control import Call, job_in
 from grid.peer.members.profile import user
 from grid.peer.takeover import in_place, input_copies
-from grid.protocol import env_encryption, features
+from grid.protocol import env_encryption
 from grid.protocol.job import BlobRef, JobId, JobSpec, Steps
 from grid.storage.blobs.blob import BLOB_ERRORS, BlobId
 from grid.storage.blobs.manifest import Manifest
@@ -109,8 +109,7 @@ class RetrySpecs:
             text = f"job {short_id(old.job)} had --env variables, whose values are not kept"
             raise ControlError("not-reusable", text, "add each as --env NAME=VALUE")
         paths = await self._fetch(old, pins)
-        # A job's id is the hash of its spec, so the new nonce makes this another job. `needs` lists
-        # the features that a peer's release must have in order to run it.
+        # A job's id is the hash of its spec, so the new nonce makes this another job.
         spec = replace(
             old.spec,
             nonce=secrets.token_bytes(16),
@@ -119,7 +118,6 @@ class RetrySpecs:
             created_s=time.time(),
             sealed_env=env_encryption.encrypt_env(submission["env"], key),
             after=msgspec.convert(submission["after"], Steps),
-            needs=tuple(sorted({*old.spec.needs, features.MINIMUM_VERSION})),
             reuse=None,
             reuses=old.job,
         )
@@ -129,19 +127,17 @@ class RetrySpecs:
         if in_place.always_starts_afresh(spec):
             return spec, blobs
         request = {**submission, "reuse": submission["retry"]}
-        if spec.in_place:
-            spec = replace(spec, needs=tuple(sorted({*spec.needs, features.LATE_INPUTS})))
-            # `--keep-finished` sets "kept", and so skips the search for edits.
-            if not submission["kept"]:
-                request["edited"], unnamed = await self._edited_in_place(old, paths, pins)
-                if unnamed:
-                    raise ControlError(
-                        "not-reusable",
-                        f"the finished commands of job {short_id(old.job)} may have read what has "
-                        f"changed since: {first_few(unnamed, 5)}",
-                        "if their results are still good, add --keep-finished. "
-                        "Otherwise submit it again",
-                    )
+        # `--keep-finished` sets "kept", and so skips the search for edits.
+        if spec.in_place and not submission["kept"]:
+            request["edited"], unnamed = await self._edited_in_place(old, paths, pins)
+            if unnamed:
+                raise ControlError(
+                    "not-reusable",
+                    f"the finished commands of job {short_id(old.job)} may have read what has "
+                    f"changed since: {first_few(unnamed, 5)}",
+                    "if their results are still good, add --keep-finished. "
+                    "Otherwise submit it again",
+                )
         # `prepare` stores the book as a blob, and points `spec.reuse` at it.
         spec, book = await self.reuse.prepare(spec, request, pins)
         return spec, [*blobs, book]

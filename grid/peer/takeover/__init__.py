@@ -14,7 +14,7 @@ machine can run the job. The machine may lack the job's Python version, for exam
 - `readiness.py` finds out whether this machine can start a job, by trying.
 - `kept_scripts.py` keeps a script without calls running through an election.
 - `late_claims.py` waits for slow machines that may still be running long tasks.
-- `minimum_version.py` takes the machines of old releases out of an older job.
+- `older_replicas.py` takes the older machines out of a job of an earlier release.
 - `in_place.py` takes over the folder of a job that works in place.
 - `input_copies.py` has the job's code and input files copied to other machines.
 - `detach_wait.py` makes `grid submit -d` wait until the job's files have been copied. `standby.py`

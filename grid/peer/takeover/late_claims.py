@@ -17,7 +17,6 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc.ranges import RangeSet
-from grid.protocol.features import QUEUE
 from grid.protocol.limits import HEARTBEAT_S, LEASE_S
 
 if TYPE_CHECKING:
@@ -45,8 +44,8 @@ async def await_previous_leader(replica: Replica, scheduler: Scheduler, mesh: Me
         return
     peer = _previous_leader(scheduler)
     with trio.move_on_after(CLAIMS_S):
-        # The wait also ends if the peer disconnects. Earlier releases send no such claims.
-        while peer and mesh.supports(peer, QUEUE) and peer not in scheduler.claims.holders():  # noqa: ASYNC110
+        # The wait also ends if the peer disconnects.
+        while peer and mesh.hello(peer) and peer not in scheduler.claims.holders():  # noqa: ASYNC110
             await trio.sleep(HEARTBEAT_S / 10)
 
 

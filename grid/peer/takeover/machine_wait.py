@@ -97,8 +97,8 @@ class MachineWait:
         """Return None once this machine can start the job, or a failed outcome if no machine can.
 
         If another machine takes over, the run is abandoned, which cancels this call. Each round
-        checks this machine and asks the others. It then prefers, in this order: to start here, to
-        hand over to a ready voter, and to try a voter that can't be asked.
+        checks this machine and asks the others. It starts the job here if it can, and otherwise
+        hands it over to a ready voter.
         """
         replica = self._replica
         search = self._search
@@ -117,21 +117,15 @@ class MachineWait:
                 # either starts the job or hands it back to this machine.
                 resign(replica, decide(SCRIPT, Cause.MACHINE_RECOVERED))
             elif readiness != PREPARING and search.is_exhausted:
-                if search.untested_voters:
-                    # Untested voters run an older release, so they can't be asked whether they are
-                    # ready. If such a voter becomes the leader and can't start the job, the job
-                    # fails. These voters are therefore the last resort.
-                    await self._log.hand_over(search.untested_voters)
-                elif self._should_fail and (reasons := search.explain(self._own_readiness)):
+                if self._should_fail and (reasons := search.explain(self._own_readiness)):
                     return Outcome(
                         FAILED,
                         self._failed.exit_code,
                         self._failure(reasons),
                         code=self._failed.error_code,
                     )
-                else:
-                    # Connect to more members of the grid, to ask them in the next round.
-                    await search.widen()
+                # Connect to more members of the grid, to ask them in the next round.
+                await search.widen()
             await search.pause()
 
     @property

@@ -16,7 +16,6 @@ import trio
 from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.peer.asking import for_each, try_request
-from grid.protocol import features
 from grid.protocol.job import grace_of
 from grid.protocol.messages import Nothing, StopCommands
 from grid.worker import stopping
@@ -68,7 +67,7 @@ async def stop_job(run: JobRun, services: Services, mesh: Mesh) -> None:
         if peer == services.me:
             runners = [place.runner for place in services.workspaces_of(run.job)]
             await stop_commands(runners, keeps_output=True)
-        elif mesh.supports(peer, features.ORDERLY):
+        elif mesh.hello(peer):
             limit_s = stopping.limit_s(grace_of(run.spec), scheduler.runner.is_resumable)
             await try_request(mesh, peer, StopCommands(run.job), limit_s, Nothing)
 

@@ -41,6 +41,7 @@ from grid.protocol import limits
 from grid.protocol.attempts import MOVE, SCRIPT, Cause, decide
 from grid.protocol.env_encryption import decrypt_env
 from grid.protocol.errors import RefusedError
+from grid.protocol.gossip.job_board import Entry
 from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.protocol.messages import Prepare, Prepared
 from grid.scheduler.job_run import reason_for
@@ -108,6 +109,8 @@ class Readiness:
     nursery: Nursery
     is_leaving: Callable[[], bool]
     connected: ListPeers
+    withheld: Callable[[JobId, Entry], Prepared | None]
+    """A function that answers in place of a trial, if the job must stay on the older machines."""
 
     def __post_init__(self) -> None:
         self._records = BoundedTable[JobId, _StartAttempts](limits.JOBS_KNOWN_MAX, _cancel_trial)
@@ -132,7 +135,7 @@ class Readiness:
         # Check the job's encryption key before the trial. A wrong key is the sender's fault, and
         # must not make this machine count as unable to start the job.
         decrypt_env(entry.spec, request.key)
-        return self.check(job, entry.spec, request.key)
+        return self.withheld(job, entry) or self.check(job, entry.spec, request.key)
 
     def check(self, job: JobId, spec: JobSpec, key: bytes) -> Prepared:
         """Return whether this machine is ready for the job, unable to start it, or still preparing.

@@ -25,7 +25,7 @@ from msgspec import UNSET
 
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Description, Reason
-from grid.peer.takeover import in_place, kept_scripts, late_claims, minimum_version, orderly_stop
+from grid.peer.takeover import in_place, kept_scripts, late_claims, older_replicas, orderly_stop
 from grid.peer.takeover.attempts import Attempts
 from grid.peer.takeover.kept_scripts import KeptScripts
 from grid.peer.takeover.leader_log import NO, STARTABLE, YES, LeaderLog, note_startable
@@ -205,7 +205,7 @@ class ReplicatedRun(JobRun):
     def _is_startable(self) -> bool:
         """Return True if some machine is known to have started the job."""
         state = self.replica.job_state
-        # A leader of an older release doesn't write the note. If the note is missing, an earlier
+        # A log that an early release has stored lacks the note. If it is missing, an earlier
         # announcement that the job was running therefore counts as proof. So does an entry in
         # `tallies`, which has one for each peer that has run tasks of the job.
         return (
@@ -242,7 +242,7 @@ class ReplicatedRun(JobRun):
                     place = await tenancy.opened()
                     await self._prepare_log()
                     self._note_start(admitted_s)
-                    self._connect(place, self._exceeded, self._replicas_have)
+                    self._connect(place, self._exceeded)
                     async with self._keeping_files(place):
                         await self._await_earlier_work(place)
                         outcome = await self._run_script(place)
@@ -272,8 +272,8 @@ class ReplicatedRun(JobRun):
 
     async def _prepare_log(self) -> None:
         """Remove replicas that are too old, and record in which term a queued script starts."""
-        lines = await minimum_version.enforce(self.replica, self.copies, self.candidates)
-        events = self.log.notice(key="floor", lines=lines)
+        lines = await older_replicas.remove(self.replica, self.copies, self.candidates)
+        events = self.log.notice(key=self.replica.needs.own_name, lines=lines)
         if self.spec.is_placed_script and self.script is None:
             term = Term(self._services.me, self.replica.branch.name, self.epoch)
             events.append(Noted(kept_scripts.NOTE, codec.encode(term)))
@@ -290,11 +290,6 @@ class ReplicatedRun(JobRun):
             self._started_s = admitted_s
             note = codec.encode(queueing.StartedNote(admitted_s))
             self.log.propose([Noted(queueing.STARTED_NOTE, note)], patient=True)
-
-    def _replicas_have(self, feature: str) -> bool:
-        """Return True if every connected replica supports this feature of the protocol."""
-        hellos = map(self.candidates.mesh.hello, self.replica.members)
-        return all(feature in hello.features for hello in hellos if hello is not None)
 
     async def _await_earlier_work(self, place: Workspace) -> None:
         """Wait for a planned handover, and for the tasks that an earlier leader has left

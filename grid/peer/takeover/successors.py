@@ -8,9 +8,6 @@ before it returns. A search repeatedly asks other peers to prepare the job (see
 A *voter* is a voting member of the job's Raft group. Only a voter can become the leader, so the
 voters are asked first. If none of them can run the job, the other connected peers (the *outsiders*)
 are asked too. An outsider that is ready is then recruited as a voter.
-
-A peer of release 0.1.0 lacks the feature `PREPARE`, so it can't be asked about a job of its own
-release. It counts as ready if it has run tasks of the job, and as *untested* otherwise.
 """
 
 from __future__ import annotations
@@ -26,7 +23,6 @@ from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Reason
 from grid.peer.asking import for_each, try_request
 from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX
-from grid.protocol import features
 from grid.protocol.messages import Prepare, Prepared
 from grid.replication.placement import MayRun
 from grid.scheduler.waiting import gist, names_or_count
@@ -77,10 +73,6 @@ class Candidates:
     connect_widely: Callable[[], Awaitable[None]]
     """A function that connects to further members of the grid."""
 
-    def can_be_asked(self, peer: PeerId) -> bool:
-        """Return True if a connected peer understands `Prepare`."""
-        return self.mesh.supports(peer, features.PREPARE)
-
 
 class Search:
     """A search for a machine that can take one job over.
@@ -90,7 +82,7 @@ class Search:
 
     def __init__(self, candidates: Candidates, replica: Replica) -> None:
         self.answers: dict[PeerId, Prepared | None] = {}
-        """The latest answer of each peer that was asked, or None if it is silent or untested."""
+        """The latest answer of each peer that was asked, or None if it is silent."""
         self._candidates = candidates
         self._replica = replica
         self._began_s = trio.current_time()
@@ -104,16 +96,6 @@ class Search:
     def ready_voters(self) -> list[PeerId]:
         """The other voters that have shown that they can run the job."""
         return [peer for peer in self._ready() if peer in self._replica.voters]
-
-    @property
-    def untested_voters(self) -> list[PeerId]:
-        """The other voters that can't be asked, and whose readiness could not be inferred."""
-        unknown = [peer for peer, answer in self.answers.items() if answer is None]
-        return [
-            peer
-            for peer in unknown
-            if peer in self._replica.voters and not self._candidates.can_be_asked(peer)
-        ]
 
     @property
     def is_exhausted(self) -> bool:
@@ -217,10 +199,6 @@ class Search:
         self._asked_s[peer] = trio.current_time()
         self._heard_s.setdefault(peer, trio.current_time())
         self.answers.setdefault(peer, PREPARING)
-        if not self._candidates.can_be_asked(peer):
-            # `tallies` has an entry for each peer that has run tasks of the job.
-            self.answers[peer] = READY if peer in self._replica.job_state.tallies else None
-            return
         request = Prepare(self._replica.job, self._replica.key)
         answer = await try_request(self._candidates.mesh, peer, request, ANSWER_S, Prepared)
         if answer is not None:

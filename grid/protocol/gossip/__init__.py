@@ -5,5 +5,4 @@ announcements to its neighbours. `grid.peer.jobs.gossip` does the sending.
 
 - `announcements.py` signs announcements, and checks that each comes from its job's leader.
 - `job_board.py` keeps the latest announcement of each job.
-- `needs.py` keeps the optional protocol features that each job uses.
 """

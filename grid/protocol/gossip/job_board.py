@@ -29,8 +29,8 @@ from dht.core.identity import PeerId
 from dht.core.membership import Chain
 from grid.protocol import limits
 from grid.protocol.branches import MINORITY_FAILURE, Standing, wins
-from grid.protocol.gossip.needs import NeedTable
 from grid.protocol.job import FINAL, PENDING, JobId, JobSpec, first_leader
+from grid.protocol.job_needs import NeedTable
 from grid.protocol.messages import Announcement, LoneFailure
 
 CONFLICTS_MAX: Final = 4
@@ -134,7 +134,7 @@ class JobBoard:
     """The table of jobs.
 
     Each of `listeners` is called with a job's id when `hear` changes its entry. `needs` records the
-    features of the protocol that a peer must have to take part in each job.
+    release and the traits of each job.
     """
 
     def __init__(self) -> None:

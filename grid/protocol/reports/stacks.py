@@ -72,7 +72,7 @@ class Stack(msgspec.Struct, array_like=True):
     threads: list[Thread]
     """This is empty if the process did not answer."""
     processes: list[Process] | None = None
-    """In a batch job, the descendants of the process. Other jobs and earlier releases give None."""
+    """In a batch job, the descendants of the process. Other jobs give None."""
 
 
 def traceback_text(threads: list[Thread], last_line: str) -> str:

@@ -136,11 +136,8 @@ class HelperPolicy:
     """Returns True if a peer is quarantined because it has returned a wrong result. A quarantined
     peer is barred from this job and from all other jobs with the same owner.
     """
-    lacks_feature: PeerPredicate = lambda peer: False
-    """Returns True if a peer lacks a feature that the job needs. Such a peer must not hold tasks.
-    """
-    on_completed: Callable[[PeerId], None] = lambda peer: None
-    """Called with each peer that sends results."""
+    is_too_old: PeerPredicate = lambda peer: False
+    """Returns True if a peer's release is before the job's. Such a peer must not hold tasks."""
     need: NeedHandler = allow_feature
     """Called when the job begins to use an optional protocol feature."""
     on_blocked: Callable[[PeerId, str], None] = lambda peer, reason: None
@@ -591,7 +588,6 @@ class Helpers:
             case Completed(signed=signed):
                 if not self._policy.may_lead():
                     raise FencedError("this peer has stopped leading the job")
-                self._policy.on_completed(peer)
                 # `exposure` flags the outside data that the tasks could read, for `--reuse`.
                 self._completions.take(peer, signed, message.exposure)
             case Printed(lines=lines, dropped_bytes=dropped):
@@ -625,7 +621,7 @@ class Helpers:
             # A `Relay` carries a nested call from one of the peer's workers, which `token`
             # identifies. If the peer may not hold tasks, that worker is ended. The reason "given
             # back" keeps this from counting as a failure of the worker's task.
-            case Relay() if peer not in granted or self._policy.lacks_feature(peer):
+            case Relay() if peer not in granted or self._policy.is_too_old(peer):
                 self._calls.end(peer, message.token, "given back")
             case Relay():
                 self._calls.relays.take(peer, message)
@@ -657,7 +653,7 @@ class Helpers:
         to drop the tasks that are finished, or for which it can prove no grant.
         """
         self._check_epoch(message.epoch)
-        if self._policy.lacks_feature(peer):
+        if self._policy.is_too_old(peer):
             self.take_back(peer, message.held)
             return
         if message.installing:

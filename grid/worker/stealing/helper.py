@@ -50,12 +50,13 @@ import trio
 
 from dht.core.identity import BadSignature, Identity, PeerId, short_id
 from dht.supervision import Nursery
+from grid.ipc.release import upgrade_command
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import PeerError, RefusedError
-from grid.protocol.features import QUEUE
 from grid.protocol.gossip.job_board import Entry, JobBoard
 from grid.protocol.job import PENDING, JobId
+from grid.protocol.job_needs import can_help_older_leader, release_in, suffices
 from grid.protocol.messages import (
     FindBlob,
     Give,
@@ -185,6 +186,13 @@ class Helper:
         if not entry.live or self._services.refusal(entry.spec):
             self.over(job)
             return
+        if self._would_be_misread(entry):
+            self.over(job)
+            if self._slots.total and entry.announcement.state != PENDING:
+                command = upgrade_command([self._services.name_of(entry.leader)])
+                why = f"it has a later release than the job's leader. To upgrade, type: {command}"
+                self._workspaces.refuse(job, entry, why)
+            return
         if job in self._leading or self._leads(job) or entry.leader == self._services.me:
             return
         for helped in self.workspaces(job):
@@ -192,10 +200,8 @@ class Helper:
         if job in self.unfit and trio.current_time() < self.unfit[job].until_s:
             self._workspaces.report_unfit(job, entry)
             return
-        is_pending = entry.announcement.state == PENDING and job not in self.jobs
-        if is_pending and self._mesh.supports(entry.leader, QUEUE):
-            # The job is still queued, so it has no tasks to ask for. A leader without `QUEUE` is
-            # asked anyway, because requests are its only way to learn of free slots.
+        if entry.announcement.state == PENDING and job not in self.jobs:
+            # The job is still queued, so it has no tasks to ask for.
             self._stop_asking(job)
             return
         # Under `--verify`, a job fails if its leader knows of no machine that could check results.
@@ -216,6 +222,12 @@ class Helper:
                 self._nursery.start_soon(self._workspaces.install_early, job, entry)
         self._wake.unpark_all()
 
+    def _would_be_misread(self, entry: Entry) -> bool:
+        """Return True if the job's leader is known to be too old for this machine's results."""
+        hello = self._mesh.hello(entry.leader)
+        is_older = hello is not None and self._board.needs.is_older(hello.version)
+        return is_older and not can_help_older_leader(entry.spec)
+
     async def _look_for_folder(self, job: JobId, entry: Entry, marker: Marker) -> None:
         """Tell the leader early if this machine lacks the folder of a job with `--in-place`."""
         try:
@@ -227,14 +239,13 @@ class Helper:
                 self._workspaces.set_unfit(job, entry, error)
 
     def needed(self, peer: PeerId, message: Needs) -> None:
-        """Record the features that a job requires, and stop helping if this release lacks any of
-        them.
+        """Record a job's needs, and stop helping if it needs a later release.
 
         Raises RefusedError if `peer` is not the job's leader.
         """
         entry = self._board.get(JobId(message.job))
         if entry is None or entry.leader != peer:
-            raise RefusedError("only a job's leader may declare the features that the job needs")
+            raise RefusedError("only a job's leader may declare what the job needs")
         self._board.needs.add(entry.spec, message.needs)
         if self._services.refusal(entry.spec):
             self.over(JobId(message.job))
@@ -440,8 +451,8 @@ class Helper:
 
         There are three possible answers:
 
-        - `Needs` wraps a grant with the protocol features that its job requires. We check and
-          record those, and go on with the grant.
+        - `Needs` wraps a grant with its job's needs. We check and record those, and go on with the
+          grant.
         - `Nothing` is a refusal. It may say that the job has ended, or whom to ask next, and when.
         - `Give` is a grant. We open the workspace if there is none, and take the tasks if it is
           ready in time. Otherwise we decline, and return only when the opening has ended, so that
@@ -466,13 +477,17 @@ class Helper:
             )
         answer = await request(self._mesh, victim, steal)
         if isinstance(answer, Needs) and answer.give is not None:
-            # An honest peer never grants tasks that need features which this peer lacks. Such a
-            # grant is declined, and its list of features is not recorded. Otherwise any helper
-            # could exclude this peer from the job permanently, by naming an unknown feature.
-            if any(name not in self._board.needs.own for name in answer.needs):
+            # An honest peer never grants tasks of a later release. Their needs are not recorded, or
+            # any helper could exclude this peer from the job for good. An older leader may have
+            # been unconnected, and so of an unknown release, when its job was announced.
+            needs = self._board.needs
+            is_older = needs.is_older(release_in(answer.needs))
+            if not suffices(needs.own_release, answer.needs) or (
+                is_older and not can_help_older_leader(entry.spec)
+            ):
                 self._decline(ask, answer.give, steal.epoch)
                 return _Answer()
-            self._board.needs.add(entry.spec, answer.needs)
+            needs.add(entry.spec, answer.needs)
             answer = answer.give
         if isinstance(answer, Nothing):
             # Normally only the leader may declare the job finished. If the leader has gone silent,

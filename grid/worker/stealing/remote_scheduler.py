@@ -50,9 +50,8 @@ from dht.core.identity import Identity, PeerId
 from dht.ticks import next_tick
 from grid.ipc import wire
 from grid.ipc.ranges import RangeSet, StageTasks, TaskRange
-from grid.protocol import features, limits
+from grid.protocol import limits
 from grid.protocol.errors import RefusedError
-from grid.protocol.gossip.needs import in_words
 from grid.protocol.grant_chain import Link
 from grid.protocol.job import JobId
 from grid.protocol.messages import (
@@ -138,13 +137,10 @@ class RemoteScheduler:
         outgoing: OutgoingQueue,
         branch: bytes = b"",
         verified: bool = False,
-        lacks: Callable[[PeerId, str], bool] = lambda peer, feature: False,
         family: Callable[[], Sequence[RemoteScheduler]] = tuple,
         is_connected: Callable[[PeerId], bool] = lambda peer: True,
     ) -> None:
-        """`lacks` returns True if a peer's release is too old for a protocol feature.
-
-        `family` returns the `RemoteScheduler` of each of the job's workspaces on this machine.
+        """`family` returns the `RemoteScheduler` of each of the job's workspaces on this machine.
         `data` is the job's access to blobs. See `follow` for `epoch` and `branch`.
         """
         self._all_workspaces = family
@@ -157,7 +153,6 @@ class RemoteScheduler:
         self.heard_s = trio.current_time()
         """The time of the leader's last message, on trio's clock."""
         self.completions = CompletionQueue(job, epoch, data, identity, verified)
-        self._lacks = lacks
         self._is_connected = is_connected
         self._data = data
         # `data` calls this hook for each blob that a task stores.
@@ -180,8 +175,6 @@ class RemoteScheduler:
         """The sender of batches waits here while more results gather (`_collect_results`)."""
         self._has_actor_answers = False
         """True if the current leader has told a task here something that may depend on an actor."""
-        self._hides_commands = False
-        """True if the leader lacks `ORDERLY`, which can't be asked during a disconnection."""
         self._relays = Relays(data, self._relay, self._end_worker)
         """Takes the leader's answers to nested calls, and downloads their bodies if needed."""
 
@@ -211,7 +204,7 @@ class RemoteScheduler:
         """Take over the tasks that this peer began while it was the job's leader.
 
         The next leader accepts results only for granted tasks, so this peer signs a grant to
-        itself. Every release accepts a grant from an earlier leader. `functions` has the hash of
+        itself. A grant from an earlier leader stays valid. `functions` has the hash of
         each stage's function, and `stored` lists the blobs that tasks have stored here.
         """
         self.runner.scheduler = self
@@ -262,7 +255,6 @@ class RemoteScheduler:
         self.forget_answers()
         self.disconnected()
         self._interval_s = limits.HEARTBEAT_S
-        self._hides_commands = False
         self.leader = leader
         self.branch = branch
         self.epoch = epoch
@@ -275,7 +267,7 @@ class RemoteScheduler:
             self._post(message)
         self._claim()
         self._renew_session()
-        self._repeat_feature_requests()
+        self._repeat_needs()
         self.runner.slots.fill()
 
     def _renew_session(self) -> None:
@@ -286,8 +278,8 @@ class RemoteScheduler:
         sibling_sessions = [each.completions.session for each in self._siblings]
         self.completions.renew(self.epoch, max(sibling_sessions, default=0))
 
-    def _repeat_feature_requests(self) -> None:
-        """Repeat the tasks' requests to use optional protocol features (`wire.Need`).
+    def _repeat_needs(self) -> None:
+        """Repeat the tasks' notices of the job's traits (`wire.Need`).
 
         A request or its answer may have been lost. A worker ignores a second answer.
         """
@@ -347,14 +339,14 @@ class RemoteScheduler:
         haves = self._have_messages(blobs)
         for message in (*self.intake.proofs(), *haves, *self.completions.unacknowledged()):
             self._post(message)
-        self._repeat_feature_requests()
+        self._repeat_needs()
 
     def disconnected(self) -> None:
         """Kill the workers whose tasks made nested calls. The connection to the leader has ended,
         so messages about those calls may have been lost.
         """
         for worker in list(self.runner.workers):
-            # A worker that has only requested features survives, as those requests are repeated.
+            # A worker that has only sent `wire.Need` survives, as those requests are repeated.
             if worker.depends_on_leader:
                 worker.end("dropped")
 
@@ -440,10 +432,6 @@ class RemoteScheduler:
 
     def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:
         """Queue a task's failure for sending to the leader. Long texts are shortened."""
-        is_large = len(exception) > limits.EXCEPTION_INLINE_BYTES
-        if is_large and self._lacks(self.leader, features.QUEUE):
-            # A leader before 0.12.0 takes no exception as a blob, so it gets the type and text.
-            exception = b""
         report = TaskFailure(
             stage,
             self.intake.functions[stage],
@@ -488,12 +476,6 @@ class RemoteScheduler:
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
         """Forward a worker's message about its nested calls to the leader."""
-        required = features.ORDERLY if isinstance(message, wire.MayRetry) else features.NEEDS
-        if isinstance(message, wire.Need) and self._lacks(self.leader, required):
-            feature = in_words([message.feature])
-            error = f"the machine that leads the job lacks {feature}: update peergrid there"
-            worker.post(wire.Reply(message.id, error))
-            return
         # `task` is (stage, index), or None if the message starts no work. The relay names that
         # task's arguments, and its worker by `token`, which the leader's answers repeat.
         task = wire.calling_task(message)
@@ -503,10 +485,7 @@ class RemoteScheduler:
 
     def _send_checkpoint_request(self, request: TaskResume | TaskCheckpoint) -> None:
         """Send the leader a request about a task's checkpoint."""
-        if self._lacks(self.leader, features.TASK_CHECKPOINTS):
-            why = "the machine that leads the job is of an earlier release; update peergrid there"
-            self.runner.checkpoints.answer(TaskSaved(self.job, request.id, warning=why))
-        elif isinstance(request, TaskCheckpoint):
+        if isinstance(request, TaskCheckpoint):
             self._post(request)
         elif (function := self.intake.functions.get(request.stage)) is not None:
             # Name the function and the arguments with which the task runs here.
@@ -715,11 +694,6 @@ class RemoteScheduler:
         # The load is (this job's tasks that can run here at once, the slots that all jobs use).
         load = runner.width, runner.slots.busy
         running = [run for remote in (self, *self._siblings) for run in remote.runner.running()]
-        # An earlier leader would charge a command's lost runs to its retries.
-        if runner.runs_commands and (
-            self._hides_commands or self._lacks(self.leader, features.ORDERLY)
-        ):
-            self._hides_commands, running = True, []
         self._post(
             Claims(
                 self.job,

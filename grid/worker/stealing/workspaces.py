@@ -289,7 +289,7 @@ class Workspaces:
             if entry is None or helped in self.retired:
                 return
             if _is_transient(error):
-                self._refuse(job, entry, reason)
+                self.refuse(job, entry, reason)
             else:
                 self.set_unfit(job, entry, error)
         finally:
@@ -320,9 +320,9 @@ class Workspaces:
         term = Term.of(entry)
         if unfit.reported_to != term:
             self.unfit[job] = unfit._replace(reported_to=term)
-            self._refuse(job, entry, unfit.reason)
+            self.refuse(job, entry, unfit.reason)
 
-    def _refuse(self, job: JobId, entry: Entry, reason: str) -> None:
+    def refuse(self, job: JobId, entry: Entry, reason: str) -> None:
         """Send the leader a heartbeat with no tasks, and the reason why the job can't run here."""
         self.outgoing.post(
             entry.leader,
@@ -384,7 +384,6 @@ class Workspaces:
             self.loopback,
             helped.branch,
             helped.spec.options.compares_results,
-            self._lacks,
             partial(self.remotes, data.job),
             self._is_connected,
         )
@@ -440,11 +439,6 @@ class Workspaces:
 
     def _is_connected(self, peer: PeerId) -> bool:
         return peer == self.services.me or self.mesh.hello(peer) is not None
-
-    def _lacks(self, peer: PeerId, feature: str) -> bool:
-        """Return True if the peer is connected, and its release is too old for the feature."""
-        hello = self.mesh.hello(peer)
-        return hello is not None and feature not in hello.features
 
     async def _watch(self, helped: HelpedJob, remote: RemoteScheduler) -> None:
         """Return when the workspace is not needed any more, or has had no leader for too long."""

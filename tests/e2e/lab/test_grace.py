@@ -3,7 +3,6 @@
 import pytest
 
 from tests.e2e.grids import until
-from tests.e2e.lab.labs import queue
 from tests.e2e.lab.test_orderly_stop import Training, either_form, said
 
 pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
@@ -18,16 +17,13 @@ def test_invalid_time_is_refused(grid, time):
         assert "grace" in done.err
 
 
-def test_only_a_longer_time_needs_the_feature_and_a_retry_keeps_it(grid):
+def test_a_retry_keeps_a_longer_time(grid):
     desk = grid.home().start("--grace", "2m")
     assert desk("set", "--json").json["settings"]["grace"] == 120
-    usual = queue(desk, "--grace", "30s", "--", "true")
-    assert "grace" not in desk.show(usual)["needs"]
     header = '# /// script\n# [tool.grid]\n# grace = "5m"\n# ///\n'
     code = "from grid.api.session.current import current; print(current().setup.grace_s); exit(1)"
     assert desk.job(header + code).out == "300.0\n"
     assert desk("retry", "last").out.endswith("\n300.0\n")
-    assert "grace" in desk.show("last")["needs"]
 
 
 @either_form

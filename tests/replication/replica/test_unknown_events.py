@@ -1,7 +1,6 @@
 """Tests that a replica stops reading a job's log at an event that it can't handle.
 
-Such an event either has an unknown type, or says that the job needs a feature that the replica
-lacks.
+Such an event either has an unknown type, or says that the job needs a later release.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.replication.raft import effects as fx
 from grid.replication.state import events
 from tests.replication.replica.world import Host, output
@@ -45,22 +44,24 @@ async def test_a_replica_stops_before_an_entry_with_an_unknown_event(peers, auto
 
 
 @pytest.mark.parametrize("from_snapshot", [False, True])
-async def test_a_replica_stops_at_a_need_that_it_lacks_and_keeps_its_journal(
+async def test_a_replica_stops_at_the_need_of_a_later_release_and_keeps_its_journal(
     peers, autojump_clock, monkeypatch, from_snapshot
 ):
     hello = Host.hello
     monkeypatch.setattr(
         Host,
         "hello",
-        lambda *pair: (told := hello(*pair)) and replace(told, features=("teleport",)),
+        lambda *pair: (told := hello(*pair)) and replace(told, version="99.0.0"),
     )
     async with peers(3) as world:
         job = await world.found()
         _, leader = await world.led(job)
         await world.say(leader, 0, b"a")
         for host in world.hosts:
-            host.replica(job).needs.own = (*features.SUPPORTED, "teleport")
-        await leader.committed(leader.propose([events.Needed(("teleport",)), output(1, b"b")]))
+            host.replica(job).needs.own_release = "99.0.0"
+        await leader.committed(
+            leader.propose([events.Needed(("release-99.0.0",)), output(1, b"b")])
+        )
         follower = world[2].replica(job)
         await world.until(lambda: follower.job_state.output_length[1] == 2)
         if from_snapshot:
@@ -69,7 +70,7 @@ async def test_a_replica_stops_at_a_need_that_it_lacks_and_keeps_its_journal(
         await trio.sleep(0.1)
         await world.kill(2)
         world[2].said.clear()
-        await world.start(2)  # It has only this release's features again.
+        await world.start(2)  # It has this release again.
         await world.until(lambda: ("gone", b"", "failed") in world[2].said)
         assert applied(world[2]) == ([] if from_snapshot else [output(0, b"a")])
         assert world[2].disk.names

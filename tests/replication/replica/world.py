@@ -164,7 +164,7 @@ class Host:
         if not self.world.linked(self, host):
             return None
         info = placement.hello_info(host.started_s)
-        return Hello(host.identity.public, b"", (), "", info=info, features=self.world.features)
+        return Hello(host.identity.public, b"", (), "", info=info)
 
     def post(self, peer: PeerId, message: bytes, urgent: bool = False) -> bool:
         host = self.world.by_id[peer]
@@ -217,7 +217,6 @@ class World:
         self.folder = folder
         self.nursery = nursery
         self.rng = random.Random(seed)
-        self.features: tuple[str, ...] = ()
         self.loss = 0.0
         self.cut: set[tuple[int, int]] = set()
         self.silent: set[int] = set()

@@ -1,27 +1,26 @@
-"""Tests that a job stays off the machines below the minimum version, and those that lack what it
-needs.
-"""
+"""Tests that a job runs only on machines with at least the release that submitted or led it."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-import msgspec
 import pytest
 import trio
 
+import grid
 from grid.ipc import wire
-from grid.ipc.control_client import ControlError
-from grid.peer.jobs.submission import Submissions
 from grid.peer.members.profile import Profile
 from grid.peer.queue.placement import Placer
-from grid.peer.takeover import minimum_version
-from grid.protocol import features, messages
+from grid.peer.rest.neighbours import Neighbours
+from grid.peer.takeover import older_replicas
+from grid.protocol import messages
 from grid.protocol.job import JobId
 from grid.protocol.traits import Trait
 from grid.replication.replica import Replica
+from grid.scheduler.job_run import JobRun
 from grid.transport.errors import RemoteError
 from grid.worker.processes.environment import python_minor
+from grid.worker.stealing import helper
 from simulations import programs, world
 from simulations.doubles import children
 from simulations.doubles.sources import here
@@ -33,21 +32,13 @@ from tests.simulations import test_takeover
 pytestmark = pytest.mark.slow
 
 
-FEATURE = "teleport"
-RELEASES = {
-    "N": (*features.SUPPORTED, FEATURE),
-    "t": features.SUPPORTED,
-    "o": tuple(name for name in features.SUPPORTED if name != features.MINIMUM_VERSION),
-    "f": (),
-}
-"""The features of each simulated release. "N" is the next release, which has a new feature, and "t"
-is this one. "o" is the last release below the minimum version, and "f" is one without any features.
-"""
+RELEASES = {"t": grid.__version__, "o": "0.14.0"}
+"""The letter "t" stands for a machine with this release, and "o" for an older one."""
 JOB = Job("uses", 24, 1.0)
 
 
 class Story(test_takeover.Story):
-    """A scenario in which the script starts a slow map and waits for `go`. It then uses the feature
+    """A scenario in which the script starts a slow map and waits for `go`. It then gains the trait
     `OUTPUTS`, of which the log takes note, and runs another map.
     """
 
@@ -55,8 +46,9 @@ class Story(test_takeover.Story):
         self.releases = {f"h{number}": letter for number, letter in enumerate(releases)}
         self.go, self.used, self.raising = trio.Event(), trio.Event(), trio.Event()
         self.ran = {}
+        self.queues = False
         hello, task, apply = Profile.hello, children._Worker._task, Replica._apply
-        make, place, enforce = Submissions._make, Placer.place, minimum_version.enforce
+        place, remove = Placer.place, older_replicas.remove
 
         async def values(script, name, mean_s, count):
             return [value async for value in script.map(Function(name, mean_s), range(count))]
@@ -86,40 +78,34 @@ class Story(test_takeover.Story):
 
         async def checked_apply(replica, entries):
             await apply(replica, entries)
-            assert not (replica.has_minimum_version and self.is_old()), (
-                "an old machine has read the minimum version"
-            )
+            has_read = f"release-{grid.__version__}" in replica.job_state.needs
+            assert not (has_read and self.is_old()), "an old machine has read the raised release"
 
-        async def make_spec(*arguments):
-            spec, blobs = await make(*arguments)
-            return msgspec.structs.replace(spec, needs=()) if self.is_old() else spec, blobs
+        async def place_if_wanted(placer, spec, script_on):
+            return await place(placer, spec, script_on) if self.queues else spec
 
-        async def place_unless_old(placer, spec, script_on):
-            return spec if self.is_old() else await place(placer, spec, script_on)
-
-        async def enforce_unless_old(*arguments):
+        async def remove_silently(*arguments):
             if self.is_old():
                 return []
             self.raising.set()
-            await enforce(*arguments)
+            await remove(*arguments)
             # The simulation compares stderr with that of a serial run.
             return []
 
         monkeypatch.setitem(programs.PROGRAMS, JOB.program, program)
         monkeypatch.setattr(children._Worker, "_task", run_task)
         monkeypatch.setattr(Replica, "_apply", checked_apply)
-        monkeypatch.setattr(Submissions, "_make", make_spec)
-        monkeypatch.setattr(Placer, "place", place_unless_old)
-        monkeypatch.setattr(minimum_version, "enforce", enforce_unless_old)
+        monkeypatch.setattr(Placer, "place", place_if_wanted)
+        monkeypatch.setattr(older_replicas, "remove", remove_silently)
         monkeypatch.setattr(
             Profile,
             "hello",
-            lambda it: replace(hello(it), features=RELEASES[self.releases[it.name]]),
+            lambda it: replace(hello(it), version=RELEASES[self.releases[it.name]]),
         )
 
     def is_old(self):
-        """Return True if the running code belongs to a machine below the minimum version."""
-        return self.releases[here.get().name] in "of"
+        """Return True if the running code belongs to an older machine."""
+        return self.releases[here.get().name] == "o"
 
     def having(self, letters):
         return {name for name, letter in self.releases.items() if letter in letters}
@@ -137,12 +123,16 @@ class Story(test_takeover.Story):
         await self.hosts[0].kill()
 
     async def lead_on_new_machine(self):
-        """Restart each old leader until an upgraded machine is about to run the job."""
-        while not self.raising.is_set():
-            await trio.sleep(0.02)
-            for host in self.hosts:
-                if host.up and host.name in self.having("of") and host.peer.jobs.runs():
-                    self.replica(host).resign([each.identity.id for each in self.upgraded()])
+        """Make the old machines unable to start the job, until an upgraded one is about to."""
+        old = [host for host in self.hosts if host.name in self.having("o")]
+        test_takeover.disable(*old)
+        await self.until(self.raising.is_set)
+        test_takeover.disable(*old, step="")
+
+    def leader(self):
+        """Return the name of the machine on which the script runs, or None."""
+        runs = ((host, run) for host in self.hosts if host.up for run in host.peer.jobs.runs())
+        return next((host.name for host, run in runs if run.script and not run.abandoned), None)
 
     def upgraded(self):
         return [host for host in self.hosts if host.name in self.having("t")]
@@ -157,11 +147,9 @@ class Story(test_takeover.Story):
         return {host.name for host in self.hosts if host.up and self.keeps(host)}
 
     async def needs(self, host):
-        """Return the job's features as a host shows them, except that of the tests' own Python."""
-        shown = (await self.ask(host, "show"))["needs"]
-        return [name for name in shown if name != features.PYTHON_315]
+        return (await self.ask(host, "show"))["needs"]
 
-    async def submit(self, needs=(), **options):
+    async def submit(self, **options):
         archive, told = self.folder / "job.tar", {}
         world._pack(archive, f'["{JOB.program}", {JOB.tasks}, {JOB.mean_s}]'.encode())
         submission = {
@@ -171,7 +159,7 @@ class Story(test_takeover.Story):
             "code": str(archive),
             "python": python_minor(),
         }
-        submission |= {"needs": needs, "options": {"alone-after": 5.0, **options}}
+        submission |= {"options": {"alone-after": 5.0, **options}}
         await self.hosts[0].ask(
             "submit",
             {"submission": submission, "detach": True},
@@ -211,20 +199,25 @@ def play(monkeypatch):
                 return story
 
             violations = world.run(
-                Scenario("floor", "", peers=len(releases)), seed, make=make
+                Scenario("releases", "", peers=len(releases)), seed, make=make
             ).violations
             assert not violations, "\n".join(violations)
 
     return play
 
 
-def test_a_new_job_stays_off_the_machines_below_the_minimum_version(play):
-    async def plot(story, laptop, old, first, new):
+def test_a_new_job_stays_off_the_older_machines(play):
+    async def plot(story, laptop, old, other, new):
         told = await story.submit()
         assert told["copies"] == [new.name]
-        assert any(note.endswith(f"grid add {old.name} {first.name}") for note in told["notes"])
-        updates = (await story.ask(laptop, "explain"))["updates"]
-        assert {each["name"] for each in updates if each["below_floor"]} == story.having("of")
+        reasons = (await story.ask(old, "explain"))["reasons"]
+        (text,) = [each["text"] for each in reasons if each["code"] == "no-feature"]
+        assert text.endswith(f"grid add {old.name} {other.name}")
+        assert text in told["notes"]
+        replica = story.replica(laptop)
+        enlist = messages.encode(messages.Enlist(replica.info.signed, replica.branch))
+        with pytest.raises(RemoteError, match="may not run the job"):
+            await laptop.peer.mesh.request(old.identity.id, enlist, 1.0)
         steal = messages.encode(messages.Steal(bytes.fromhex(story.job.id), 1, 4))
         for victim in (laptop, new):
             with pytest.raises(RemoteError, match="only a peer that runs the job"):
@@ -235,10 +228,10 @@ def test_a_new_job_stays_off_the_machines_below_the_minimum_version(play):
         assert story.ran["slow"] == story.having("t")
         assert await story.needs(old) == [Trait.OUTPUTS]
 
-    play(plot, "toft")
+    play(plot, "toot")
 
 
-def test_a_laptop_may_not_be_closed_beside_machines_below_the_minimum_version(play):
+def test_a_laptop_may_not_be_closed_beside_older_machines(play):
     async def plot(story, laptop, *old):
         told = await story.submit()
         assert (told["can_close"], told["copies"]) == (False, [])
@@ -246,27 +239,6 @@ def test_a_laptop_may_not_be_closed_beside_machines_below_the_minimum_version(pl
         await story.ends_well(laptop)
 
     play(plot, "too")
-
-
-def test_a_need_in_the_spec_keeps_other_machines_out_from_the_start(play):
-    async def plot(story, laptop, this, new):
-        told = await story.submit([FEATURE])
-        assert told["copies"] == [new.name]
-        assert await story.needs(this) == [FEATURE]
-        reasons = (await story.ask(this, "explain"))["reasons"]
-        (text,) = [each["text"] for each in reasons if each["code"] == "no-feature"]
-        assert all(word in text for word in (this.name, FEATURE, "update"))
-        assert new.name not in text
-        assert text in told["notes"]
-        replica = story.replica(laptop)
-        enlist = messages.Enlist(replica.info.signed, replica.branch)
-        with pytest.raises(RemoteError, match=r"may not run the job"):
-            await laptop.peer.mesh.request(this.identity.id, messages.encode(enlist), 1.0)
-        await story.use()
-        assert story.keepers() == story.having("N")
-        await story.ends_well(this, "N")
-
-    play(plot, "NtN")
 
 
 def test_an_old_machines_job_runs_with_newer_helpers(play):
@@ -286,7 +258,7 @@ def test_an_upgraded_leader_takes_the_old_machines_out_until_they_are_upgraded(p
         await story.begin_old_job(strict=strict)
         await story.lead_on_new_machine()
         replica = story.replica(new)
-        await story.until(lambda: replica.has_minimum_version)
+        await story.until(lambda: not replica.is_of_earlier_release)
         assert story.names(replica.members) == {new.name}
         await story.until(lambda: story.keepers() == {new.name})
         await story.use()
@@ -300,7 +272,7 @@ def test_an_upgraded_leader_takes_the_old_machines_out_until_they_are_upgraded(p
     play(plot, "oto")
 
 
-def test_a_helper_passes_no_tasks_of_a_job_with_a_raised_floor_to_an_old_machine(play):
+def test_a_helper_passes_no_tasks_of_a_job_with_a_raised_release_to_an_old_machine(play):
     async def plot(story, laptop, one, old, two):
         await story.begin_old_job()
         await story.lead_on_new_machine()
@@ -317,13 +289,13 @@ def test_a_helper_passes_no_tasks_of_a_job_with_a_raised_floor_to_an_old_machine
 
 
 MOMENTS = [0.0, 0.1, 0.3, 0.6, 0.9, 1.2, 1.5, 1.8, 3.0]
-"""The delays in seconds between the start of raising the minimum version and the leader's death.
+"""The delays in seconds between the start of raising the job's release and the leader's death.
 The job's Raft group changes one member every quarter of a second.
 """
 
 
 @pytest.mark.parametrize("after_s", MOMENTS)
-def test_the_leader_dies_while_it_raises_the_minimum_version(play, after_s):
+def test_the_leader_dies_while_it_raises_the_release(play, after_s):
     async def plot(story, *hosts):
         await story.begin_old_job()
         await story.lead_on_new_machine()
@@ -336,8 +308,7 @@ def test_the_leader_dies_while_it_raises_the_minimum_version(play, after_s):
     play(plot, "otoot", seed=MOMENTS.index(after_s))
 
 
-@pytest.mark.parametrize("release", "of")
-def test_a_leader_that_cannot_run_an_old_job_hands_it_back_to_an_old_machine(play, release):
+def test_a_leader_that_cannot_run_an_old_job_hands_it_back_to_an_old_machine(play):
     async def plot(story, laptop, new, old):
         test_takeover.disable(new)
         await story.submit()
@@ -348,14 +319,76 @@ def test_a_leader_that_cannot_run_an_old_job_hands_it_back_to_an_old_machine(pla
         assert await story.finishes(old) in (laptop.name, old.name)
         assert not story.raising.is_set()
 
-    play(plot, f"{release}t{release}")
+    play(plot, "oto")
 
 
-def test_a_peer_accepts_no_job_that_needs_what_it_lacks(play):
-    async def plot(story, laptop):
-        with pytest.raises(ControlError, match=f"needs the feature '{FEATURE}'"):
-            await story.submit([FEATURE])
-        with pytest.raises(ControlError, match="malformed"):
-            await story.submit([7])
+def test_a_newer_machine_keeps_a_job_but_runs_no_task_whose_result_would_be_misread(
+    play, monkeypatch
+):
+    monkeypatch.setattr(helper, "can_help_older_leader", lambda spec: False)
+    # The simulation compares stderr with that of a serial run.
+    reasons = []
+    monkeypatch.setattr(JobRun, "report_blocked", lambda _, peer, why: reasons.append(why))
 
-    play(plot, "t")
+    async def plot(story, laptop, new, old):
+        await story.submit()
+        await story.use()
+        assert story.keepers() == set(story.releases)
+        await story.finishes(laptop)
+        assert story.ran["slow"] == story.having("o")
+        (reason,) = reasons
+        assert reason.endswith(f"grid add {laptop.name}")
+
+    play(plot, "oto")
+
+
+@pytest.mark.parametrize("is_workstation", [False, True])
+def test_an_upgraded_machine_that_is_elected_hands_the_job_back(play, monkeypatch, is_workstation):
+    if is_workstation:
+        monkeypatch.setattr(Neighbours, "reluctance", lambda _, peer, spec: int(peer in reluctant))
+    reluctant = []
+
+    async def plot(story, laptop, old):
+        reluctant.append(old.identity.id)
+        await story.submit()
+        await story.upgrade(laptop)
+        await story.until(lambda: story.leader() == old.name)
+        replica = story.replica(old)
+        await story.until(lambda: len(replica.voters) == 2 and replica.has_lease())
+        await trio.sleep(2)
+        term = replica.term
+        replica.resign([laptop.identity.id])
+        await trio.sleep(30)
+        assert (story.leader(), replica.term) == (old.name, term + 2)
+        await story.use()
+        assert await story.finishes(old) == old.name
+        assert not story.raising.is_set()
+
+    play(plot, "oo")
+
+
+def test_the_queue_of_an_older_leader_passes_over_a_newer_machine(play):
+    async def plot(story, laptop, *new):
+        story.queues = True
+        await story.submit()
+        await story.use()
+        assert await story.finishes(laptop) == laptop.name
+        assert not story.raising.is_set()
+
+    play(plot, "ott")
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_job_stays_on_the_older_machines_until_the_last_is_upgraded(play, seed):
+    async def plot(story, *hosts):
+        await story.submit()
+        for host in hosts:
+            assert story.leader() not in story.having("t")
+            assert not story.raising.is_set()
+            await story.upgrade(host)
+            await trio.sleep(30)
+            assert story.leader() is not None
+        await story.use()
+        await story.ends_well(hosts[0])
+
+    play(plot, "ooo", seed)
