@@ -66,8 +66,6 @@ class Offer(NamedTuple):
     """The other options, the script and its arguments."""
     hidden: list[str]
     """The variables of `--env` whose values were left out."""
-    is_command: bool
-    """True for a batch job, whose tasks are commands instead of Python functions."""
 
 
 def remember(
@@ -97,7 +95,7 @@ def remember(
     stdin_option = ["--stdin", INPUT] if has_sent_stdin else []
     after = [*keep_option, *stdin_option, *options, *typed[options_end:]]
     with suppress(OSError):
-        _save(home, job, Offer(os.getcwd(), [*typed[:options_start]], after, hidden, bool(command)))
+        _save(home, job, Offer(os.getcwd(), [*typed[:options_start]], after, hidden))
 
 
 def inherit(
@@ -130,8 +128,9 @@ def _save(home: Home, job: str, saved: Offer) -> None:
 def _offers(home: Home) -> dict[str, Offer]:
     try:
         saved = json.loads((home.path / OFFERS).read_bytes())
-        return {job: Offer(*fields) for job, fields in saved.items()}
-    except (OSError, ValueError, TypeError, AttributeError):
+        # Entries that were stored by 0.14.0 or earlier have a fifth field, which nothing needs.
+        return {job: Offer(*fields[:4]) for job, fields in saved.items()}
+    except (OSError, ValueError, LookupError, TypeError, AttributeError):
         return {}
 
 
@@ -181,18 +180,6 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
     command_line = _offers(home).get(job)
     if command_line is None or not has_progress or is_stopped_by_dependency:
         return
-    # A function whose task has failed or hung is likely to be changed.
-    is_cancelled = description.state == "cancelled"
-    partly_done_stages = [
-        stage.name
-        for stage in stages
-        if (stage.failed or is_cancelled) and 0 < stage.done < stage.total
-    ]
-    if partly_done_stages and not command_line.is_command:
-        console.say(
-            f"If you change {partly_done_stages[0]} and its finished results are still valid, "
-            f"add --keep-results-of {shlex.quote(partly_done_stages[0])} after the job's id."
-        )
     if INPUT in command_line.after:
         console.say(f"Replace {INPUT} with a file that holds what you piped into the job.")
     _ask_for_variables([name for name in command_line.hidden if name not in exported])

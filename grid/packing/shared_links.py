@@ -12,8 +12,6 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from grid.ipc.phrases import first_few
-from grid.packing.auto_files import SHOWN_MAX
 from grid.packing.submission import Submission
 from grid.packing.tarball import FolderSnapshot
 from grid.protocol.job import LINKED_FOLDERS_MAX
@@ -46,7 +44,7 @@ class SharedLinks:
         return False
 
     def add_to(self, snapshot: FolderSnapshot, submission: Submission) -> None:
-        """Put the kept links into the tarball, and tell the user."""
+        """Put the kept links into the tarball, and their shared folders into `submission`."""
         if not self.targets:
             return
         snapshot.links = self.targets
@@ -57,5 +55,3 @@ class SharedLinks:
             if self.targets.keys().isdisjoint(map(str, (folder, *folder.parents)))
         }
         submission.linked = sorted(self._folders)
-        names = [f"{os.path.relpath(link)} -> {target}" for link, target in self.targets.items()]
-        submission.notes.append(f"kept as links to shared folders: {first_few(names, SHOWN_MAX)}")

@@ -99,18 +99,14 @@ def test_put_what_cannot_be_pickled(peer: FakePeer) -> None:
         grid.put(x for x in ())
 
 
-def test_function_with_large_captures_warns_and_travels_as_a_blob(peer: FakePeer) -> None:
+def test_function_with_large_captures_travels_as_a_blob(peer: FakePeer) -> None:
     data = bytes(11 << 20)
 
     def use(x: int) -> int:
         return len(data) + x
 
-    with pytest.warns(UserWarning, match=r"use captures 11\.0 MiB.*grid\.put"):
-        future = grid.submit(use, 1)
-    assert future.result(PATIENCE_S) == len(data) + 1
-    # Warning filters are sent with the function, so this call must run under the same filters.
-    with pytest.warns(UserWarning, match="captures"):
-        assert list(grid.map(use, range(3))) == [len(data) + x for x in range(3)]
+    assert grid.submit(use, 1).result(PATIENCE_S) == len(data) + 1
+    assert list(grid.map(use, range(3))) == [len(data) + x for x in range(3)]
     assert len(peer.of(wire.Define)) == 1
 
 

@@ -368,23 +368,18 @@ def test_memory_of_a_call_is_its_limit(done: Done) -> None:
 
 @embedded("""
 import grid
-data = bytes(11 << 20)
-def one(x): return len(data)
-def two(x): return len(data)
-def three(x): return len(data)
-list(grid.map(one, [0]))
-grid.submit(two, 0).result()
-with grid.Executor() as executor: executor.submit(three, 0).result()
+def make():
+    return grid.Pool(1, maxtasksperchild=1)
+make().close()
+grid.Pool(1, maxtasksperchild=2).close()
 """)
 def test_warning_names_the_line_of_the_script(done: Done) -> None:
     lines = [
-        line.rpartition("line_of_the_script.py:")[2].partition(" captures")[0]
+        line.rpartition("line_of_the_script.py:")[2].partition(" grid.Pool ignores")[0]
         for line in done.err.splitlines()
-        if "captures" in line
+        if "grid.Pool ignores" in line
     ]
-    assert lines == ["7: UserWarning: one", "8: UserWarning: two", "9: UserWarning: three"], (
-        done.err
-    )
+    assert lines == ["4: UserWarning:", "6: UserWarning:"], done.err
 
 
 @embedded("""

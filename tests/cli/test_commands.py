@@ -276,7 +276,7 @@ def test_leave_that_would_lose_jobs_is_forced(peer: Grid) -> None:
 
 
 @pytest.mark.parametrize("words", [("logs", "last", "-f"), ("wait", "last"), ("result", "last")])
-def test_change_of_leaders_is_a_line_on_stderr(
+def test_note_of_the_peer_is_a_line_on_stderr(
     monkeypatch: pytest.MonkeyPatch, peer: Grid, words: tuple[str, ...]
 ) -> None:
     peer("submit", peer.script(["stdout", "abc\n"], FINISHED))
@@ -287,13 +287,13 @@ def test_change_of_leaders_is_a_line_on_stderr(
     def noted(self: Stream) -> tuple[str, dict[str, Any], bytes]:
         if not told:
             told.append(True)
-            return "note", {"text": "the job moved from lap to desk"}, b""
+            return "note", {"text": "a note from the peer"}, b""
         return following(self)
 
     monkeypatch.setattr(Stream, "__next__", noted)
     done = peer(*words)
     assert (done.returncode, done.stdout) == (plain.returncode, plain.stdout)
-    assert done.stderr.count("the job moved from lap to desk\n") == 1
+    assert done.stderr.count("a note from the peer\n") == 1
 
 
 def test_ids_unknown_ambiguous_and_hostile(peer: Grid) -> None:

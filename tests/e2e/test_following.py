@@ -310,7 +310,6 @@ def test_job_is_followed_past_its_leaders_death(grid: Grid, gate: Gate) -> None:
     gate.open()
     done = follower.finish()
     assert (done.status, done.out) == (0, "780\n")
-    assert f"the job moved from {first.home.name} to {second.home.name}" in done.err
     assert second("wait", job).status == 0
     assert second("result", ended).out == "kept\n"
     first.start()

@@ -206,7 +206,7 @@ def test_machine_that_reaches_nobody_says_why(play):
     async def plot(story, desk, laptop):
         story.network.host(desk.name)
         alone = (await story.start(laptop, settle_s=0))["alone"]
-        assert alone.endswith("the peers there are stopped")
+        assert alone.endswith("(connection refused)")
         assert (await doctor(laptop))["reach"][0][0] is None
         story.network.partition(desk.name, laptop.name)
         alone = (await story.start(desk, settle_s=0))["alone"]

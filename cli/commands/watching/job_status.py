@@ -82,7 +82,7 @@ def state_lines(
     `description` is the peer's answer to `grid show`.
     """
     if description.state in LIVE_STATES:
-        return [*_live_lines(description, explanation), *_warnings(tasks, description)]
+        return [*_live_lines(description, explanation), *_slow_line(tasks)]
     return ending_lines(client, description.id, description)
 
 
@@ -121,18 +121,11 @@ def _live_lines(job: Description, explanation: Explanation) -> Iterator[Line]:
         yield [(f"and {plural(len(more), 'more reason')}: grid explain {short(job.id)}", "dim")]
 
 
-def _warnings(tasks: NotableTasks, description: Description) -> Iterator[Line]:
-    """Yield a sentence about the slow tasks, and one about the tasks that have a second copy."""
-    # A command, or a task in place, gets no copy. One with two runs was stopped or lost before.
-    has_no_copies = description.in_place or Trait.COMMANDS in description.needs
-    copied = [] if has_no_copies else tasks.copied_tasks
-    for keys, remark in (
-        (tasks.slow_tasks, "run far longer than any finished task, and may be hanging"),
-        (copied, "a second copy on another machine; the first result counts"),
-    ):
-        if names := [f"{stage}:{index}" for stage, index in keys]:
-            subject = f"tasks {listed(names)} have" if names[1:] else f"task {names[0]} has"
-            yield [(f"{subject} {remark}", "yellow")]
+def _slow_line(tasks: NotableTasks) -> Iterator[Line]:
+    """Yield a sentence that names the slow tasks, if there are any."""
+    if names := [f"{stage}:{index}" for stage, index in tasks.slow_tasks]:
+        subject = f"tasks {listed(names)} have" if names[1:] else f"task {names[0]} has"
+        yield [(f"{subject} run far longer than any finished task", "yellow")]
 
 
 def _next_commands(job: Description, rows: list[TaskRun]) -> Iterator[tuple[str, str]]:

@@ -8,7 +8,7 @@ checks the captures, and sends the function again if they have changed.
 - A rebound name is detected by comparing object identities. This covers the function itself and all
   functions and classes that are sent with it.
 - Mutable data is pickled again and compared with its earlier pickle. For large data this slows down
-  every `submit`, so a warning suggests alternatives.
+  every `submit`.
 
 For example, `f` uses the globals `rate` and `rates`. After `rate = 0.2`, the first check fails.
 After `rates.append(0.2)`, the second does. Either way, the next `grid.submit(f)` sends `f` again.
@@ -29,7 +29,6 @@ from operator import attrgetter, is_
 from typing import Any
 
 from grid.api.analysis import purity
-from grid.api.errors import warn
 from grid.api.pickling import own_variables
 from grid.api.pickling.cloudpickle_private import extract_code_globals, get_cell_contents
 from grid.api.pickling.definitions import SCALARS
@@ -38,10 +37,7 @@ from grid.api.pickling.foreign import FIELD
 from grid.api.pickling.main_module import Namespace
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.pickling.reducers import reduce_lazy_container
-from grid.ipc.phrases import format_size
 
-COMPARED_BYTES_WARN = 100 << 20
-"""The user is warned once the comparisons for one function total more than this many bytes."""
 CHUNK_BYTES = 256 << 10
 """The number of bytes of a buffer that are copied and compared at a time. A copy of this size stays
 in the processor's cache, so it costs almost nothing.
@@ -134,15 +130,12 @@ class Captures:
         """The (module, name, value) of each global that is not sent, because `grid.setup` assigns
         it in every process.
         """
-        mutable_values: dict[int, tuple[str, Any]] = {}
+        mutable_values: dict[int, Any] = {}
         # `by_value` has the functions and classes that are sent as code, and not imported by name.
         for definition in pickler.by_value:
-            for name, value in self._watch(definition):
+            for value in self._watch(definition):
                 if _is_mutable(value):
-                    mutable_values.setdefault(
-                        id(value),
-                        (f"{definition.__qualname__.replace('<locals>.', '')} -> {name}", value),
-                    )
+                    mutable_values[id(value)] = value
         # Only the namespaces with recorded values need to be checked.
         self._namespaces = [pair for pair in self._namespaces_by_id.values() if pair[1]]
         # The other functions that are sent, each with its present code and defaults.
@@ -162,16 +155,14 @@ class Captures:
         `purity.py`.
         """
         self._mutable_values = list(mutable_values.values())
-        """The captured values that can change in place, each with a description for the warning."""
+        """The captured values that can change in place."""
         # An instance or a partial holds data of its own, so `_dump` pickles it too.
         self._is_callable_object = not isinstance(thing, _DEFINITIONS)
         self._original_dump = [bytes(piece) for piece in self._dump(thing)]
         """The pickle and the buffers of the mutable data, as they were at the snapshot."""
-        self._compared_bytes = 0
-        """The total number of bytes compared so far."""
 
-    def _watch(self, definition: Any) -> Iterator[tuple[str, Any]]:
-        """Yield a description and the value of each reference of a function or class.
+    def _watch(self, definition: Any) -> Iterator[Any]:
+        """Yield the value of each reference of a function or class.
 
         Iterating also records the references in `_namespaces_by_id`, `_cells`, `_attribute_counts`
         and `_setup_globals`. A value that is recorded but not yielded is left out of the pickle of
@@ -192,19 +183,17 @@ class Captures:
                 ):
                     self._setup_globals.append((module, name, value))
                     continue
-                yield f"global {name!r}", value
+                yield value
             is_stdlib = definition.__globals__.get("__name__") in sys.stdlib_module_names
-            for name, cell in zip(
-                definition.__code__.co_freevars, definition.__closure__ or (), strict=True
-            ):
+            for cell in definition.__closure__ or ():
                 value = get_cell_contents(cell)
                 self._cells.append((cell, value))
                 # The standard library keeps bookkeeping in closures, such as the set of dataclass
                 # instances that are being printed. That is not user data.
                 if not is_stdlib:
-                    yield f"variable {name!r}", value
-            yield "defaults", definition.__defaults__
-            yield "defaults", definition.__kwdefaults__
+                    yield value
+            yield definition.__defaults__
+            yield definition.__kwdefaults__
         attributes = vars(definition)
         self._attribute_counts.append((attributes, len(attributes)))
         self._recorded_values(attributes).update(attributes)
@@ -212,7 +201,7 @@ class Captures:
             # Python's own bookkeeping attributes are not changed in place, so their contents need
             # not be compared.
             if name[:2] != "__" and name != "_abc_impl":
-                yield f"attribute {name!r}", value
+                yield value
 
     def _recorded_values(self, namespace: Any) -> Namespace:
         """Return the dictionary of recorded values for a namespace, and create it if necessary."""
@@ -247,12 +236,6 @@ class Captures:
             # out by a checksum, which reads the whole value.
             if not own_variables.is_own(module, name, value):
                 return True
-            if self._is_warning_due(size := own_variables.size(module, name)):
-                warn(
-                    f"{name}, which a function passed to grid.setup has assigned, has "
-                    f"{format_size(size)}, which are read at each submit to detect changes: "
-                    "use grid.map, or have the task get it from a function with @functools.cache"
-                )
         return (self._is_callable_object or self._mutable_values != []) and self._data_changed(
             thing
         )
@@ -266,35 +249,12 @@ class Captures:
             # caller will send the function again, which raises an error that names the offending
             # part.
             return True
-        if len(new_dump) != len(self._original_dump) or not all(
+        return len(new_dump) != len(self._original_dump) or not all(
             map(_same_bytes, new_dump, self._original_dump)
-        ):
-            return True
-        if self._is_warning_due(sum(map(len, self._original_dump))):
-            self._warn()
-        return False
-
-    def _is_warning_due(self, size: int) -> bool:
-        """Count the bytes of one comparison. Return True once, when they exceed the limit."""
-        old_total = self._compared_bytes
-        self._compared_bytes = self._compared_bytes + size
-        return old_total <= COMPARED_BYTES_WARN < self._compared_bytes
-
-    def _warn(self) -> None:
-        sizes = [
-            (sum(memoryview(piece).nbytes for piece in dump_data(value)), description)
-            for description, value in self._mutable_values
-        ]
-        size, description = max(sizes, default=(0, "the callable"))
-        warn(
-            f"{description} has {format_size(size)}, which are compared at each submit "
-            "to detect changes: "
-            "pass it through grid.put(...) and give the function the Ref as an argument, "
-            "or use grid.map, which pickles it only once",
         )
 
     def _dump(self, thing: Any) -> list[Any]:
-        data = [value for _, value in self._mutable_values]
+        data = list(self._mutable_values)
         if self._is_callable_object:
             data.append(thing)
         return dump_data(data) if data else []

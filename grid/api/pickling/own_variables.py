@@ -23,7 +23,7 @@ import threading
 import types
 import zlib
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from cloudpickle import cloudpickle
 
@@ -38,17 +38,9 @@ Variable = tuple[str, str]
 DEPTH_MAX: Final = 4
 """The depth to which `checksum` looks into a value that can't be pickled as a whole."""
 
-
-class Checksum(NamedTuple):
-    """A summary of a value's content, and the number of bytes that were read to compute it."""
-
-    digest: object
-    size: int
-
-
 values: dict[Variable, Any] = {}
 """The value that this process's set-ups have left in each variable."""
-_checksums: dict[Variable, Checksum] = {}
+_checksums: dict[Variable, object] = {}
 """The checksum of each value in `values` that has not been seen to change."""
 
 
@@ -101,11 +93,6 @@ def is_own(module: Any, name: str, value: Any) -> bool:
     if checksum(value) != _checksums.get(variable):
         _checksums.pop(variable, None)
     return variable in _checksums
-
-
-def size(module: Any, name: str) -> int:
-    """Return the number of bytes that `is_own` reads for this variable."""
-    return _checksums.get((module, name), Checksum(None, 0)).size
 
 
 def to_send(module: Any, name: str, value: Any) -> Any:
@@ -166,7 +153,7 @@ class _CrcFile:
         self.size += len(raw)
 
 
-def checksum(value: Any, depth: int = DEPTH_MAX) -> Checksum:
+def checksum(value: Any, depth: int = DEPTH_MAX) -> object:
     """Return something that is equal at two times if `value` has not changed in between.
 
     If the value can't be pickled, the parts of containers and of the user's own objects are
@@ -177,7 +164,7 @@ def checksum(value: Any, depth: int = DEPTH_MAX) -> Checksum:
         # Pickle the value into the checksum. `ANY_OBJECT` writes classes and functions as their
         # addresses, and the second `write` gets the large buffers.
         dump(value, ANY_OBJECT, out.write, out.write)
-        return Checksum(out.value, out.size)
+        return out.value, out.size
     # A user's pickling methods may raise anything.
     except Exception:
         pass
@@ -188,5 +175,4 @@ def checksum(value: Any, depth: int = DEPTH_MAX) -> Checksum:
         parts = value
     elif depth and (type(value) is types.SimpleNamespace or is_user_code(type(value).__module__)):
         parts = list(getattr(value, "__dict__", {}).values())
-    sums = [checksum(part, depth - 1) for part in parts]
-    return Checksum((id(value), sums), sum(each.size for each in sums))
+    return id(value), [checksum(part, depth - 1) for part in parts]

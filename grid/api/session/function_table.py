@@ -24,7 +24,7 @@ from grid.api.analysis import lost_updates
 from grid.api.analysis.uses import uses_of
 from grid.api.call_types import BlobNames, Function, Iterables, Reduced
 from grid.api.channel import requests
-from grid.api.errors import GridError, warn
+from grid.api.errors import GridError
 from grid.api.pickling import serialize
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, dump_function, unwrap, wrap
@@ -34,13 +34,10 @@ from grid.api.settings import attributes
 from grid.api.settings.modules import MODULES
 from grid.api.settings.process import PROCESS
 from grid.ipc import file_use, wire
-from grid.ipc.phrases import format_size
 
 if TYPE_CHECKING:
     from grid.api.session.identity import Identities
 
-CAPTURED_BYTES_WARN = 10 << 20
-"""We warn if a pickled function exceeds this size, because every worker receives all of it."""
 FUNCTIONS_MAX = 32
 """The maximum number of pickled functions that a session (one process's connection to the peer)
 remembers. A remembered function need not be sent again. Each takes up to
@@ -168,12 +165,6 @@ class Functions:
             data = wrap(bytes(unwrap(pickled)[1]), states | extra_states)
         # 3. Send the function, or a blob's name if it is large, unless the peer has it already.
         size = len(data)
-        if len(data) - MODULES.spare_bytes() > CAPTURED_BYTES_WARN:
-            warn(
-                f"{name} captures {format_size(len(data))}, which are sent to every worker: "
-                "pass large data through grid.put(...) and give the function the Ref as an "
-                "argument",
-            )
         if len(data) > inline_bytes_max:
             refs = (self._requests.put([data], len(data)),)
             data = STORED + f"{refs[0]} {len(data)}".encode()

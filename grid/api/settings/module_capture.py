@@ -165,14 +165,6 @@ class ModuleCapture:
                 constants[name, key] = values[key]
         return constants
 
-    def spare_bytes(self) -> int:
-        """Return the size of the copies in the last `capture` that workers normally don't load."""
-        return sum(
-            len(update.copy or b"")
-            for update in self._last.updates
-            if all(diff.data not in (None, update.copy) for diff in update.diffs)
-        )
-
     def history(self) -> bytes | None:
         """Return the pickle of the `History` for the last `capture`, if workers need it."""
         capture = self._last

@@ -189,10 +189,6 @@ class Modules:
             self._capture = ModuleCapture(self.imported)
         return self._capture.capture(changes, self.applied, is_quick)
 
-    def spare_bytes(self) -> int:
-        """Return the size of the copies in the last `capture` that workers normally don't load."""
-        return self._capture.spare_bytes() if self._capture else 0
-
     def history(self) -> dict[str, Any]:
         """Return the entry `IMPORTS` of the process state, for the last `capture`.
 

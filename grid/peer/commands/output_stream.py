@@ -25,12 +25,11 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec import UNSET
 
-from dht.core.identity import peer_from_hex
 from grid.ipc.answers.following import Ending, Piece, Printed, Progress, Waiting
 from grid.ipc.answers.jobs import Reason
 from grid.ipc.control_client import ControlError
 from grid.protocol import limits
-from grid.protocol.job import PENDING, JobId
+from grid.protocol.job import JobId
 from grid.protocol.transcript import Span, Transcript
 from grid.scheduler.waiting import RUNNING
 
@@ -87,8 +86,6 @@ class OutputStream:
         """The position of the next print to ask for, or -1 if the command wants no prints."""
         self._by = by
         """The leader that has numbered the prints, as "PEER_ID:EPOCH", or "" if unknown."""
-        self._has_started = True
-        """False if the latest answer said that the job is pending."""
         self._shown_before = list(shown)
         """The hashes of the output that the command showed before this stream began."""
         self._history = UNKNOWN
@@ -131,7 +128,7 @@ class OutputStream:
             if scope.cancelled_caught:
                 return ending
             ending = answer.outcome or Ending(answer.state, None, None, None)
-            has_new_leader = await self._leader_changed(answer)
+            has_new_leader = self._leader_changed(answer)
             body_offset = await self._forward_output(answer, body)
             # This poll asked for prints at a position of the old leader. The new leader numbers its
             # own from 0, so discard the answer's prints and ask again from there.
@@ -155,23 +152,14 @@ class OutputStream:
             else:
                 await self._explain()
 
-    async def _leader_changed(self, answer: Poll) -> bool:
-        """Return whether the answer is from a new leader or epoch. Tell the user of a move."""
+    def _leader_changed(self, answer: Poll) -> bool:
+        """Return whether the answer is from a new leader or epoch."""
         leadership = answer.by
         old_leadership = self._by
-        had_started, self._has_started = self._has_started, answer.state != PENDING
         if not leadership or leadership == old_leadership:
             return False
         self._by = leadership
         self._progress_version = -1
-        old = old_leadership.partition(":")[0]
-        new = leadership.partition(":")[0]
-        # A queued job also changes its leader, when it is placed. That is no news.
-        if had_started and old_leadership and new != old:
-            old, new = (
-                self._queries.local.jobs.names([peer_from_hex(peer)]) for peer in (old, new)
-            )
-            await self._call.note(f"the job moved from {old} to {new}")
         # The first leader that the stream learns of is not a change.
         return bool(old_leadership)
 

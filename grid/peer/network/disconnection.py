@@ -72,12 +72,7 @@ class Disconnection:
             f"{format_address(address)} ({brief(error)})"
             for address, error in sorted(self._errors.items())
         ]
-        cause = (
-            "the peers there are stopped"
-            if self.are_others_stopped()
-            else "those machines are off or have moved, or a firewall is in the way"
-        )
-        return f"no member answers at {', '.join(failures[:NAMED_MAX])}. Probably {cause}"
+        return f"no member answers at {', '.join(failures[:NAMED_MAX])}"
 
     def are_others_stopped(self) -> bool:
         """Return whether each known address leads to a machine on which no peer listens."""

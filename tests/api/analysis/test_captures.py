@@ -5,15 +5,12 @@ from __future__ import annotations
 import gc
 import threading
 import types
-import warnings
 import weakref
 from collections.abc import Callable
 from typing import Any
 
-import numpy
 import pytest
 
-from grid.api.analysis import captures
 from grid.api.analysis.captures import Captures
 
 pytestmark = pytest.mark.slow
@@ -100,19 +97,3 @@ def test_function_that_nobody_else_has_is_not_kept() -> None:
     del function
     gc.collect()
     assert gone() is None
-
-
-def test_large_data_is_named_once_with_the_way_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(captures, "COMPARED_BYTES_WARN", 10_000)
-    small, large = [1], numpy.zeros(1000)
-
-    def work() -> Any:
-        return small, large
-
-    seen = Captures(work)
-    with pytest.warns(UserWarning, match=r"work -> variable 'large' .*grid\.put"):
-        told = [seen.changed(work) for _ in range(3)]
-    assert not any(told)
-    with warnings.catch_warnings(action="error"):
-        for _ in range(3):
-            assert not seen.changed(work)

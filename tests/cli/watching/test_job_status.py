@@ -91,8 +91,7 @@ def test_hanging_tasks_are_named_with_the_next_commands(status: Status, finished
 
 def test_task_of_the_usual_length_is_shown_without_a_warning(status: Status):
     text = status(with_running(20, 25, finished_s=10).trace())
-    assert "hanging" not in text
-    assert "second copy" not in text
+    assert "far longer" not in text
     assert "grid logs abababab --task 0:5" in text
 
 
@@ -109,7 +108,6 @@ def test_second_copy(status: Status):
     made = job.trace()
     assert json.loads(status(made, "--json"))["copied_tasks"] == [[0, 4]]
     text = status(made)
-    assert "task 0:4 has a second copy" in text
     assert [line.split()[2] for line in text.splitlines() if line.startswith("0:4")] == ["b", "c"]
 
 

@@ -42,7 +42,6 @@ def test_a_job_with_a_link_goes_to_the_machine_that_shares_its_target(grid, shar
 
     done = laptop.job(READS)
     runs(done, "(True, 'rows') {(True, 'rows')}\n")
-    assert f"kept as links to shared folders: data -> {shared}/set" in done.err
     assert "not sent" not in done.err
     assert "not shared" not in done.err
     for options in [], ["--resumable"], ["--as-is"]:

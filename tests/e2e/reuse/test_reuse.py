@@ -97,7 +97,6 @@ futures[5].result()
 def test_the_finished_results_of_a_fixed_function_are_kept_on_request(peer: Peer) -> None:
     secret = "--env", "TOKEN=a-long-secret"
     failed = peer.job(RAISES, *secret)
-    assert "add --keep-results-of work" in failed.err
     assert failed.err.endswith(f"--reuse {job_of(failed)[:8]} --env TOKEN job.py\n")
     assert "secret" not in failed.err + (peer.home / "offers.json").read_text()
     earlier, fixed = ("--reuse", job_of(failed)), RAISES.replace("x == 5", "x == 50")

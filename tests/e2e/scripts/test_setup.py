@@ -141,7 +141,6 @@ def test_a_workers_setup_lasts_until_the_script_changes_the_same_thing(
 
 
 REPEATED = """
-from grid.api.analysis import captures
 def plug():
     registry.register(os.environ["PLUGIN"])
 def assign():
@@ -163,7 +162,6 @@ if __name__ == "__main__":
     registry.owner = 0
     print(grid.submit(look).result())
     grid.setup(load)
-    captures.COMPARED_BYTES_WARN = 3_000_000
     size = lambda: len(weights)
     print(*{grid.submit(size).result() for _ in range(5)})
 """
@@ -176,11 +174,7 @@ def test_repeated_setups_attributes_of_libraries_and_large_globals(
     lines, err = python(tmp_path, REPEATED % start)
     own = "('a', 'b', True, 1, 1)"
     assert lines == [f"{own} {own}", "('a', 'b', False, 1, 1)", "2000000"]
-    assert (
-        err.count("Warning")
-        == err.count("weights, which a function passed to grid.setup has assigned, has 1.9 MiB")
-        == 1
-    )
+    assert "Warning" not in err
 
 
 HELPER = """

@@ -14,7 +14,6 @@ from cli.display.progress import Progress
 from tests.e2e.grids import Done
 
 OTHER_LINES = (
-    "the job moved from peer0 to peer1\n"
     "… 12 printed lines left out. To see all output of a task: grid logs 0123abcd --task 0:1\n"
     "job.py finished in 14s: 120 tasks on 4 machines\n"
 )
