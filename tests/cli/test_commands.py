@@ -261,6 +261,7 @@ def test_jobs_tell_of_two_outcomes(monkeypatch: pytest.MonkeyPatch, peer: Grid) 
     peer("submit", "-d", peer.script(["hang"]))
     (row,) = peer.json("jobs", "--json")["jobs"]
     row |= {"conflict": True, "state": "finished"}
+    monkeypatch.setattr(Client, "check_release", lambda self: None)
     monkeypatch.setattr(
         Stream, "result", property(lambda self: [row], lambda self, value: None), raising=False
     )
@@ -290,6 +291,7 @@ def test_note_of_the_peer_is_a_line_on_stderr(
             return "note", {"text": "a note from the peer"}, b""
         return following(self)
 
+    monkeypatch.setattr(Client, "check_release", lambda self: None)
     monkeypatch.setattr(Stream, "__next__", noted)
     done = peer(*words)
     assert (done.returncode, done.stdout) == (plain.returncode, plain.stdout)
