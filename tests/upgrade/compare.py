@@ -1,11 +1,10 @@
-"""Runs the same programs on a release and on today's code, and lists what differs.
+"""Runs the same programs on the previous release and on today's code, and lists what differs.
 
-    python -m tests.upgrade.compare          # the last release
-    python -m tests.upgrade.compare 0.12.0
+    python -m tests.upgrade.compare
 
 It compares four things:
 
-- The signatures, options, exit statuses and JSON formats that `record.py` records.
+- The signatures, options, exit statuses and JSON formats in the snapshots of `record.py`.
 - The status, output and files of each example, as a job on two peers.
 - What the programs of the script oracle's sample print, with `python job.py` and on two peers.
 - The cost of all these, and of the everyday commands. A cost is the processor time of the whole
@@ -17,7 +16,6 @@ is printed but is no difference. Nor is a program of the oracle that only today'
 
 from __future__ import annotations
 
-import argparse
 import hashlib
 import importlib.metadata
 import os
@@ -43,12 +41,10 @@ from tests.e2e.scripts.oracle.test_oracle import SEEDS, WIDE_SEEDS
 from tests.examples.harness import ONE_THREAD, extra_options, source
 from tests.examples.test_examples import left
 from tests.program import ROOT
-from tests.upgrade import snapshot, tour
-from tests.upgrade.releases import COMMITS, probe, python_of
+from tests.upgrade import manual, snapshot, tour
+from tests.upgrade.releases import PREVIOUS, probe, python_of
 
-ACCEPTED: dict[str, str] = {
-    "oracle, *: seed 18: was 'right', is 'warned'": "even where the results are right",
-}
+ACCEPTED: dict[str, str] = {}
 """Maps a pattern for an intended difference to the words of CHANGELOG.md that announce it."""
 CORRECTIONS = "is 'right'", "was 'wrong', is 'told'", "was 'wrong', is 'warned'"
 """The ends of the lines that report a better verdict of the oracle."""
@@ -155,7 +151,7 @@ def oracle(mode: str, installation: Installation) -> Facts:
 
 
 def interface(python: Path, folder: Path) -> Facts:
-    """Return all that `record.py` would record about an installation's interface."""
+    """Return all facts about an installation's interface."""
     offered = probe("interface", python)
     folder.mkdir()
     os.environ["GRID_SHARE"] = f"{folder}:rw"
@@ -168,7 +164,10 @@ def differences(python: Path, folder: Path) -> Iterator[str]:
     """Yield the differences between the release with this Python and today's code."""
     was, now = interface(python, folder / "old"), interface(Path(sys.executable), folder / "new")
     print("added:", *sorted(now.keys() - was.keys()), sep="\n  ", flush=True)
-    yield from snapshot.broken(was, now)
+    recorded = snapshot.load("api") | snapshot.load("commands") | snapshot.load("answers")
+    promised = {fact: value for fact, value in was.items() if fact in recorded}
+    steps = manual.announced((ROOT / "CHANGELOG.md").read_text())
+    yield from snapshot.broken(snapshot.without_announced(promised, now, steps), now)
     scripts = sorted({path.name for path in ROOT.glob("examples/*.py")}.difference(LEFT_OUT))
     programs = {script: partial(example, script) for script in (*scripts, "project/main.py")}
     programs |= {f"grid {line}": partial(command, line) for line in EVERYDAY}
@@ -187,18 +186,15 @@ def differences(python: Path, folder: Path) -> Iterator[str]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.upgrade.compare")
-    parser.add_argument("version", nargs="?", default=[*COMMITS][-1], choices=[*COMMITS])
-    version = parser.parse_args().version
     # A shell makes its background jobs ignore SIGINT, with which the tour ends `grid ui`.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with tempfile.TemporaryDirectory() as name:
-        python = python_of(version, Path(name))
+        python = python_of(PREVIOUS, Path(name))
         packages = [f"{each}=={importlib.metadata.version(each)}" for each in ORACLE_PACKAGES]
         subprocess.run([find_uv_bin(), "pip", "install", "-qp", python, *packages], check=True)
         found = [*differences(python, Path(name))]
     unaccepted = [line for line in found if not any(fnmatchcase(line, each) for each in ACCEPTED)]
-    print(f"\n{len(found)} differences from {version}, of which {len(unaccepted)} are new:")
+    print(f"\n{len(found)} differences from {PREVIOUS}, of which {len(unaccepted)} are new:")
     for line in found:
         print(" ", line, "" if line in unaccepted else "(accepted)")
     if unaccepted:

@@ -1,87 +1,69 @@
-"""Adds new facts about the public interfaces and formats to the snapshots in `recorded/`.
+"""Brings the snapshots in `recorded/` up to date with today's code.
 
-The facts that the snapshots already hold are never removed or weakened.
+    python -m tests.upgrade.record [NAME...]
 
-    python -m tests.upgrade.record           # what today's code offers
-    python -m tests.upgrade.record 0.1.0     # what an earlier release offered
+It adds the documented interface, the messages and the names in pickles. It drops or changes a fact
+only if an upgrade step in CHANGELOG.md names it, and exits with 1 if other facts are broken.
 
-Pickles and signed values are recorded only from release 0.1.0, because peers of that release
-accept only the exact forms that it produces.
+Users never see a message's type, so no step names one. Give its NAME here to drop it. That is right
+only if no release has stored it, and the previous release neither sends nor expects it.
+
+The snapshots `everyday`, `pickles` and `signed` come from early releases, and never change.
 """
 
 from __future__ import annotations
 
-import json
 import os
-import shutil
-import subprocess
 import sys
 import tempfile
+from collections.abc import Collection
 from pathlib import Path
+from typing import Any
 
-from tests.upgrade import pickle_names, snapshot, tour
-from tests.upgrade.releases import EARLY_0_1_0, V0_1_0, probe, python_of
-
-NOT_KEPT_FROM_EARLY_0_1_0 = (
-    # Release 0.1.0 changed the meaning of these arguments, and the new meaning stays. See
-    # docs/reference/releases.md.
-    "grid.File(",
-    "grid.File requires",
-    "trust: trusted[]",
-    # These calls work, but the signatures don't show it: `File.open` passes its arguments on, and
-    # `Executor` takes options in the place of `max_workers`.
-    "grid.File.open(",
-    "grid.Executor(call_options) position",
-    # In the early 0.1.0, this command only reported that it was not implemented.
-    "revoke:",
-)
-"""A fact of the early 0.1.0 is not recorded if its name starts with one of these prefixes."""
+from cli.commands import COMMANDS
+from tests.program import ROOT
+from tests.upgrade import manual, pickle_names, snapshot, tour
+from tests.upgrade.probes import interface, messages
+from tests.upgrade.releases import probe
 
 
-def everyday_answers(python: Path, folder: Path) -> dict[str, object]:
-    """Return a release's answers to the everyday queries. Its `grid run` installs its engine."""
-    for name in ("everyday.py", "everyday.sql"):
-        shutil.copy(Path(__file__).with_name("probes") / name, folder)
-    printed = subprocess.check_output(
-        [python.with_name("grid"), "run", "everyday.py"],
-        cwd=folder,
-        env=os.environ | {"GRID_HOME": str(folder / "home")},
+def offered_today(folder: Path) -> dict[str, dict[str, Any]]:
+    """Return today's facts, by the name of their snapshot."""
+    os.environ["GRID_SHARE"] = f"{folder}:rw"
+    return {
+        "api": dict(interface.api(inherited=True)),
+        "commands": dict(interface.commands()),
+        "answers": tour.take(folder, COMMANDS),
+        "layouts": dict(messages.layouts()),
+    }
+
+
+def record(folder: Path, retired_types: Collection[str]) -> list[str]:
+    """Update the snapshots, and return a line for each fact that is broken without notice."""
+    steps = manual.announced((ROOT / "CHANGELOG.md").read_text())
+    documented = {
+        "api": manual.documented_api(dict(interface.api())),
+        "commands": manual.documented_commands(dict(interface.commands())),
+    }
+    broken = []
+    for name, offered in offered_today(folder).items():
+        names = retired_types if name == "layouts" else steps
+        kept = snapshot.without_announced(snapshot.load(name), offered, names)
+        broken += snapshot.broken(kept, offered)
+        snapshot.save(name, snapshot.extended(kept, documented.get(name, offered)))
+
+    # A type keeps the sample bytes that it had first, for as long as its layout is recorded.
+    layouts, samples = (
+        snapshot.load("layouts"),
+        dict(messages.samples()) | snapshot.load("messages"),
     )
-    return dict(json.loads(printed))
-
-
-def record(version: str, folder: Path) -> None:
-    """Record a release, or today's code if `version` is empty."""
-    python = python_of(version, folder) if version else None
-    offered = probe("interface", python)
-    os.environ["GRID_SHARE"] = f"{folder / 'tour'}:rw"
-    (folder / "tour").mkdir()
-    offered["answers"] = tour.take(
-        folder / "tour", {fact.split()[1] for fact in offered["commands"]}, python
-    )
-    if version == EARLY_0_1_0:
-        for name, facts in offered.items():
-            offered[name] = {
-                fact: value
-                for fact, value in facts.items()
-                if not fact.startswith(NOT_KEPT_FROM_EARLY_0_1_0)
-            }
-    else:
-        offered |= probe("messages", python)
-    if version == V0_1_0:
-        pickles = probe("pickles", python)
-        package = subprocess.check_output(
-            [python, "-I", "-c", "import grid; print(*grid.__path__, end='')"], text=True
-        )
-        offered["everyday"] = everyday_answers(python, folder)
-        offered["pickles"] = pickles["plain"]
-        offered["pickle_names"] = dict.fromkeys(pickle_names.of_release(pickles, Path(package)))
-    else:
-        offered.pop("signed", None)
-    for name, facts in offered.items():
-        snapshot.add(name, facts)
+    snapshot.save("messages", {name: samples[name] for name in samples if f"{name} tag" in layouts})
+    pickled = dict.fromkeys(pickle_names.of_release(probe("pickles"), ROOT / "grid"))
+    snapshot.save("pickle_names", pickled | snapshot.load("pickle_names"))
+    return broken
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as work:
-        record(sys.argv[1] if len(sys.argv) > 1 else "", Path(work))
+        if lines := record(Path(work), sys.argv[1:]):
+            sys.exit("\n  ".join(["Restore these, or announce their change:", *lines]))

@@ -1,4 +1,4 @@
-"""Recorded facts about what releases offered, to which one can only add.
+"""Recorded facts about what releases offered. One goes only if its removal is announced.
 
 A snapshot maps the name of a fact to its value. Today's code must have each recorded fact with the
 same value. Three kinds of fact, told by the last word of their name, may also get more generous:
@@ -13,12 +13,13 @@ A fact whose value is null promises only that it exists.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
+from tests.upgrade import manual
+
 RECORDED = Path(__file__).with_name("recorded")
-RECORD = "uv run python -m tests.upgrade.record"
 
 
 def load(name: str) -> dict[str, Any]:
@@ -61,13 +62,31 @@ def extended(recorded: Mapping[str, Any], offered: Mapping[str, Any]) -> dict[st
     return {**recorded, **better}
 
 
-def add(name: str, offered: Mapping[str, Any]) -> None:
-    """Add to a snapshot's file. It has one fact on each line, so that a diff shows what was
-    added.
+def without_announced(
+    recorded: Mapping[str, Any], today: Mapping[str, Any], names: Collection[str]
+) -> dict[str, Any]:
+    """Return the snapshot without the broken facts that `names` announce.
+
+    A command, a class or a JSON object that is gone takes all facts about its parts with it.
     """
-    path = RECORDED / f"{name}.json"
-    recorded = load(name) if path.exists() else {}
-    facts = extended(recorded, offered)
+    dropped = {
+        fact
+        for fact, promised in recorded.items()
+        if not (fact in today and keeps(fact, promised, today[fact]))
+        and manual.may_change(fact, promised, today.get(fact), names)
+    }
+    gone = (fact.removesuffix(" requires") for fact in dropped - today.keys())
+    prefixes = tuple(whole + separator for whole in gone for separator in " .([")
+    return {
+        fact: promised
+        for fact, promised in recorded.items()
+        if fact not in dropped and (fact in today or not fact.startswith(prefixes))
+    }
+
+
+def save(name: str, facts: Mapping[str, Any]) -> None:
+    """Write a snapshot with one fact on each line, so that a diff shows what has changed."""
+    before = load(name).keys()
     lines = [f"{json.dumps(fact)}: {json.dumps(facts[fact])}" for fact in sorted(facts)]
-    path.write_text("{\n" + ",\n".join(lines) + "\n}\n")
-    print(f"{path.name}: {len(facts) - len(recorded)} added")
+    (RECORDED / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    print(f"{name}: {len(facts.keys() - before)} added, {len(before - facts.keys())} dropped")

@@ -1,10 +1,14 @@
-"""A program that was written against a release keeps working: its API, flags, JSON and statuses."""
+"""A program that was written against a release keeps working: its API, flags, JSON and statuses.
+
+If a test fails for a change that you intend, name that in an upgrade step, and run `record.py`.
+"""
 
 import pytest
 
 from cli.commands import COMMANDS
-from tests.upgrade import snapshot, tour
+from tests.upgrade import manual, snapshot, tour
 from tests.upgrade.probes import interface
+from tests.upgrade.releases import PREVIOUS
 
 
 def test_the_python_api_keeps_what_releases_offered():
@@ -63,3 +67,52 @@ def test_recording_adds_and_widens_but_never_drops_or_narrows():
         "b range",
         "c includes",
     ]
+
+
+CHANGELOG = f"""
+## 9.0.0
+
+- `--listed` is no step.
+
+### Upgrade steps
+
+- `grid get --overwrite`, `call_options`, `features`, `grid fsck` and `--to tsv` are gone, as is tag.
+
+## {PREVIOUS}
+
+### Upgrade steps
+
+- `--earlier` is gone.
+"""
+
+
+def test_snapshot_loses_only_what_an_upgrade_step_of_the_coming_release_names():
+    announced = {
+        "grid get --overwrite": "flag",
+        "grid.Executor(call_options) default": "None",
+        "status: peers[].features": "array",
+        "status: peers[].features[].name": "string",
+        "grid fsck requires": [],
+        "grid fsck --repair": "flag",
+        "grid sql --to includes": ["csv", "tsv"],
+    }
+    others = {
+        "grid get --listed": "flag",
+        "grid get --earlier": "flag",
+        "status: peers[].tag": "string",
+        "status: features_used": "number",
+        "grid ls --to includes": ["csv", "json", "tsv"],
+        "grid put --overwrite": "flag",
+    }
+    today = {"grid sql --to includes": ["csv"], "grid ls --to includes": ["csv"]}
+    today["grid put --overwrite"] = "flag"
+    names = manual.announced(CHANGELOG)
+    assert snapshot.without_announced(announced | others, today, names) == others
+
+
+def test_only_what_the_reference_shows_is_recorded():
+    api = dict.fromkeys(["grid.File.part(offset)", "grid.Executor(max_workers)"])
+    hidden = dict.fromkeys(["grid.File.from_blobs(offset)", "grid.File(size)"])
+    assert manual.documented_api(api | hidden) == api
+    commands = dict.fromkeys(["grid --version", "grid jobs --json", "grid get <1>"])
+    assert manual.documented_commands(commands | {"grid jobs --slots": "number"}) == commands

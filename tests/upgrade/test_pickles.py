@@ -1,8 +1,8 @@
-"""Tests that pickles sent between machines keep the names and bytes of release 0.1.0.
+"""Tests that pickles keep the names and the bytes that earlier releases have stored.
 
-Workers of that release must be able to load these pickles. The bytes matter too, because their
-hashes are compared when a script is run again after a failure, and by `--verify`. Pickles that hold
-code depend on Python's compiler, so `test_rolling_upgrade.py` compares those instead.
+Logs and checkpoints hold pickles, which no migration can rewrite. The bytes matter too, because a
+replay and `--verify` compare their hashes. Pickles that hold code depend on Python's compiler, so
+they are compared with those of the previous release on the same Python.
 """
 
 import pickle
@@ -16,7 +16,7 @@ import grid
 from grid.api.pickling import lazy_imports
 from tests.program import ROOT
 from tests.upgrade import pickle_names, snapshot
-from tests.upgrade.releases import COMMITS, V0_12_0, in_history, probe
+from tests.upgrade.releases import COMMITS, PREVIOUS, V0_12_0, in_history, probe
 
 pytestmark = pytest.mark.slow
 
@@ -30,16 +30,21 @@ def test_plain_values_have_the_bytes_of_0_1_0(pickles):
     assert snapshot.broken(snapshot.load("pickles"), pickles["plain"]) == []
 
 
-def test_pickles_name_only_what_0_1_0_has_and_all_of_that_is_still_there(pickles):
+def test_functions_and_classes_have_the_bytes_of_the_previous_release(pickles, release):
+    old = probe("pickles", release(PREVIOUS))["code"]
+    assert [name for name in old if pickles["code"][name] != old[name]] == []
+
+
+def test_pickles_have_only_recorded_names_and_all_of_those_are_still_there(pickles):
     pinned, today = (
         set(snapshot.load("pickle_names")),
         pickle_names.of_release(pickles, ROOT / "grid"),
     )
     assert today - pinned == set(), (
-        "a worker of 0.1.0 can't load these names. Keep the old name, or make the job need a "
-        "feature before it uses the new one, and then add it to recorded/pickle_names.json"
+        "a script of the previous release can't load these names, and they can never move. "
+        "If no such script gets them, run: python -m tests.upgrade.record"
     )
-    for name in pinned - today:  # Earlier releases still send it.
+    for name in pinned - today:  # Earlier releases have stored it.
         pkgutil.resolve_name(name)
 
 

@@ -1,7 +1,7 @@
 """Runs a tour of the commands on real peers, and notes their exit statuses and JSON formats.
 
 Each noted fact is named after its step and field, such as "show: stages[].done". Its value is the
-field's JSON type. A step is left out if the release lacks its command. When you add a command or a
+field's JSON type. A step is left out if a release lacks its command. When you add a command or a
 kind of answer, add a step here and record it.
 """
 
@@ -84,13 +84,10 @@ def take(folder: Path, commands: Collection[str], python: Path | None = None) ->
         _jobs(tour, first)
         _files(tour, first)
         _members(tour, first, second)
-        if "admit" in commands:
-            inviter = Machine(grid, "inviter", python).start()
-            _admit(tour, inviter, Machine(grid, "new", python))
-            # Short codes came in the same release.
-            _short_code(tour, inviter, Machine(grid, "typist", python))
-        if "add" in commands:
-            _add(tour, inviter)
+        inviter = Machine(grid, "inviter", python).start()
+        _admit(tour, inviter, Machine(grid, "new", python))
+        _short_code(tour, inviter, Machine(grid, "typist", python))
+        _add(tour, inviter)
     return tour.facts
 
 
@@ -99,12 +96,11 @@ def _jobs(tour: Tour, machine: Machine) -> None:
     for command in ("wait", "show", "logs", "result"):
         tour.step(command, machine, command, "last")
     tour.step("jobs", machine, "jobs")
-    if tour.step("report", machine, "report", "last"):
-        # The page came in the same release.
-        serving = machine.begin("ui", "--json", "--no-open")
-        tour.note("ui", json.loads(serving.lines_until("stdout", '"url"')))
-        serving.interrupt()
-        tour.facts["ui: exit status"] = serving.finish().status
+    tour.step("report", machine, "report", "last")
+    serving = machine.begin("ui", "--json", "--no-open")
+    tour.note("ui", json.loads(serving.lines_until("stdout", '"url"')))
+    serving.interrupt()
+    tour.facts["ui: exit status"] = serving.finish().status
     tour.facts["submit, exit 7: exit status"] = machine.job("raise SystemExit(7)").status
     tour.step("result, exit 7", machine, "result", "last")
     machine.job("import grid\ngrid.submit(int, 'x').result()")
@@ -156,9 +152,8 @@ def _members(tour: Tour, first: Machine, second: Machine) -> None:
     tour.step("clean", first, "clean")
     tour.step("set", first, "set", "--memory", "8G", "--tag", "big")
     tour.step("trust", first, "trust", second.id)
-    # The early 0.1.0 had neither.
-    if tour.step("keys export", first, "keys", "export", "recovery.key"):
-        tour.step("invite --list", first, "invite", "--list")
+    tour.step("keys export", first, "keys", "export", "recovery.key")
+    tour.step("invite --list", first, "invite", "--list")
     tour.step("revoke", first, "revoke", second.id)
     # The checks' findings, and with them the exit status, depend on the machine.
     tour.step("doctor", first, "doctor")

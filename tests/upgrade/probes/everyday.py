@@ -1,11 +1,5 @@
-"""Prints the values and types that `grid.sql` returns for the queries that people type every day.
+"""Finds the values and types that `grid.sql` returns for the queries that people type every day."""
 
-`python -m tests.upgrade.record 0.8.0` runs this script with that release. A query that is
-refused yields no fact, so a later release may learn to answer it.
-"""
-
-import json
-import os
 from pathlib import Path
 
 import grid
@@ -43,8 +37,3 @@ def answers(queries):
                 for row in zip(*(each.to_pylist() for each in rows.columns), strict=True)
             ]
             yield f"{query}: values", values if "order by" in query else sorted(values)
-
-
-if __name__ == "__main__":
-    os.environ["GRID_SQL_PARTITIONS"] = "1"
-    print(json.dumps(dict(answers(Path("everyday.sql").read_text().splitlines()))))

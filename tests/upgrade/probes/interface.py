@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dis
 import enum
-import importlib
 import inspect
 import json
 import re
@@ -14,7 +13,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import grid
-from cli import main
+from cli import application
 
 Facts = Iterator[tuple[str, Any]]
 PLAIN = (type(None), bool, int, float, str, tuple)
@@ -131,9 +130,7 @@ def parts(hint: Any) -> list[Any]:
 
 def commands() -> Facts:
     """Yield the facts of each command's options and arguments."""
-    # Earlier releases build the application in `cli.main`.
-    is_earlier = hasattr(main, "_command")
-    group = main._command("") if is_earlier else importlib.import_module("cli.application").build()
+    group = application.build()
     for option in group.params:
         for flag in option.opts:
             yield f"grid {flag}", "accepted"
