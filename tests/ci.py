@@ -38,10 +38,11 @@ FIXED = (
     "tests/e2e/machines/test_many_slots.py",
     "tests/e2e/transfers/oracle/",
     "tests/platform/test_open_monitor.py",
-    "tests/upgrade/test_busy_homes.py",
     "tests/upgrade/test_homes_with_snapshots.py",
     "tests/upgrade/test_interface.py",
+    "tests/upgrade/test_last_busy_home.py",
     "tests/upgrade/test_pickles.py",
+    "tests/upgrade/jobs/test_rolling_upgrade.py",
 )
 """Every run of CI has the files whose paths begin with one of these."""
 CHANGE_S = 3450

@@ -9,10 +9,9 @@ Nothing tells the grid whether a snapshot is usable, so a record has several. In
 `grid.api.commands.resumable`, `retention.py` decides which are kept, and `trial.py` which of them
 an attempt gets. Both refer to a snapshot by its `worked_s`, which they call its *key*.
 
-Machines with release 0.13.0 take part in the same jobs. Their leader deletes each blob that is in
-none of the snapshots `newest`, `spare`, `safe` and `fallbacks`, so no other field may name one.
-Their worker drops the fields after `ProgramSnapshot.job` and `Progress.warning`, so each of
-those needs a default that is safe.
+The leader deletes each blob that `Progress.blobs` doesn't list. Records are stored, and their
+fields are encoded by position. A new field therefore goes last, with a default that is safe for a
+record that lacks it.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ class Piece(NamedTuple):
 class Entry(NamedTuple):
     """A changed file, link or folder. A link's content is its target.
 
-    Release 0.13.0 can't decode a longer entry, so further facts belong in `listing.Detail`.
+    Stored listings have exactly these fields, so further facts belong in `listing.Detail`.
     """
 
     name: str

@@ -5,12 +5,9 @@ about 10,000 file names. A longer list is cut into pages, and each page is store
 `Outcome.files` then holds entries called placeholders instead of the files. There is one
 placeholder for each page, and one for each blob that holds the files' contents.
 
-Some peers predate this format. For their sake, placeholders are ordinary `OutputFile` entries and
-not a new field. Such an old peer drops unknown fields when it stores an outcome, but it keeps every
-blob that `Outcome.files` names. Newer machines can therefore still fetch all files from that peer.
-The `grid` command of an older release cannot fetch the files, because it rejects a placeholder's
-name as an absolute path. Its error message includes that name, so the name is worded as advice to
-upgrade.
+Placeholders are ordinary `OutputFile` entries, so code that keeps or copies the blobs of an outcome
+needs no special case. Their name is an absolute path, which no output file has. Stored outcomes
+have that name, so it can't change.
 
 A placeholder has `size` 0. If its blob is a page, its `start` is the number of files on that page.
 Otherwise `start` is 0. Pages are read by the command that fetches the files, and by peers that look

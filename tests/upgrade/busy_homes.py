@@ -5,7 +5,7 @@
 
 Unlike those of `old_homes.py`, these jobs send their own functions and classes, as users' jobs do.
 A later release must recognise such calls by their pickles, which hold bytecode. The homes therefore
-serve only the version `PYTHON`.
+serve only the minor version of `PYTHON`, and `--reuse` needs exactly that version.
 
 The file `HOLD` exists only while a home is made. Each job waits for as long as it exists, and each
 task reports whether it does. A job's output thus shows which of its tasks a later release has run.
@@ -24,7 +24,7 @@ import pytest
 from tests.upgrade.old_homes import ARCHIVES, HOLD, extract
 from tests.upgrade.releases import COMMITS, V0_1_0, V0_8_0, V0_9_0, V0_10_0, is_at_least
 
-PYTHON = (3, 11)
+PYTHON = (3, 11, 7)
 RELEASES = [version for version in COMMITS if is_at_least(version, V0_1_0)]
 IDS = ARCHIVES / "busy.json"
 
@@ -191,7 +191,7 @@ def archive_name(version: str) -> str:
 
 def unpack(version: str, path: Path) -> dict[str, Any]:
     """Unpack a release's home to `path`, and return what `make_busy_homes.fill` has noted."""
-    if sys.version_info[:2] != PYTHON:
+    if sys.version_info[:2] != PYTHON[:2]:
         pytest.skip(f"the home has the bytecode of Python {PYTHON[0]}.{PYTHON[1]}")
     extract(archive_name(version), path)
     return dict(json.loads(IDS.read_text())[version])

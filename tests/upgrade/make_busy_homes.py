@@ -82,7 +82,7 @@ def fill(grid: Release) -> dict[str, Any]:
 
 def main(versions: Sequence[str]) -> None:
     """Make the homes of these releases, and keep the others."""
-    assert sys.version_info[:2] == busy_homes.PYTHON, f"this needs Python {busy_homes.PYTHON}"
+    assert sys.version_info[:3] == busy_homes.PYTHON, f"this needs Python {busy_homes.PYTHON}"
     ids = json.loads(busy_homes.IDS.read_text())
     for version in versions:
         with work_folder():

@@ -37,9 +37,10 @@ from typing import Any
 
 from grid.ipc.answers.following import DETACHED
 from grid.protocol import codec
+from grid.replication.state.history import Volume
+from grid.scheduler.history import fragments
 from tests import PATIENCE_S
 from tests.program import until
-from tests.upgrade.jobs.machines import sealed_tasks
 from tests.upgrade.jobs.training import Training
 from tests.upgrade.old_homes import (
     ARCHIVES,
@@ -239,6 +240,16 @@ def write_large_inputs() -> tuple[str, ...]:
     return "--file", "inputs"
 
 
+def sealed_tasks(home: Path) -> int:
+    """Return the number of tasks in the volumes in a machine's home."""
+    count, everything = 0, Volume(b"", 0, ((0, 1 << 32),))
+    for path in home.glob("blobs/??/*"):
+        with contextlib.suppress(ValueError, FileNotFoundError):
+            found = fragments.newest_first(everything, path.read_bytes())
+            count += sum(fragment.hi - fragment.lo for fragment in found)
+    return count
+
+
 def has_volume(grid: Release, job: str) -> bool:
     """Return whether the job has begun to use volumes, and the home holds one."""
     needs = json.loads(grid("show", "--json", job))["needs"]
@@ -266,7 +277,7 @@ def interrupt_trainings(grid: Release, pythons: Sequence[str]) -> dict[str, dict
         job = grid("submit", "-d", *training.words(WORK / "project"), AS_PYTHON=python)
         ids[kind][python] = job
         training.reaches("found step 0")
-        training.save(1, grid.home, job)
+        training.save(1, [grid.home], job)
         if kind == "stopped":
             training.order("at-stop", "save")
             grid("cancel", job)

@@ -1,66 +1,17 @@
-"""Tests that today's code continues all the work in the homes of `busy_homes.py`."""
+"""Tests the busy homes of the releases before the previous one.
 
-import os
+The previous release has a file of its own, so that every run of CI can afford that.
+"""
 
 import pytest
 
-from tests.e2e.grids import Grid, runs
-from tests.e2e.lab.labs import dormant
-from tests.e2e.reuse.conftest import summary
-from tests.examples.harness import INSTALL_S, share_environments
 from tests.upgrade import busy_homes
-from tests.upgrade.old_homes import LOCALE
+from tests.upgrade.busy_checks import as_when_submitted as as_when_submitted
+from tests.upgrade.busy_checks import check_home
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(autouse=True)
-def as_when_submitted(monkeypatch):
-    """Restore the locale and the umask of the old jobs, without which `--reuse` takes nothing."""
-    for name in [*os.environ]:
-        if name.startswith(("LC_", "LANGUAGE")):
-            monkeypatch.delenv(name)
-    umask = os.umask(0o022)
-    yield
-    os.umask(umask)
-
-
-@pytest.mark.parametrize("version", busy_homes.RELEASES)
-def test_jobs_continue_where_they_were_and_ended_ones_stay_useful(tmp_path, version):
-    with Grid(tmp_path) as grid:
-        peer = grid.home("old")
-        old = busy_homes.unpack(version, peer.home)
-        if "queued" in old:
-            assert dormant(peer)
-        peer.start()
-
-        for name, job in old["running"].items():
-            runs(peer("result", job, "--output", name), busy_homes.RUNNING[name].out)
-        for number, job in enumerate(old.get("queued", ())):
-            runs(peer("result", job), f"{number}\n")
-        if "faulty" in old:
-            retried = peer("retry", "-d", old["faulty"]).out.strip()
-            runs(peer("result", retried), "1 old\n2 new\n3 old\n")
-        if "typo" in old:
-            check_trace_and_reuse(peer, **old["typo"])
-        check_view(peer)
-        assert not (peer.home / "aside").exists()
-        assert "Traceback" not in peer.log.read_text()
-
-
-def check_trace_and_reuse(peer, job, tasks, shown):
-    assert [task["arguments"] for task in tasks] == ["('typo')"]
-    assert peer("tasks", job, "--failed", "--json").json["tasks"] == tasks
-    today = peer.show(job)
-    shown.pop("owner_label", None)  # It is the name of the user who runs the peer.
-    assert {key: today.get(key) for key in shown} == shown
-    done = peer("submit", "--reuse", job, peer.script(busy_homes.CUBES), **LOCALE)
-    runs(done, "36100\n")
-    assert summary(done) == "20 of 20"
-
-
-def check_view(peer):
-    share_environments(peer)
-    name, _ = busy_homes.VIEW
-    query = f"SELECT sum(twice) AS total FROM {name}"
-    runs(peer("sql", query, within_s=INSTALL_S), "total\n6\n")
+@pytest.mark.parametrize("version", busy_homes.RELEASES[:-1])
+def test_all_work_continues(tmp_path, version):
+    check_home(tmp_path, version)

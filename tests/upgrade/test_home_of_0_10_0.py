@@ -14,4 +14,3 @@ def test_waiting_step_starts_with_the_files_of_a_finished_and_a_running_job(tmp_
         peer = grid.home()
         old = old_homes.unpack(V0_10_0, peer.home)
         old_homes.check_whole(peer.start(), old)
-        assert "after" in peer.show(old.waiting)["needs"]

@@ -16,7 +16,7 @@ def test_volumes_large_files_and_the_checkpoint_that_names_one_survive(tmp_path)
         old = old_homes.unpack(V0_9_0, peer.home)
         old_homes.check_whole(peer.start(), old)
         assert Trait.OUTPUTS in peer.show(old.finished)["needs"]
-        assert {"history", Trait.OUTPUTS} <= set(peer.show(old.running)["needs"])
+        assert Trait.OUTPUTS in peer.show(old.running)["needs"]
 
         assert peer("result", "--output", ".", old.running).status == 0
         for name, content in old_homes.LARGE_FILES.items():

@@ -1,6 +1,5 @@
 """SQL keeps the answers of earlier releases, and works beside a script's own version of sqlglot."""
 
-import os
 import pickle
 import subprocess
 import sys
@@ -8,8 +7,6 @@ import tomllib
 
 import pytest
 
-import grid
-from grid.data.sql import convert, readers
 from grid.data.sql.table import Table
 from grid.ipc import sql_parser
 from tests import PATIENCE_S
@@ -32,25 +29,6 @@ def test_everyday_queries_keep_the_values_and_types_of_0_8_0(here, monkeypatch):
     recorded = snapshot.load("everyday")
     queries = dict.fromkeys(fact.rpartition(": ")[0] for fact in recorded)
     assert snapshot.broken(recorded, dict(everyday.answers(queries))) == []
-
-
-READINGS_OF_0_1_0 = [
-    ("csv", "1,2\n3,4\n", {"1": [3], "2": [4]}),
-    ("csv", "a;b\n1,5;NA\n2,5;3\n", {"a": ["1,5", "2,5"], "b": [None, 3]}),
-    ("csv", "d,t\n12/25/2023,10:30\n", {"d": ["12/25/2023"], "t": ["10:30"]}),
-    ("json", '{"a":1}\n{"A":2}\n', {"a": [1, None], "A": [None, 2]}),
-    ("json", '{"a":18446744073709551615,"t":"10:00:00"}\n', {"a": [2.0**64], "t": ["10:00:00"]}),
-]
-
-
-@pytest.mark.parametrize(("kind", "text", "columns"), READINGS_OF_0_1_0)
-def test_share_from_a_leader_of_0_1_0_is_read_by_its_rules(here, kind, text, columns):
-    import pyarrow.parquet as pq
-
-    (here / "share").write_text(text)
-    chunks = [readers.Chunk(grid.store(here / "share"), kind, {})]
-    converted = convert.read_files(chunks, convert.read_files(chunks).schema)
-    assert repr(pq.read_table(os.fspath(converted.file)).to_pydict()) == repr(columns)
 
 
 BESIDE_SQLGLOT = """

@@ -1,10 +1,10 @@
 """Defines what a task has done besides returning a value, and how that travels with its result.
 
 A worker fills in a `TaskEffects`, and the task's caller applies it. On the wire it is a flat list
-of `Change` records. That type was made for changes to files, and can't be extended, because all
-releases that share a grid must read each other's results. The other effects therefore borrow its
-fields, and are told apart by a negative `kind` or an empty `name`. Only `to_wire` and `from_wire`
-know this encoding:
+of `Change` records. That type was made for changes to files, and can't be extended, because
+logs and kept results have it in their pickles. The other effects therefore borrow its fields, and
+are told apart by a negative `kind` or an empty `name`. Only `to_wire` and `from_wire` know this
+encoding:
 
 | Effect    | `name`         | `kind`             | `mode`    | `data`           | `before`       |
 | --------- | -------------- | ------------------ | --------- | ---------------- | -------------- |
@@ -45,8 +45,8 @@ if TYPE_CHECKING:
 
 _PRINTED, _NOTICE, _LEFTOVER, _WARNING = -1, -2, -3, -4
 MACHINE_PREFIX: Final = "on "
-"""A notice that starts with this text is about one machine's configuration. Releases up to 0.11.0
-have no other way to mark such a notice.
+"""A notice that starts with this text is about one machine's configuration. The encoding has no
+other mark for such a notice.
 """
 _STORED_EDIT: Final = b"new"
 """The mark of an `EDIT` of a new file whose data is a blob. Its `kind` is sent as `DEFERRED`."""
@@ -60,10 +60,7 @@ _MARKS: Final = {
     Basis.FIRST_LINE: b"first line ",
     Basis.ASSUMED_FIRST_LINE: b"assumed line ",
 }
-"""The encoding of each basis in `Change.before`. A header's size follows, as in b"header 9".
-
-Release 0.10.0 reads `ASSUMED_HEADER` as `HEADER`, and `ASSUMED_FIRST_LINE` as a plain append.
-"""
+"""The encoding of each basis in `Change.before`. A header's size follows, as in b"header 9"."""
 _BASES: Final = {mark: basis for basis, mark in _MARKS.items()}
 
 
@@ -79,7 +76,7 @@ class Reading(enum.IntEnum):
     """This number marks a `Temporary` on the wire."""
     READ_ANY = 5
     """Any file may have been read: a subprocess ran without inotify, or the reads are too many."""
-    # Release 0.10.0 sends 6 for a program that may have missed any file.
+    # The number 6 is taken, because stored results of 0.10.0 have it. It is ignored.
     LOGGED = 7
     """A logging handler has written a file. The text has the handler's number and the name."""
     CLEARED = 8

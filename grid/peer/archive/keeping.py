@@ -89,7 +89,7 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     state = replica.job_state
     spec = replica.spec
     # Reuse must know which results may depend on data outside the job, such as the network (their
-    # *exposure*). Leaders of earlier releases didn't log that. It doesn't matter for a job that has
+    # *exposure*). A stored log may be too old to have that. It doesn't matter for a job that has
     # opened no stage (`next_stage` is 0), which has no results.
     if state.outcome is None or (state.next_stage and not exposure.is_recorded(state.notes)):
         return []

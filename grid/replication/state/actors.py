@@ -317,8 +317,7 @@ class ActorTable(msgspec.Struct, array_like=True):
     callers: dict[bytes, Caller] = {}
     trimmed: dict[bytes, tuple[int, list[Range]]] = {}
     """The tasks whose answers were dropped for lack of room, as stage identity -> (`Origin.root`,
-    ranges of task numbers). Only leaders of earlier releases drop such answers, so this is empty
-    unless one of them has led the job.
+    ranges of task numbers). This is empty unless the log is from 0.8.0, which dropped such answers.
     """
     size: int = 0
     """An estimate of the encoded table's bytes, without `volumes`. Each change adjusts it."""
@@ -392,8 +391,8 @@ class ActorTable(msgspec.Struct, array_like=True):
             caller = self.callers[identity] = Caller(event.origin, {})
             self.size += 2 * RECORD_BYTES
         elif not caller.origin.path:
-            # `path` is the key under which a volume stores the caller's calls. An earlier release
-            # may have logged the caller without it.
+            # `path` is the key under which a volume stores the caller's calls. A log from 0.8.0
+            # has the caller without it.
             caller.origin = event.origin
         caller.end = max(caller.end, event.first + len(event.calls))
         # A refused call never reaches the actor. Its answer is the reason, or the actor's failure.
@@ -539,7 +538,7 @@ class ActorTable(msgspec.Struct, array_like=True):
         ]
 
     def was_trimmed(self, identity: bytes) -> bool:
-        """Return whether this caller is a task whose answers an earlier release has dropped."""
+        """Return whether this caller is a task whose answers were dropped for lack of room."""
         stage = identity[:-TASK_BYTES]
         task = int.from_bytes(identity[-TASK_BYTES:])
         task_ranges = self.trimmed.get(stage, (0, []))[1]

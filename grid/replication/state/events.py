@@ -67,8 +67,8 @@ class StageOpened(Event, tag=1, frozen=True):
     submitted: bool = False
     """True if the tasks were submitted one by one, and False if they come from a `map`."""
     key: bytes = b""
-    """The digests by which a later job recognises the stage (see `grid.api.reuse.keys`). Earlier
-    releases drop this field, and the stage then counts as changed.
+    """The digests by which a later job recognises the stage (see `grid.api.reuse.keys`). A stage
+    that was stored without them counts as changed.
     """
 
 
@@ -164,7 +164,7 @@ class Redo(Event, tag=7, frozen=True):
     lo: int
     hi: int
     with_failures: bool = False
-    """True if the tasks among them that have failed run again too. Earlier releases ignore this."""
+    """True if the tasks among them that have failed run again too."""
 
 
 class Discarded(Event, tag=25, frozen=True):
@@ -280,12 +280,7 @@ class Noted(Event, tag=30, frozen=True):
 
 
 class Needed(Event, tag=31, frozen=True):
-    """The job requires these features of peergrid, and all machines that hold its log have them.
-
-    This is deliberately a separate event type, and not a `Noted`. An older release that does not
-    know about required features cannot decode the event. It therefore stops following the log,
-    instead of ignoring the requirement.
-    """
+    """The job has gained these needs: traits, or a later release. See `grid.protocol.job_needs`."""
 
     needs: features.Names
 
@@ -336,7 +331,7 @@ class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """If the caller is a task, the stage in which it made its first call."""
     path: bytes = b""
     """The caller's key in a volume (see `grid.scheduler.actors.callers`). The script's is empty.
-    Earlier releases drop this field, and a task without it is never compacted.
+    A task that was stored without it is never compacted.
     """
 
 
@@ -401,7 +396,7 @@ class ActorsTrimmed(Event, tag=41, frozen=True):
 
     tasks: tuple[tuple[bytes, int, tuple[Range, ...]], ...]
     """The finished tasks, as a stage's identity, its `Origin.root` and ranges of its tasks. Only
-    earlier releases list any.
+    logs from 0.8.0 list any.
     """
     calls: tuple[tuple[bytes, int, int], ...]
     """The identities of callers, each with a range [lo, hi) of its positions."""

@@ -11,8 +11,8 @@ note precedes that result, and a job writes only a few notes however many tasks 
 For example, if a machine's first result with a flag belongs to stage 3, all its results from stage
 3 on count as exposed.
 
-A leader of an earlier release writes no such notes, so their absence alone proves nothing. A leader
-that does write them therefore logs a marker with the number of its term (its epoch).
+A log from 0.1.0 has no such notes, so their absence alone proves nothing. Each leader therefore
+logs a marker with the number of its term (its epoch).
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ def is_recorded(notes: Notes) -> bool:
 def is_complete(notes: Notes, epochs: Iterable[int]) -> bool:
     """Return True if no note can be missing. `epochs` are those in which the job had a leader.
 
-    The first leader doesn't count. A release that writes no notes also logs no `StageOpened.key`,
-    so its stages count as changed anyway.
+    The first leader doesn't count. If it wrote no notes, it logged no `StageOpened.key` either, so
+    its stages count as changed anyway.
     """
     reported = all(f"{_LEADER}{epoch}" in notes for epoch in epochs if epoch > 1)
     # A state with `TOLD_MAX` notes ignores further ones.

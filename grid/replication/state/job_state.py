@@ -171,7 +171,7 @@ class JobState:
         self.notes: dict[str, bytes] = {}
         """The values that the job's leaders have stored for later leaders, by key."""
         self.needs: tuple[str, ...] = ()
-        """The protocol features that a peer must support to work on the job."""
+        """The traits and the release that the log has added to those in the job's spec."""
         self.actors = ActorTable()
         self.compacted_history = SealedWork()
         """The list of the volumes, and the few facts about their work that stay in memory."""

@@ -53,10 +53,8 @@ from grid.replication.state.records import (
 
 VERSION: Final = 3
 VERSION_WITH_NEEDS: Final = 4
-"""The version number for snapshots with the field `needs`. That field lists the features that a
-peer must support to work on the job. An older release would silently ignore the field, so the
-higher version number makes such a release refuse the snapshot. Jobs without such requirements still
-use `VERSION`, which older releases can read.
+"""The version of a snapshot whose `needs` are not empty. Stored snapshots have both numbers, and
+every release checks that the number fits the field.
 """
 
 _Row: TypeAlias = tuple[int, int, Columns, bytes | None]
@@ -171,8 +169,8 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
             _encode_history(job_state.compacted_history),
         )
     )
-    # The fields from `needs` on are left out while they are empty, so that a job which uses none of
-    # them keeps the bytes that earlier releases wrote.
+    # The fields from `needs` on are left out while they are empty, so that one state has the same
+    # bytes in every release.
     while len(fields) > _Snapshot.__struct_fields__.index("needs") and not fields[-1]:
         fields = fields[:-1]
     return codec.encode(fields)

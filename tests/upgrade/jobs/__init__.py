@@ -1,9 +1,5 @@
-"""Tests of jobs on real peers of the releases from 0.8.0 on, which are built from git's history.
+"""Tests of jobs on real peers of earlier releases, which are built from git's history.
 
-`test_each_release.py` has the scenarios that all these releases share. The file of a single release
-has those that concern only this release, or that it was the first to support.
+Only the previous release shares a grid with today's code. What older releases have stored is tested
+with the homes that they made.
 """
-
-import pytest
-
-pytest.register_assert_rewrite(f"{__name__}.large_files", f"{__name__}.long_job")

@@ -1,11 +1,10 @@
-"""Fixtures for the files of single releases. Each file defines `old`, its release's Python."""
+"""Fixtures for the tests with real peers of several releases."""
 
 import pytest
 
 from tests.e2e.gates import Gate
 from tests.e2e.grids import Grid
 from tests.e2e.survival.jobs import Diary
-from tests.upgrade.jobs.machines import start
 
 
 @pytest.fixture
@@ -25,16 +24,3 @@ def gate(tmp_path):
 @pytest.fixture
 def diary(tmp_path):
     return Diary(tmp_path / "diary")
-
-
-@pytest.fixture
-def old_and_new(grid, old):
-    """A machine with `old` that submits jobs, and one with today's code that helps it."""
-    return start(grid, old, None, same_owner=True)
-
-
-@pytest.fixture(params=["old-leads", "new-leads"])
-def pair(request, grid, old):
-    """A machine that submits jobs and one that helps it. One of the two runs `old`."""
-    pythons = (old, None) if request.param == "old-leads" else (None, old)
-    return start(grid, *pythons, same_owner=True)

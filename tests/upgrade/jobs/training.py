@@ -2,6 +2,7 @@
 
 import contextlib
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 
 from grid.ipc import progress
@@ -39,10 +40,13 @@ class Training:
     def reaches(self, event: str) -> None:
         until(lambda: event in self.events, f"the program has noted {event!r}")
 
-    def save(self, step: int, home: Path, job: str) -> None:
-        """Have the program save up to `step`, and wait until this home has a snapshot of that."""
+    def save(self, step: int, homes: Sequence[Path], job: str) -> None:
+        """Have the program save up to `step`, and wait until one of the homes has that snapshot."""
         self.order("goal", str(step))
-        until(lambda: _has_snapshot(home, job, step), f"a snapshot has step {step}")
+        until(
+            lambda: any(_has_snapshot(home, job, step) for home in homes),
+            f"a snapshot has step {step}",
+        )
 
     def retry(self, machine: Peer, job: str) -> Done:
         """Retry an unsuccessful job, and return the result of the new one."""
