@@ -68,7 +68,7 @@ from grid.ipc.control_client import (
 )
 from grid.ipc.phrases import WarningNote
 from grid.packing.commands.command import Command
-from grid.packing.terms import Notes, OptionValues
+from grid.packing.terms import Notes, OptionValues, ReadersNote
 from grid.peer.home import Home
 from grid.protocol import features
 from grid.protocol.traits import Trait
@@ -670,6 +670,10 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
 
         submission.needs.append(Trait.AS_IS)
         variables[wire.AS_IS] = "1"
+    # Without a peer, the job runs on a local grid, or not at all.
+    has_readers_note = any(isinstance(note, ReadersNote) for note in submission.notes)
+    if has_readers_note and not (client and client.call("has_other_owners")):
+        submission.notes = [note for note in submission.notes if not isinstance(note, ReadersNote)]
     job.notes.extend(submission.notes)
     # The versions of the user's files stay on this machine.
     job.originals.sent, job.originals.unsent = submission.versions, submission.unsent_stamps

@@ -16,7 +16,7 @@ from pathlib import Path
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
 from grid.packing import libraries, tarball
-from grid.packing.terms import FileSpec, InputPaths, Notes, Sizes
+from grid.packing.terms import FileSpec, InputPaths, Notes, ReadersNote, Sizes
 
 CODE = frozenset({".py", ".pyi", ".so", ".pyd"})
 """The suffixes of code files. Every other file in a local package counts as data."""
@@ -143,8 +143,10 @@ def expand(spec: str, base: Path, notes: Notes) -> Iterator[str]:
             )
         if patterns.is_hidden(os.path.basename(target), is_file=True):
             notes.append(
-                f"all members of the grid can read {spec}, which is sent with the job: "
-                "if it holds a password, use grid secret instead"
+                ReadersNote(
+                    f"all members of the grid can read {spec}, which is sent with the job: "
+                    "if it holds a password, use grid secret instead"
+                )
             )
         yield target
     elif os.path.lexists(target) and not patterns.has_magic(spec):

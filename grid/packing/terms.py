@@ -37,6 +37,12 @@ Words: TypeAlias = list[str]
 """A command, or a part of one, with one string for each argument."""
 
 
+class ReadersNote(str):
+    """A note that all members can read what is sent. A grid of one owner has no use for it."""
+
+    __slots__ = ()
+
+
 @dataclass
 class ForeignImports:
     """A script's imports of modules that are not local, and that packages must provide."""

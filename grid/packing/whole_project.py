@@ -26,7 +26,7 @@ from grid.packing import auto_files, dotfiles, repositories, tarball, unsent
 from grid.packing.auto_files import FileCollector
 from grid.packing.credentials import is_secret
 from grid.packing.dotfiles import InGit
-from grid.packing.terms import Notes, Sizes
+from grid.packing.terms import Notes, ReadersNote, Sizes
 
 CACHES: Final = ("__pycache__", "node_modules")
 
@@ -79,9 +79,7 @@ def choose(
     collector.withheld = [*withheld, *secrets, *encrypted]
 
     verb = "would be" if is_dry_run else "is"
-    line = (
-        f"the project {verb} sent ({_amount([*sent, *chosen])}), and all members can read its files"
-    )
+    line = f"the project {verb} sent ({_amount([*sent, *chosen])})"
     if secrets:
         line += f"; left out as keys or credentials: {_names(secrets)}"
     if encrypted:
@@ -92,7 +90,8 @@ def choose(
         line += f"; the search ended after {len(paths):,} names"
     if excess or encrypted:
         line += ". To send more, add --file PATH"
-    return chosen, [*filter(None, (line, dotfiles_line))]
+    readers = ReadersNote("all members of the grid can read the project's files")
+    return chosen, [*filter(None, (line, readers, dotfiles_line))]
 
 
 class _Project:

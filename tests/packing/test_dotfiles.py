@@ -12,7 +12,7 @@ __all__ = ["desk"]
 
 
 def line(desk, text=""):
-    return " ".join(packed(desk, text, as_is=True).notes[1:])
+    return " ".join(packed(desk, text, as_is=True).notes[2:])
 
 
 def test_tracked_settings_go_from_anywhere_in_the_repository(desk):

@@ -176,7 +176,7 @@ def test_restricted_models_come_with_a_token_and_from_the_cache_when_the_hub_is_
             monkeypatch.setattr(hub, "connect", lambda: contextlib.nullcontext(client))
             for kind in ("private", "gated"):
                 online = submitted(f"hf://org/{kind}/onnx")
-                assert f"is {kind}, but all members of the grid can read" in online.notes[0]
+                assert f"is {kind}, but all members of the grid can read" in online.notes[1]
             own.close()
             offline = submitted("hf://org/gated")
             assert contents(offline) == contents(online)

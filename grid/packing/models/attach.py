@@ -18,7 +18,7 @@ from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size, plural, warning_note
 from grid.packing.models import hub, urls
 from grid.packing.submission import Submission
-from grid.packing.terms import InputPaths, NamedFiles, OrderedSet, Show
+from grid.packing.terms import InputPaths, NamedFiles, OrderedSet, ReadersNote, Show
 from grid.protocol.traits import Trait
 
 FILES_MAX: Final = 2000
@@ -49,7 +49,7 @@ def attach(submission: Submission, staging: Path, show: Show) -> InputPaths:
                 for revision, globs in revisions.items():
                     listing = client.list_files(model, revision)
                     paths = _download(client, model, listing, globs, show)
-                    submission.notes.append(_note(model, listing, paths))
+                    submission.notes += _notes(model, listing, paths)
                     commits[revision] = listing.commit
                     for name, path in paths.items():
                         files[f"{folder}/snapshots/{listing.commit}/{name}"] = path
@@ -117,16 +117,15 @@ def _references(commits: dict[str, str]) -> dict[str, str]:
     return named if others else {urls.MAIN: first} | named
 
 
-def _note(model: str, listing: hub.Listing, paths: NamedFiles) -> str:
+def _notes(model: str, listing: hub.Listing, paths: NamedFiles) -> list[str]:
     size = format_size(sum(path.stat().st_size for path in paths.values()))
     note = (
         f"sent with the job: hf://{model}@{listing.commit} ({plural(len(paths), 'file')}, {size})"
     )
     readers = "all members of the grid can read these files"
     if listing.is_cached_copy:
-        return f"{note}; the hub was not reached, so only cached files are sent; {readers}"
-    return (
-        f"{note}; the model is {listing.restriction}, but {readers}"
-        if listing.restriction
-        else note
-    )
+        note += "; the hub was not reached, so only cached files are sent"
+        return [note, ReadersNote(readers)]
+    if listing.restriction:
+        return [note, ReadersNote(f"the model is {listing.restriction}, but {readers}")]
+    return [note]

@@ -38,7 +38,7 @@ from grid.packing.packages import pinned, provided, wheels
 from grid.packing.packages.choose import Choice, Wanted, choose
 from grid.packing.packages.pinned import Package
 from grid.packing.packages.resolver import Resolver, cache_key
-from grid.packing.terms import Notes, PeersIndex, Show, Variables
+from grid.packing.terms import Notes, PeersIndex, ReadersNote, Show, Variables
 from grid.worker.processes.indexes import PYPI
 
 COMMON_PLATFORM: Final = "x86_64-manylinux_2_28"
@@ -161,7 +161,9 @@ def _ship_python_packages(choice: Choice, staging: Path, peers_index: PeersIndex
         shown = series(private_names, NAMES_SHOWN_MAX)
         are, them = ("are", "them") if len(private_names) > 1 else ("is", "it")
         shipment.notes.append(
-            f"{shown} {are} sent with the job, so all members of the grid can read {them}"
+            ReadersNote(
+                f"{shown} {are} sent with the job, so all members of the grid can read {them}"
+            )
         )
     return shipment
 

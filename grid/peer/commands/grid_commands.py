@@ -88,7 +88,15 @@ class GridCommands:
 
     def declare(self, wiring: Wiring) -> None:
         """Handle the commands about the grid as a whole."""
-        wiring.methods(self.status, self.trust, self.leave, self.doctor)
+        wiring.methods(self.status, self.trust, self.leave, self.doctor, self.has_other_owners)
+
+    async def has_other_owners(self, call: Call) -> bool:
+        """Return True unless all known machines, also those that are off, have this one's owner."""
+        owner = self.profile.membership.owner
+        return any(
+            not machine.chains or machine.chains[-1][-1].owner != owner
+            for machine in self.members.directory.machines().values()
+        )
 
     async def status(self, call: Call | None = None) -> Status:
         """Return the answer for `grid status`: all machines, the latest jobs, and recent events.

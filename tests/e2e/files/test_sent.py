@@ -289,3 +289,13 @@ def test_dotfile_reaches_another_machine_and_its_paths_get_a_warning(peer: Peer)
     runs(done, "strict\n")
     assert "all members of the grid can read .settings" in done.err
     assert done.err.count("warning: the paths in where.txt lead into") == 1
+
+
+@pytest.mark.clocks("failures")
+def test_only_a_grid_of_several_owners_is_told_who_can_read(grid: Grid) -> None:
+    first = grid.found()
+    (first.folder / ".settings").write_text("strict\n")
+    words = "submit", "--file", ".settings", "--", "true"
+    assert "members" not in first(*words).err
+    grid.join(first).kill()
+    assert "all members of the grid can read .settings" in first(*words).err
