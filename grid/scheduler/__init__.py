@@ -14,7 +14,6 @@ This package executes tasks through `grid.worker` and writes the job's replicate
 - `script.py` holds that process, which may outlive its run if it has made no call.
 - `resigning.py` has the script start again, and `restart_record.py` counts a job's restarts.
 - `script_files.py` stores the files that the script has left, and has other machines copy them.
-- `option_hints.py` says when an option for tasks would have mattered to a script without any.
 - `producer.py` turns the calls of the script, or of a task, into tasks, and sends the results back.
 - `delivery.py` orders those results and limits how many are in flight.
 - `scheduler.py` connects the job's tasks to the workers on this machine.

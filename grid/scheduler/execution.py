@@ -48,7 +48,6 @@ from grid.scheduler.job_life import JobLife
 from grid.scheduler.local_gpus import offer_local_gpus, withdraw_local_gpus
 from grid.scheduler.lost_blobs import LostBlobs
 from grid.scheduler.one_machine import OneMachine
-from grid.scheduler.option_hints import TaskOptionHints
 from grid.scheduler.output.driver_output import DriverOutput
 from grid.scheduler.output.output_search import warn_of_limits
 from grid.scheduler.output.pauses import Pauses
@@ -347,8 +346,6 @@ class Execution:
         script = await self._start_script(place, scheduler)
         driver = script.driver
         self.nursery.start_soon(warn_of_limits, place, script.root, driver.exited, recorder.tell)
-        hints = TaskOptionHints(self._run.spec, script, recorder.tell)
-        self.nursery.start_soon(hints.watch_time)
         driver_error = await self._serve(script, place, scheduler)
         self.served.set()
         if script.is_stopped or shutdown.has_begun:
@@ -367,7 +364,6 @@ class Execution:
                 "memory, make it use less, or run it on a machine that has more",
                 code="killed",
             )
-        hints.script_exited()
         if driver.status and self.script_output is not None:
             for extension in self.extensions:
                 extension.script_failed(driver.status, self.script_output.last_stderr)

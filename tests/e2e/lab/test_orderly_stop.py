@@ -159,22 +159,11 @@ def test_pause_with_finish_lets_a_colleagues_script_finish(grid, training):
     assert training.events == ["start"]
 
 
-def test_pause_names_the_script_that_stays_and_task_options_say_that_they_do_not_apply(
-    grid, training
-):
+def test_pause_names_the_script_that_stays(grid, training):
     (desk,) = lab(grid, 1)
-    job = training.begin(desk, "--task-timeout", "1s", *AS_SCRIPT)
+    job = training.begin(desk, *AS_SCRIPT)
     assert f"grid cancel {job[:8]}" in said(desk("pause"))
-    until(lambda: "--task-timeout concerns tasks" in said(desk("logs", job)), "the job warns")
     assert training.events == ["start"]
-    assert "--retries concerns tasks" in said(desk.job("exit(3)", "--retries", "2"))
-    assert "--retries" not in said(desk.job("exit(0)", "--retries", "2"))
-
-
-def test_job_with_a_timeout_is_not_advised_to_use_one(grid, training):
-    (desk,) = lab(grid, 1)
-    job = training.begin(desk, "--task-timeout", "1s", "--timeout", "1h", *AS_SCRIPT)
-    until(lambda: "so only --timeout limits it" in said(desk("logs", job)), "the job warns")
 
 
 def test_interrupted_leave_says_that_the_machine_stays_and_its_program_starts_again(grid, training):
