@@ -47,6 +47,7 @@ from cli.follow import Detached, OnAccepted, OutputStream
 from cli.history import Originals, Record
 from cli.interrupts import termination_raises
 from cli.options import connect, resolve_job
+from cli.parameters import options_of
 from cli.records import Submitted
 from cli.selection import ENDED
 from cli.submitting import command_jobs, dependencies, folders, reruns
@@ -67,6 +68,7 @@ from grid.ipc.control_client import (
     typed,
 )
 from grid.ipc.phrases import WarningNote
+from grid.packing.commands import gnu_parallel
 from grid.packing.commands.command import Command
 from grid.packing.terms import Notes, OptionValues, ReadersNote
 from grid.peer.home import Home
@@ -135,6 +137,8 @@ class Job:
     # The notes are messages for the user. They are collected and printed later, because the job's
     # id must come first on stderr.
     notes: Notes = field(default_factory=list)
+    option_names: Sequence[str] = ()
+    """The options of `grid submit`, used to warn if one was typed after the script."""
     command: Command | None = None
     """The command to run, or None if `script` is a Python script that runs as the job's script."""
     module: Runnable | None = None
@@ -213,6 +217,7 @@ def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> J
         flags.stdin,
         flags.detach,
         flags.output,
+        option_names=list(options_of(submit)),
         reuse=flags.reuse,
         kept=flags.keep_results_of or (),
         after=[*map(dependencies.Wanted, flags.after or ())],
@@ -236,6 +241,11 @@ def _job_of(flags: SubmitFlags, options: OptionValues, line: Sequence[str]) -> J
     # The result is a `Command`, or else a list of a Python script and its arguments.
     command_or_script = command_jobs.command_of(
         words, preceding_word == "--", flags, line, job.notes
+    )
+    job.notes.extend(
+        gnu_parallel.warnings(
+            words, command_or_script if isinstance(command_or_script, Command) else None
+        )
     )
     # A script for Slurm may add to `options`, `job.notes` and `job.after`. Others pass unchanged.
     command_or_script = slurm_scripts.adapt(command_or_script, flags, options, job.notes, job.after)
@@ -640,10 +650,16 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     elif job.command:
         from grid.packing.commands.pack import pack_command
 
-        submission = pack_command(job.command, options, staging, recipient)
+        submission = pack_command(job.command, options, staging, job.option_names, recipient)
     else:
         submission = pack(
-            job.script, job.arguments, options, staging, module=job.module, recipient=recipient
+            job.script,
+            job.arguments,
+            options,
+            staging,
+            option_names=job.option_names,
+            module=job.module,
+            recipient=recipient,
         )
     if options.get("script-on") == "any" and not (job.detach or submission.queues):
         raise UsageError("this job starts here if you watch it", "add -d to --script-on any")

@@ -11,13 +11,15 @@ has the paths of the files that will be sent.
 from __future__ import annotations
 
 import os
+import re
 import shlex
-from collections.abc import Collection, Container
+from collections.abc import Collection, Container, Iterable
 from fnmatch import fnmatch
 from itertools import islice
 from pathlib import Path
 
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import warning_note
 from grid.packing import credentials, locale
 from grid.packing.auto_files import SHOWN_MAX, FileCollector
 from grid.packing.terms import JobOptions, Notes, Variables
@@ -39,6 +41,11 @@ PREFIX_MIN = 3
 """The minimum length of a prefix of environment variable names. A string in the script, such as
 "APP_", counts as a prefix if it has at least this length and ends with an underscore.
 """
+PARSERS = re.compile(
+    r"\bparse_args"
+    r"|\b(?:import|from)\b.*\b(?:click|typer|fire|docopt|getopt|absl|hydra|tyro|cyclopts)\b"
+)
+"""Matches source code that uses an argument parser, which rejects unknown options by itself."""
 
 
 def check_dotenv(collector: FileCollector, env: Variables, inputs: Container[str]) -> None:
@@ -79,6 +86,27 @@ def check_outside(collector: FileCollector, inputs: Collection[str], notes: Note
     )
     for link in islice(links, SHOWN_MAX):
         note(link, "is a link out of")
+
+
+def check_misplaced(options: list[str], modules: Iterable[Path], notes: Notes) -> None:
+    """Warn about options of `grid submit` that the user typed after the script's name.
+
+    Such options are passed to the script, so `grid submit` does not apply them.
+
+    There is no warning if the script's source mentions the option or uses an argument parser.
+    """
+    if options:
+        code = "\n".join(
+            path.read_text("utf-8", "replace") for path in modules if path.suffix in (".py", "")
+        )
+        unknown = [option for option in options if not re.search(f"[\"']{option}[\"'=]", code)]
+        if unknown and not PARSERS.search(code):
+            notes.append(
+                warning_note(
+                    f"{', '.join(unknown)} went to the script, not to the grid: "
+                    "put the grid's options before the script's name"
+                )
+            )
 
 
 def check_absolute(collector: FileCollector, notes: Notes) -> None:

@@ -34,7 +34,7 @@ import ast
 import dataclasses
 import os
 import shlex
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -78,6 +78,7 @@ def pack(
     options: JobOptions,
     staging: Path,
     *,
+    option_names: Container[str] = (),
     module: Runnable | None = None,
     recipient: Recipient = NOBODY,
 ) -> Submission:
@@ -85,8 +86,10 @@ def pack(
 
     `options` are the options from the command line. They override those in the script's header
     comment, except that "files", "with" and "requirements" of both apply, and "env" is merged.
-    If the job is run with `-m`, then `script` is the file of `module`. `recipient` has the
-    callbacks that show progress, and that ask this machine's peer which packs it has already.
+    `option_names` lists the options of `grid submit`, such as "--verify", so that the user can be
+    warned if one of them appears in `args`. If the job is run with `-m`, then `script` is the file
+    of `module`. `recipient` has the callbacks that show progress, and that ask this machine's peer
+    which packs it has already.
 
     Raises PackError if the script can't be submitted as it is.
     """
@@ -99,6 +102,13 @@ def pack(
     notes = submission.notes
     for word in submission.argv:
         collector.take_argument(word)
+    words = dict.fromkeys(word.partition("=")[0] for word in submission.argv)
+    # Warn of an option of `grid submit` among the arguments. The check reads the script to see
+    # whether the option is its own, so it is skipped for an installed tool or module.
+    if script_path in source_files:
+        checks.check_misplaced(
+            [word for word in words if word in option_names], source_files, notes
+        )
 
     # 2. Expand the `--file` options, and divide all files between the tarball and the packs.
     # `input_files` maps names in the manifest to paths. `input_sizes` covers only those that have a

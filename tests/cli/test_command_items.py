@@ -159,17 +159,18 @@ def test_mistake_gets_one_line(grid, line, text):
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "words", "text"),
     [
-        ("", "echo ::: a b"),
-        ("", "gzip '{}'"),
-        ("--array 1", "echo '{%}' 1"),
-        ("--array 1", "echo '{= s/a/b/ =}' 1"),
-        ("--array 1", "echo '{1}' 1"),
-        ("--array 1", "grep -E 'a{2}' 1"),
-        ("", "parallel echo '{}' ::: a"),
+        ("", "echo ::: a b", "--each-value a,b,c"),
+        ("", "echo :::: t", "--each-line FILE"),
+        ("", "gzip '{}'", "--each-line -"),
+        ("--array 1", "echo '{%}' 1", "{#}"),
+        ("--array 1", "echo '{= s/a/b/ =}' 1", "--each-row"),
+        ("--array 1", "echo '{1}' 1", "--each-row"),
+        ("--array 1", "grep -E 'a{2}' 1", ""),
+        ("", "parallel echo '{}' ::: a", ""),
     ],
 )
-def test_syntax_of_gnu_parallel_stays_text(grid, options, words):
+def test_syntax_of_gnu_parallel_stays_text_with_a_warning(grid, options, words, text):
     done = dry(grid, f"{options} -- {words.removesuffix(' 1')}")
-    assert (done.stdout, done.stderr) == (f"{words}\n", "")
+    assert (done.stdout, bool(done.stderr), text in done.stderr) == (f"{words}\n", bool(text), True)

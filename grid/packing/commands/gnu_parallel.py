@@ -1,11 +1,18 @@
 """Tells users of GNU parallel and sbatch how to spell what they have typed for `grid submit`.
 
-The tables here supply the hints of the errors that such a line causes.
+An unknown option is an error anyway, and gets the advice as its hint. Within a command, GNU
+parallel's syntax is ordinary text that a program may well expect, so it only gets a warning.
 """
 
 from __future__ import annotations
 
+import os
+import re
 from typing import Final
+
+from grid.ipc.phrases import warning_note
+from grid.packing.commands.command import Command
+from grid.packing.terms import Notes, Words
 
 OPTIONS: Final = {
     "--colsep -C --header --csv --link": "for a CSV or TSV table, write: --each-row FILE",
@@ -44,8 +51,54 @@ SOURCES: Final = {
     "::::+": "for lines that belong together, put --each-row FILE before the command",
 }
 """Maps the words that begin GNU parallel's lists of items to the advice for them."""
+PLACEHOLDERS: Final = {
+    r"\{%\}": "there are no slot numbers, but {#} is the item's number",
+    r"\{\d*=.*=\}": "put the computed values into a column of --each-row FILE",
+}
+NO_ITEMS: Final = {
+    r"^\{[./]*\}$": "there are no items. To read them from stdin, put --each-line - first",
+}
+COLUMNS: Final = {
+    r"(?<![\w$\])])\{[12](\.|/|//|/\.)?\}": "write {} for the item, or use --each-row FILE",
+}
+"""These three tables map patterns in a command's words to the advice for them. They apply to jobs
+with items, to jobs without items, and to jobs whose items have no columns.
+"""
+FILLERS: Final = frozenset({"parallel", "xargs", "find", "fd"})
+"""These programs fill in placeholders themselves."""
 
 
 def advice(option: str) -> str:
     """Return the advice for an option that `grid submit` lacks, or "" if there is none."""
     return next((text for names, text in OPTIONS.items() if option in names.split()), "")
+
+
+def warnings(words: Words, command: Command | None) -> Notes:
+    """Return a warning for each piece of GNU parallel's syntax in the words after the options.
+
+    `command` is None for a Python job.
+    """
+    if not words or not FILLERS.isdisjoint(map(os.path.basename, words)):
+        return []
+    has_items = command is not None and command.items is not None
+    advice_by_pattern = {f"^{re.escape(word)}$": text for word, text in SOURCES.items()}
+    if has_items:
+        advice_by_pattern |= PLACEHOLDERS
+    elif command:
+        advice_by_pattern |= NO_ITEMS
+    if command and has_items and command.headings is None:
+        advice_by_pattern |= COLUMNS
+    notes = []
+    for pattern, text in advice_by_pattern.items():
+        for word in words:
+            if match := re.search(pattern, word):
+                notes.append(warning_note(f"{match[0]} reaches the command as plain text: {text}"))
+                break
+    if has_items and " " in words[0] and not os.path.exists(words[0]):
+        notes.append(
+            warning_note(
+                "the command is one word, and no shell splits it: "
+                """leave out its quotes, or write: sh -c 'PROGRAM "$1"' _ {}"""
+            )
+        )
+    return notes

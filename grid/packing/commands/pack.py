@@ -34,7 +34,7 @@ import re
 import shlex
 import shutil
 import stat
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -131,12 +131,14 @@ def pack_command(
     command: Command,
     options: JobOptions,
     staging: Path,
+    option_names: Container[str] = (),
     recipient: Recipient = NOBODY,
 ) -> Submission:
     """Write the files of a batch job to the folder `staging`, and return its submission.
 
-    `options` are the job's options, and must include its "name". `recipient` describes the peer
-    that will get the job. Raises PackError.
+    `options` are the job's options, and must include its "name". `option_names` are the options of
+    `grid submit`, for a warning if the user has typed one after the program. `recipient` describes
+    the peer that will get the job. Raises PackError.
 
     1. Choose the packages, and find the shared files.
     2. Divide the shared files between the tarball and the packs.
@@ -148,7 +150,7 @@ def pack_command(
     recipient.show("Finding the job's files")
     submission = prepared.submission
     template = Template(command.program.words, command.headings, command.named)
-    _find_shared_files(command, template, prepared)
+    _find_shared_files(command, template, prepared, option_names)
 
     files = _divide_shared_files(command, template, prepared)
     if command.program.is_python and command.items is None:
@@ -178,7 +180,9 @@ def pack_command(
     return submission
 
 
-def _find_shared_files(command: Command, template: Template, prepared: Prepared) -> None:
+def _find_shared_files(
+    command: Command, template: Template, prepared: Prepared, option_names: Container[str]
+) -> None:
     """Give the collector all that the command mentions, and warn of mistakes in the command."""
     notes = prepared.submission.notes
     # Without items, `{}` is ordinary text.
@@ -188,6 +192,9 @@ def _find_shared_files(command: Command, template: Template, prepared: Prepared)
         # With `--commands`, each item is itself a line of shell code.
         shell_scripts += [row[0] for row in command.items or ()]
     notes += _about_conda("\n".join(shell_scripts), prepared.has_conda)
+    if prepared.code:
+        misplaced = [word for word in command.program.words if word in option_names]
+        checks.check_misplaced(misplaced, prepared.code, notes)
 
 
 def _divide_shared_files(command: Command, template: Template, prepared: Prepared) -> _SentFiles:
