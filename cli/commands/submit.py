@@ -72,7 +72,6 @@ from grid.packing.commands import gnu_parallel
 from grid.packing.commands.command import Command
 from grid.packing.terms import Notes, OptionValues, ReadersNote
 from grid.peer.home import Home
-from grid.protocol import features
 from grid.protocol.traits import Trait
 
 if TYPE_CHECKING:
@@ -676,8 +675,6 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
         submission.env.update(urls.for_submission())
     if "cache" in options:
         submission.needs.append(Trait.CACHE)
-    if "stdin-path" in options:
-        submission.needs.append(features.LATE_INPUTS)
     # These carry the user's language, time zone and umask. The peer puts them into the job's spec
     # without encrypting them.
     variables = locale.variables()

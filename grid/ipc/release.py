@@ -18,7 +18,6 @@ FIRST: Final = "0.1.0"
 """The version of the first two releases, whose peers can't be asked for it."""
 RESTART_HINT: Final = "restart the peer: grid set --restart"
 UPGRADE_HINT: Final = "install the newest peergrid on this machine, and type: grid set --restart"
-MINIMUM_VERSION: Final = "0.10.0"
 
 
 def order(version: str) -> tuple[int, ...]:
@@ -36,14 +35,6 @@ def can_talk(one: str, other: str) -> bool:
         case (major, minor, _), (other_major, other_minor, _):
             return major == other_major and abs(minor - other_minor) <= 1
     return False
-
-
-def minimum_version_advice(names: Sequence[str]) -> str:
-    """Return advice to upgrade the named machines, which are below the minimum version."""
-    return (
-        f"new jobs don't run on machines with a release before {MINIMUM_VERSION}. "
-        f"To upgrade them, type: {upgrade_command(names)}"
-    )
 
 
 def upgrade_command(names: Sequence[str]) -> str:

@@ -340,9 +340,6 @@ class Setup(ToChild, tag=1, frozen=True):
     """The folder with the job's Hugging Face cache, or "" if no model travels with the job."""
     traces: bool = False
     """True if workers describe single tasks with `Slow`."""
-    counts_ended: bool = False
-    resumes_tasks: bool = False
-    """Unused, like the previous field. Both remain so that later fields keep their positions."""
     logs_keys: bool = False
     """True if the peer writes `Stage.key` to the job's log, so that later jobs can reuse it."""
     reuse: str = ""
@@ -353,8 +350,6 @@ class Setup(ToChild, tag=1, frozen=True):
     """True if the job's input files begin as stubs: sparse files that are filled when opened."""
     limits_calls: bool = False
     """True if the peer enforces `Options.limit` for this job's driver."""
-    counts_commands: bool = False
-    """Unused. It remains so that the later fields keep their positions."""
     placeholders: str = ""
     """The folder of the job's table of stubs, or "" if the child may create none."""
     script_copy_bytes: int = 1 << 30

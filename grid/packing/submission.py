@@ -8,11 +8,9 @@ from pathlib import Path
 
 from grid.ipc.errors import PackError
 from grid.ipc.script_header import Header
-from grid.ipc.units import STOP_S
 from grid.packing.packages.shipment import Shipment
 from grid.packing.terms import FileSpec, JobOptions, Notes, OptionValues
 from grid.packing.versions import Versions
-from grid.protocol import features
 from grid.protocol.job import InPlace, JobKind
 
 TARBALL = "code.tar"
@@ -135,7 +133,7 @@ def assemble(
     staging: Path,
 ) -> Submission:
     """Return a submission with the fields that every kind of job fills in the same way."""
-    submission = Submission(
+    return Submission(
         name=name,
         script=script,
         argv=argv,
@@ -148,7 +146,3 @@ def assemble(
         env={**shipment.env, **options.get("env", {})},
         options={key: value for key, value in options.items() if key not in NOT_PASSED_ON},
     )
-    # A running peer of an earlier release would ignore the option, but refuses an unknown feature.
-    if options.get("grace", STOP_S) > STOP_S:
-        submission.needs.append(features.GRACE)
-    return submission

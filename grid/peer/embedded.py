@@ -231,11 +231,8 @@ def _setup(
         inherited=bytes.fromhex(origin["inherited"]),
         # The text that tasks print is not stored.
         logged=False,
-        # These flags name requests that this process supports, and that an older peer may not.
         traces=True,
-        counts_ended=True,
         limits_calls=True,
-        resumes_tasks=True,
     )
 
 

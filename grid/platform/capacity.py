@@ -61,11 +61,6 @@ def pin_to(cores: set[int]) -> None:
                 set_affinity(int(thread), cores)
 
 
-def has_cgroup_v2() -> bool:
-    """Return True if cgroup v2 can limit memory on this machine."""
-    return b"memory" in read_kernel_file("/sys/fs/cgroup/cgroup.controllers")
-
-
 def _cpu_quotas() -> Iterator[float]:
     """Yield the quota, in cores, of each cgroup that limits this process."""
     for folder in _cgroups("cpu"):

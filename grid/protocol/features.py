@@ -11,9 +11,6 @@ import msgspec
 
 import grid
 
-GRACE: Final = "grace"
-LATE_INPUTS: Final = "late-inputs"
-
 RELEASE_PREFIX: Final = "release-"
 """Among a job's needs, this precedes the release that the job requires."""
 

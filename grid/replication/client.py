@@ -178,6 +178,10 @@ class ReplicaClient:
         hello = self._links.hello(peer)
         return hello.version if hello is not None else ""
 
+    def incompatible(self) -> dict[PeerId, str]:
+        """Return the members that are running an incompatible release, each with its version."""
+        return self._links.incompatible()
+
     def is_connected(self, peer: PeerId) -> bool:
         """Return whether this peer has a connection to another one."""
         return self._links.hello(peer) is not None

@@ -300,7 +300,7 @@ class QuorumRecovery:
         # must be possible. We therefore ignore `strict` and incompatible machines, and also the
         # members that claim to know the outcome, since we have just failed to get it from them.
         strict = replica.spec.options.strict and not replica.is_ending
-        incompatible = {} if replica.is_ending else self._client._links.incompatible()
+        incompatible = {} if replica.is_ending else self._client.incompatible()
         if replica.is_ending:
             answers = {node: answer for node, answer in answers.items() if not answer.final}
         raft_log = replica.raft.log

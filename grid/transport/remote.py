@@ -204,11 +204,6 @@ class Remotes(dict[PeerId, Remote]):
         """Return what `peer` sent in its handshake, or None if it is not connected."""
         return link.channel.hello if (link := self.link(peer)) else None
 
-    def supports(self, peer: PeerId, feature: str) -> bool:
-        """Return True if `peer` is connected, and has announced `feature` in its handshake."""
-        hello = self.hello(peer)
-        return hello is not None and feature in hello.features
-
     def path(self, peer: PeerId) -> Path | None:
         """Return the path of the control connection to `peer`, or None if it is not connected."""
         return link.channel.path if (link := self.link(peer)) else None

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from grid.ipc.sql_parser import LOCK, is_tested
+from grid.protocol.traits import Trait
 from grid.worker.processes.environment import Environment, EnvironmentFailed, ensure, python_minor
 from grid.worker.processes.sandbox_spec import libraries
 from grid.worker.processes.tools import CANT_BUILD
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
 async def provide(found: Environment, job: JobId, spec: JobSpec, services: Services) -> Environment:
     """Return a job's environment, with a private copy of sqlglot if the job may need one.
 
-    Raises EnvironmentFailed if the copy can't be fetched and the job has begun a query. Any other
+    Raises EnvironmentFailed if the copy can't be fetched and the job is a query. Any other
     job goes on without it, because it may use DataFusion without `grid.sql`.
     """
     if not _may_need_copy(found):
@@ -48,7 +49,7 @@ async def provide(found: Environment, job: JobId, spec: JobSpec, services: Servi
             LOCK, python_minor(), services.environments, services.nursery, installer
         )
     except EnvironmentFailed as error:
-        if "sql-guards" in services.needs(spec):
+        if Trait.TABLES in spec.needs:
             raise
         logging.getLogger(__name__).warning(
             "sqlglot can't be fetched: %s. This matters only if the job uses grid.sql", error

@@ -162,10 +162,6 @@ class File(Struct, kw_only=True):
     start: Count = 0
     whole: Count = 0
 
-    def __post_init__(self) -> None:
-        # The early 0.1.0 stores each file in a blob of its own, and may not say where.
-        self.whole = self.whole or self.size
-
 
 class FolderPage(Struct):
     """An event of "snapshots". Its body is a page with a running job's files on one machine."""

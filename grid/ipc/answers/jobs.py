@@ -153,9 +153,7 @@ class Description(Struct):
     recovered: bool = False
     """True if the job continued on a branch, after most of its replicas were lost."""
     needs: list[Name] = []
-    """The features that a machine must have to work on the job, apart from most of those that
-    [every job needs](releases.md#the-minimum-version).
-    """
+    """The facts that change how machines treat the job, such as `commands` or `actors`."""
     stages: list[Stage] = []
     """The job's stages. In a long job, the first entry sums up the old finished stages. Its name
     is `(checkpointed)` if the script has saved a checkpoint, and `(earlier stages)` otherwise.

@@ -70,7 +70,6 @@ from grid.packing.staging import NOBODY, Recipient
 from grid.packing.submission import TARBALL, Submission, arguments_text, assemble, with_header
 from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes, Words
 from grid.packing.versions import stamps
-from grid.protocol import features
 from grid.protocol.job import JobKind
 from grid.protocol.traits import Trait
 from grid.worker.processes.conda import home
@@ -344,8 +343,6 @@ def write_plan(
             files[plan.RECIPE] = str(staging / "recipe")
             (staging / "recipe").write_text(json.dumps(recipe))
             (staging / "commands.py").write_text(late.SCRIPT)
-            # A peer must support recipes only if the rebuilt plan may differ from this one.
-            submission.needs += [features.LATE_INPUTS] if recipe.is_needed else []
     if stdin := options.pop("stdin", None):
         files[plan.STDIN] = str(stdin)
     retries = options.get("retries") or 0

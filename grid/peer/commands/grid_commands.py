@@ -27,7 +27,7 @@ from grid.peer.archive.archive import REMOVED
 from grid.peer.control import Call
 from grid.peer.members.inventory import Inventory, add_resources
 from grid.peer.members.profile import Profile, read_info
-from grid.peer.members.releases import Releases, read_any_info
+from grid.peer.members.releases import Releases
 from grid.peer.metrics_option import metrics_checks
 from grid.peer.policy import refusals, shares
 from grid.protocol.codec import CodecError
@@ -168,7 +168,7 @@ class GridCommands:
 
         async def ask(contact: Contact) -> None:
             with suppress(OSError, Unanswered, CodecError):
-                row = read_any_info(await self.node.ask_info(contact, STATUS_S), contact.id)
+                row = read_info(await self.node.ask_info(contact, STATUS_S), contact.id)
                 row.address = format_address(contact.address)
                 rows[contact.id] = row
                 self.presence.met(contact.id, row.name)

@@ -45,8 +45,6 @@ REPORT_AGAIN_S: Final = 3600.0
 """The shortest time between two log messages about the same incompatible machine."""
 MEMBERS_REPORTED_MAX: Final = 256
 
-read_any_info = read_info
-
 
 @dataclass
 class Releases:

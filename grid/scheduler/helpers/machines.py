@@ -33,8 +33,6 @@ class MachineFacts:
     """Returns None for a machine that is not connected."""
     is_steady: PeerPredicate = lambda peer: True
     """Returns False for a machine that rests at certain hours, or whenever its owner uses it."""
-    reports_commands: PeerPredicate = lambda peer: True
-    """Returns False for a machine without the feature `ORDERLY`."""
     name_of: NameOf = short_id
     job: bytes = b""
     """The job's id, for messages."""

@@ -79,11 +79,8 @@ class ChangedFiles:
     first_mixed: float
     """The number from which on stages are checked, or infinity if no stage is mixed."""
     recorder: Recorder
-    require: Callable[[], object] | None
-    """A function that makes the job need `Trait.FILE_FINGERPRINTS`, so that older releases can't
-    lead it. It is None if one of the job's replicas lacks that feature. The replay then doesn't
-    match stages by their loose identity.
-    """
+    require: Callable[[], object]
+    """A function that gives the job `Trait.FILE_FINGERPRINTS`."""
     _checked_stages: dict[int, _CheckedStage] = field(default_factory=dict, init=False)
 
     def opened(self, stage: int, loose: bytes, files: tuple[OwnFile, ...], is_mixed: bool) -> None:
@@ -93,7 +90,6 @@ class ChangedFiles:
         differ from those of the recorded run.
         """
         if is_mixed and stage < self.first_mixed:
-            assert self.require is not None
             self.first_mixed = stage
             self.recorder.note(NOTE, b"%d" % stage)
             self.require()

@@ -130,14 +130,13 @@ class Replayer:
         copies: CopyManager | None,
         nursery: trio.Nursery,
         stored_blobs: StoredBlobs | None = None,
-        require_fingerprints: Callable[[], object] | None = None,
+        require_fingerprints: Callable[[], object] = lambda: None,
     ) -> None:
         """Begin the replay and its grace period.
 
         `recorder` appends events to the job's log. Its method `again` takes a ready-made event.
         `copies` fetches blobs from other peers. `stored_blobs` tracks which tasks have stored which
-        blobs. `require_fingerprints` bars releases that can't check results against changed files
-        from leading the job. If it is None, no stage is matched across changed files (see `open`).
+        blobs. `require_fingerprints` is called once a stage is matched across changed files.
         """
         self._stored_blobs = stored_blobs or StoredBlobs()
         self._needs_discarded = recorded.needs_discarded
@@ -230,11 +229,10 @@ class Replayer:
         # against those files (see `changed_files.py`).
         key_tail = KeyTail.of(message.key)
         # A stage that is found only by its loose id is *mixed*: the log will hold results that were
-        # computed with the old files, and results that were computed with the new ones. Such a
-        # match is tried only if `files.require`, which is `require_fingerprints`, was given.
+        # computed with the old files, and results that were computed with the new ones.
         is_mixed = index is None
         loose_id = key_tail.loose or function
-        if is_mixed and self.files.require is not None:
+        if is_mixed:
             index = self._replay.open_alike(loose_id, ordered, first_as_logged)
         if index is None:
             self._causes.unmatched(message.name, key_tail.parts)

@@ -278,6 +278,15 @@ def test_folder_behind_a_link_never_passes_for_an_empty_one(one: Peer, request) 
     runs(one.job(script, "--file", "linked/*.csv"), "['linked/a.csv'] []\n")
 
 
+def test_option_after_the_script_is_told_of_unless_the_script_knows_it(one: Peer) -> None:
+    done = one.job(
+        "import sys; print('--seed' in sys.argv)",
+        arguments=["--verify=quorum:2", "--seed", "1", "--other", "-d"],
+    )
+    runs(done, "True\n")
+    assert "warning: --verify, -d went to the script" in done.err
+
+
 def test_status_shows_roles(peer: Peer) -> None:
     until(lambda: {"admin", "member"} <= {*peer("status").out.split()}, "both roles are listed")
 

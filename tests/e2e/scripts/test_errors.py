@@ -85,9 +85,7 @@ def lines(text: str, folder: Path) -> list[str]:
         line
         for line in text.replace(f"{folder}{os.sep}", "").splitlines()
         if not line.startswith(("job ", "job.py failed with", "this machine", "sent with the job"))
-        and not line.startswith(
-            ("grid: in task ", "If you change ", "To resume with your current files")
-        )
+        and not line.startswith(("grid: in task ", "To resume with your current files"))
         and not line.startswith("not sent: ")
     ]
 
