@@ -18,8 +18,8 @@ from typing import Any
 
 import trio
 
+from grid.ipc.attempts import COMMAND, Cause
 from grid.ipc.control_client import ControlError
-from grid.protocol import limits
 from grid.replication.raft.effects import Point
 from simulations.chance import MODELS, draw, residual
 from simulations.doubles.disk import JOURNAL_POINTS, Pace
@@ -465,7 +465,7 @@ async def children(fault: Fault) -> None:
 
     async def act() -> None:
         found = [child for host in fault.up for child in host.children if child.role == "worker"]
-        found = [child for child in found if deaths[child.task[:2]] < limits.RETRIES_LOST_MAX - 1]
+        found = [child for child in found if deaths[child.task[:2]] < COMMAND[Cause.KILLED] - 2]
         if found:
             child = fault.rng.choice(found)
             deaths[child.task[:2]] += 1

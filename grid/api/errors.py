@@ -12,6 +12,7 @@ import os
 import sys
 import warnings
 
+from grid.ipc.attempts import Cause
 from grid.ipc.errors import FRESH_LINE
 from grid.ipc.errors import PackError as PackError
 
@@ -22,6 +23,22 @@ class GridError(Exception):
     For example, the connection to the grid is lost, a stored file is missing, or a setting is
     invalid.
     """
+
+    _cause: str = Cause.ERROR
+
+
+def with_cause(error: GridError, cause: Cause) -> GridError:
+    """Attach a cause to an error, and return the error."""
+    # The error may be pickled for a script of 0.14.0, which can load only the plain string. With
+    # `--verify`, an ordinary error must also have the same bytes as that release's.
+    if cause is not Cause.ERROR:
+        error._cause = cause.value
+    return error
+
+
+def cause_of(error: BaseException | None) -> Cause:
+    """Return the cause that `with_cause` has attached to an error, or else `Cause.ERROR`."""
+    return Cause(error._cause) if isinstance(error, GridError) else Cause.ERROR
 
 
 class TaskError(GridError):

@@ -79,6 +79,9 @@ _HOMES = {
     "function_name": "grid.api.session.function_table",
     "calls_wait": "grid.api.pool_hints",
     "MODULES": "grid.api.settings.modules",
+    # A query whose worker may have run out of memory is tried again with smaller partitions.
+    "Cause": "grid.ipc.attempts",
+    "cause_of": "grid.api.errors",
     # Warnings and errors use the same words as the rest of the grid, also for the sandbox's limits.
     "warn": "grid.api.errors",
     "tell": "grid.api.errors",
@@ -117,6 +120,7 @@ if TYPE_CHECKING:
     from grid.api.as_is.short_calls import pace_of as pace_of
     from grid.api.calls import tagged as tagged
     from grid.api.checkpoints import Loop as Loop
+    from grid.api.errors import cause_of as cause_of
     from grid.api.errors import tell as tell
     from grid.api.errors import warn as warn
     from grid.api.files import StoredFile as StoredFile
@@ -145,6 +149,7 @@ if TYPE_CHECKING:
     from grid.ipc import secrets as secrets
     from grid.ipc import sql_parser as sql_parser
     from grid.ipc.advice import objection as objection
+    from grid.ipc.attempts import Cause as Cause
     from grid.ipc.control_client import NoPeer as NoPeer
     from grid.ipc.control_client import home_folder as home_folder
     from grid.ipc.patterns import has_magic as has_magic

@@ -44,6 +44,7 @@ from typing import Any
 import msgspec
 
 from grid import msgpack
+from grid.ipc.attempts import Cause, cause_in
 from grid.ipc.frames import Buffer as Buffer
 
 INLINE_BYTES_MAX = 1 << 20
@@ -516,6 +517,11 @@ class Failure(ToChild, tag=5, frozen=True):
     type_name: str
     message: str
     traceback: str
+    cause: Cause | None = None
+    """Stored failures and those from a leader of 0.14.0 lack this, and get it as they are made."""
+
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "cause", self.cause or cause_in(self.message))
 
 
 class Cancelled(ToChild, tag=6, frozen=True):
@@ -542,6 +548,8 @@ class Reply(ToChild, tag=7, frozen=True):
     path: str = ""
     warning: str = ""
     """A message for the user about an answer that may be incomplete."""
+    cause: Cause = Cause.ERROR
+    """The cause of the `error`, if there is one."""
 
 
 class Throttle(ToChild, tag=9, frozen=True):
@@ -805,6 +813,7 @@ class Failed(FromChild, tag=28, frozen=True):
     final: bool
     cpu_us: int = 0
     peak_bytes: int = 0
+    cause: Cause = Cause.ERROR
 
 
 class Slow(FromChild, tag=62, frozen=True):

@@ -20,6 +20,7 @@ import trio
 
 from dht.core.callbacks import SendNote
 from dht.core.identity import short_id
+from grid.ipc.attempts import Cause
 from grid.ipc.phrases import plural
 from grid.peer.asking import for_each
 from grid.peer.home import Home
@@ -32,7 +33,6 @@ from grid.peer.rest.departure import Leave
 from grid.peer.takeover.attempts import SAVE_S
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.usage.exchange import LedgerExchange
-from grid.protocol.attempts import Cause
 from grid.protocol.job import FINAL, grace_of
 from grid.protocol.limits import STOP_S
 from grid.worker.runner import stop_commands
@@ -93,7 +93,7 @@ class Leaving:
             self.profile.leaving = self.repair.holdings.is_leaving = False
             self.profile.slots.draining = bool(self.profile.slots.rests_because)
             for run in self._runs():
-                run.restart_if_stopped(Cause.LEFT)
+                run.restart_if_stopped()
             self.announce()
             raise
         if forget:

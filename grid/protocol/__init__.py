@@ -15,7 +15,7 @@ three files:
 - `gossip/` checks and stores the announcements by which peers learn of jobs.
 - `policy.py` decides whether a peer may run a job.
 - `lifecycle.py` has a job's phases and their transitions, and `queueing.py` its wait in the queue.
-- `attempts.py` decides what follows the end of a program's attempt, and `restarts.py` records it.
+- `restarts.py` records each time that a program starts over.
 - `program_note.py` defines the note that leads to a resumable program's snapshots.
 - `resources.py` describes what tasks need, and `occupancy.py` who holds it on a machine.
 - `evidence.py` proves that a peer has returned a wrong result.

@@ -18,6 +18,10 @@ class RefusedError(PeerError):
     code = "refused"
 
 
+class NoRoomError(RefusedError):
+    """This machine has no room for a piece of a resumable program's snapshot."""
+
+
 class BlobLostError(PeerError):
     """A blob is unavailable.
 

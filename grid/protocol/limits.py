@@ -91,10 +91,6 @@ RESEND_S: Final = 5.0
 
 # ---- tasks ----
 
-RETRIES_LOST_MAX: Final = 3
-"""The number of times that a task is retried after its worker died. After that the task fails,
-because it is most likely the cause of the crashes.
-"""
 TASKS_MAX: Final = 1 << 40
 """The limit on one stage's tasks. No job can reach it, and it is far below msgpack's maximum."""
 FINISHED_STAGES_KEPT: Final = 1_000

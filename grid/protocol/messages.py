@@ -32,6 +32,7 @@ import msgspec
 from dht.core.membership import Chain
 from dht.core.statements import Claim
 from grid import msgpack
+from grid.ipc.attempts import Cause, cause_in
 from grid.ipc.ranges import Range, StageRange
 from grid.protocol import codec, features
 from grid.protocol.branches import Branch, Endorsement, LeaderProof
@@ -401,6 +402,8 @@ class Claims(Message, tag=15, frozen=True):
     """
     running: tuple[tuple[int, int, Amount], ...] = ()
     """The tasks that have begun, each as (stage, task, attempt)."""
+    lacks_room: bool = False
+    """True if the helper is `blocked` because its disk has no room for output files."""
 
 
 class Beat(Message, tag=59, frozen=True):
@@ -907,6 +910,11 @@ class Prepared(Message, tag=63, frozen=True):
 
     state: Literal["preparing", "ready", "unable"]
     reason: str = ""
+    cause: Cause | None = None
+    """A reply from 0.14.0 lacks this, and gets it as it is decoded."""
+
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "cause", self.cause or cause_in(self.reason))
 
 
 class Fetching(Message, tag=60, frozen=True):

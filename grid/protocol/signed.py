@@ -23,6 +23,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from dht.core.identity import Identity, PeerId, peer_id, verify
+from grid.ipc.attempts import Cause
 from grid.ipc.ranges import Range, StageRange, TaskRange
 from grid.protocol import codec, limits
 from grid.protocol.errors import FencedError, RefusedError
@@ -199,6 +200,8 @@ class TaskFailure(msgspec.Struct, array_like=True, frozen=True):
     exception: bytes
     elapsed_us: int
     segment: bytes = b""
+    cause: Cause | None = None
+    """This is None in a report from 0.14.0."""
 
 
 class Completion(msgspec.Struct, array_like=True, frozen=True):

@@ -460,7 +460,8 @@ class Replica:
         """Stop leading, so that the job's script restarts under a new leader in a new term.
 
         The successor is chosen from the voters in `among`, or from all other voters if `among` is
-        empty. This does nothing if the replica is not the leader.
+        empty. A leader that names only itself asks no other voter to stand, and so can win again.
+        This does nothing if the replica is not the leader.
         """
         self.resigned_term = self.term
         self.loop.push(fx.Resign(tuple(among)))

@@ -27,9 +27,9 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
+from grid.ipc.attempts import SCRIPT, Cause, may_repeat
 from grid.platform import capacity, shutdown
 from grid.protocol import queueing
-from grid.protocol.attempts import FAIL, KILLS_MAX, SCRIPT, Cause, decide
 from grid.protocol.errors import PeerError
 from grid.protocol.job import (
     FAILED,
@@ -54,7 +54,7 @@ from grid.scheduler.output.pauses import Pauses
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.reading import Recorded, read_record
 from grid.scheduler.replay.replayer import Replayer
-from grid.scheduler.resigning import carry_out
+from grid.scheduler.resigning import restart_script
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.script import Script
 from grid.scheduler.script_files import ScriptFiles
@@ -360,8 +360,8 @@ class Execution:
             return Outcome(
                 FAILED,
                 128 + signal.SIGKILL,
-                f"{why}; it had already been killed {KILLS_MAX - 1} times. If it ran out of "
-                "memory, make it use less, or run it on a machine that has more",
+                f"{why}; it had already been killed {SCRIPT[Cause.KILLED] - 1} times. "
+                "If it ran out of memory, make it use less, or run it on a machine that has more",
                 code="killed",
             )
         if driver.status and self.script_output is not None:
@@ -441,10 +441,10 @@ class Execution:
         assert replica and recorder  # noqa: PT018
         # `told` has the key of each notice in the job's log, and each restart adds one below.
         times = 1 + sum(key.startswith(cause) for key in replica.job_state.told)
-        if (decision := decide(SCRIPT, cause, times)) is not FAIL:
+        if may_repeat(SCRIPT, cause, times):
             recorder.tell(f"{cause} {times}", notice)
             await recorder.try_flush()
-            await carry_out(replica, decision)
+            await restart_script(replica)
 
     def script_root(self) -> Path | None:
         """Return the script's own copy of the job's folder, or None if the script isn't running."""

@@ -24,9 +24,9 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
 from grid.ipc import wire
+from grid.ipc.attempts import COMMAND, Cause, may_repeat
 from grid.ipc.ranges import Range, RangeSet, size_of
 from grid.protocol import limits
-from grid.protocol.attempts import COMMAND, RETRY, Cause, decide
 from grid.protocol.errors import RefusedError
 from grid.protocol.signed import StageOptions
 from grid.storage.stored_blobs import Task
@@ -131,6 +131,10 @@ class Ledger:
         """True if a checkpoint has retired stages, in this run or in an earlier one."""
         self.has_cancelled = False
         """True if one of the script's own stages was cancelled as a whole."""
+        self.rests: dict[tuple[int, int], int] = {}
+        """The number of times that rests have stopped each command, by (stage, task). It is not in
+        `StageState`, because a new leader inherits it before the script opens the stage.
+        """
         self._stages: dict[int, StageState] = {}
         # Each stage of `_stages` is in one of these two. `_live` may still contain complete stages,
         # until `_move_finished` moves them to `_finished`.
@@ -303,12 +307,17 @@ class Ledger:
         else:
             cause, counts, retries = Cause.ERROR, stage.attempts, stage.options.retries
         counts[task] = counts.get(task, 0) + 1
-        if decide(COMMAND, cause, counts[task], retries=retries) is RETRY:
+        if may_repeat(COMMAND, cause, counts[task], retries):
             return True
         stage.settled.add(task, task + 1)
         stage.failed += 1
         _forget_failures(stage, task, task + 1)
         return False
+
+    def rest(self, task: tuple[int, int], count: int) -> bool:
+        """Count stops of a command by rests. Return True if it should avoid machines that rest."""
+        self.rests[task] = self.rests.get(task, 0) + count
+        return not may_repeat(COMMAND, Cause.RESTED, self.rests[task])
 
     def attempt(self, index: int, task: int) -> int:
         """Return the number of an unsettled task's earlier runs. For a settled task, return 0."""

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
-from grid.protocol.attempts import Cause
+from grid.ipc.attempts import Cause
 from grid.protocol.job import BlobRef, Stored
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import StoreFull

@@ -497,6 +497,7 @@ class Producer(StageOwner):
                         failure.type_name,
                         failure.message,
                         failure.traceback,
+                        failure.cause,
                     ),
                     item.exception,
                 )

@@ -58,10 +58,11 @@ from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId, peer_from_hex, short_hash
 from grid import msgpack
 from grid.ipc import frames, wire
+from grid.ipc.attempts import Cause
 from grid.ipc.phrases import format_limit
 from grid.ipc.reuse.book import GRID_FILES
 from grid.protocol import limits
-from grid.protocol.errors import BlobLostError, RefusedError
+from grid.protocol.errors import BlobLostError, NoRoomError, RefusedError
 from grid.protocol.job import BlobRef, JobId
 from grid.protocol.messages import Relay
 from grid.protocol.reports import trace
@@ -378,11 +379,9 @@ class JobData:
         with self.exchange.taking(path) as private_file:
             size = private_file.lstat().st_size
             if self.quota and self._stored_bytes + size > (self.quota.size or math.inf):
-                raise RefusedError(
-                    "--scratch leaves no room for it: raise that limit with grid set"
-                )
+                raise NoRoomError("--scratch leaves no room for it: raise that limit with grid set")
             if not self.store.can_spare(size):
-                raise RefusedError("its disk has no room for one: free some space there")
+                raise NoRoomError("its disk has no room for one: free some space there")
             guard = self.exchange.hostile
             blob = await self.store.adopt_file(
                 private_file, durable=False, owner=self.owner, guard=guard
@@ -533,7 +532,8 @@ class JobData:
                     reply = wire.Reply(id_, text=str(count), warning=warning)
         # No error in a job's request may stop the peer, so every error is sent to the process.
         except Exception as error:
-            reply = wire.Reply(message.id, error=f"{error}" or type(error).__name__)
+            cause = Cause.NO_ROOM if isinstance(error, StoreFull | NoRoomError) else Cause.ERROR
+            reply = wire.Reply(message.id, error=f"{error}" or type(error).__name__, cause=cause)
             # `blame_disk` recognises a full disk by the texts in `refusals`. Input files are
             # written outside the store, so the store has not listed their errors itself.
             if isinstance(error, StoreFull):

@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Protocol
 import trio
 
 from grid.ipc import wire
+from grid.ipc.attempts import COMMAND, Cause, may_repeat
 from grid.ipc.ranges import TaskRange
 from grid.protocol import limits
 from grid.storage.payload import Spool
@@ -199,7 +200,7 @@ class WorkerSupervisor:
             )
         except WorkerStartError as error:
             self._start_failures += 1
-            if self._start_failures > limits.RETRIES_LOST_MAX:
+            if not may_repeat(COMMAND, Cause.KILLED, self._start_failures):
                 self._runner.give_up(error)
             await trio.sleep(limits.WORKER_RESTART_S)
         finally:
@@ -542,7 +543,7 @@ class WorkerSupervisor:
         # the worker must eventually fail. Otherwise the job would start new workers forever.
         elif bundles and counts_as_failure:
             self._start_failures += 1
-            if self._start_failures > limits.RETRIES_LOST_MAX:
+            if not may_repeat(COMMAND, Cause.KILLED, self._start_failures):
                 first = bundles[0]
                 self._runner.queue.remove(first.stage, first.at, first.at + 1)
                 self._fail(worker, first.stage, worker.death(first, first.at), b"")

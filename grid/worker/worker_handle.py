@@ -20,6 +20,7 @@ import msgspec
 import trio
 
 from grid.ipc import wire
+from grid.ipc.attempts import Cause
 from grid.ipc.phrases import format_limit
 from grid.ipc.ranges import RangeSet
 from grid.protocol.reports.stacks import traceback_text
@@ -36,6 +37,12 @@ if TYPE_CHECKING:
 
 ABORT_S: Final = 1.0
 """The time that a worker gets to write its stack and die, when its task has run out of time."""
+BY_STATUS: dict[int | None, Cause] = {
+    -signal.SIGILL: Cause.ILLEGAL_INSTRUCTION,
+    -signal.SIGABRT: Cause.ABORTED,
+    -signal.SIGKILL: Cause.ABORTED,
+}
+"""The causes that the exit status of a worker shows, if this peer has not killed it."""
 
 
 class Bundle(msgspec.Struct):
@@ -386,12 +393,13 @@ class WorkerHandle:
             )
         status = self.child.status
         why = self.child.why
-        cause = why or (
+        how = why or (
             f"signal {-status}" if status is not None and status < 0 else f"exit status {status}"
         )
         kind = wire.DIED
-        message = f"the worker process died while it ran the task ({cause})"
+        message = f"the worker process died while it ran the task ({how})"
         if why == "memory":
             kind = wire.MEMORY
             message = f"{OUT_OF_MEMORY}: {self.child.explain_memory()}"
-        return wire.Failed(bundle.number, index, kind, "", message, "", 0, final=False)
+        cause = self.child.cause if why else BY_STATUS.get(status, Cause.ERROR)
+        return wire.Failed(bundle.number, index, kind, "", message, "", 0, final=False, cause=cause)

@@ -19,13 +19,20 @@ from blake3 import blake3
 
 from grid.api.pickling import serialize
 from grid.ipc import segment_format, wire
+from grid.ipc.attempts import Cause
 from grid.ipc.verification import PROBED
 from grid.protocol.traits import Trait
 from grid.worker import result_hashes
 from simulations.doubles import dependents, long_tasks
 from simulations.doubles.actors import Drawing
 from simulations.doubles.processes import SimChild
-from simulations.doubles.session import Session, SimStage, TaskFailedError, segment
+from simulations.doubles.session import (
+    IllegalInstructionError,
+    Session,
+    SimStage,
+    TaskFailedError,
+    segment,
+)
 from simulations.doubles.sources import here
 from simulations.programs import (
     FILE_BYTES,
@@ -145,11 +152,10 @@ class _Worker:
                     done, spent_s = [], 0.0
                 final = index + 1 == run.hi
                 elapsed_us = int((trio.current_time() - began_s) * 1e6)
-                child.say(
-                    wire.Failed(
-                        run.bundle, index, "raised", "ValueError", str(error), "", elapsed_us, final
-                    )
-                )
+                is_sigill = isinstance(error, IllegalInstructionError)
+                cause = Cause.ILLEGAL_INSTRUCTION if is_sigill else Cause.ERROR
+                texts = "raised", "ValueError", str(error), ""
+                child.say(wire.Failed(run.bundle, index, *texts, elapsed_us, final, cause=cause))
                 lo, since_s = index + 1, trio.current_time()
                 continue
             done.append(self.spoil(self.setup, index, value))

@@ -21,6 +21,7 @@ import msgspec
 import trio
 
 from grid.ipc import frames, wire
+from grid.ipc.attempts import Cause
 from grid.worker.processes.channel import ChildGone
 from grid.worker.processes.environment import python_minor
 from grid.worker.processes.fork_server import ForkServer, WorkerStartError
@@ -69,6 +70,7 @@ class SimChild:
         self.exited = trio.Event()
         self.status: int | None = None
         self.why = ""
+        self.cause = Cause.ERROR
         self.root = ""
         self.memory_bytes_max = self.used_bytes = self.shared_bytes = self.charged_bytes = 0
         self.cell = (-1, 0)

@@ -35,6 +35,10 @@ class TaskFailedError(Exception):
     """The error that a script gets when it reads the result of a failed task."""
 
 
+class IllegalInstructionError(TaskFailedError):
+    """A simulated command has died of SIGILL."""
+
+
 class SimStage:
     """A group of tasks with one function, and the results that have arrived for them."""
 

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from grid.ipc import wire
 from simulations.doubles.processes import Died
-from simulations.doubles.session import TaskFailedError
+from simulations.doubles.session import IllegalInstructionError, TaskFailedError
 
 if TYPE_CHECKING:
     from simulations.doubles.processes import SimChild
-    from simulations.doubles.session import Session
+    from simulations.doubles.session import IllegalInstructionError, Session
     from simulations.host import Host
     from simulations.scenario import Size
 
@@ -41,7 +41,7 @@ async def crash(child: SimChild, session: Session, is_command: bool) -> NoReturn
     stage, index = child.running()
     with suppress(TaskFailedError):
         await session.ask(lambda n: wire.MayRetry(n, stage=stage, index=index, is_sigill=True))
-    raise TaskFailedError("killed by signal 4 (Illegal instruction)")
+    raise IllegalInstructionError("killed by signal 4 (Illegal instruction)")
 
 
 def may_fail(ran_on: list[Host], fitting: Iterable[Host], troubled: Collection[Host]) -> bool:

@@ -12,12 +12,12 @@ from grid.api.commands import records
 from grid.api.folders import large_files, leftovers
 from grid.api.session import attempts
 from grid.ipc import patterns
+from grid.ipc.attempts import COMMAND, SCRIPT, Cause
 from grid.packing import auto_files, tarball
 from grid.packing.models import attach
 from grid.peer.archive import retention
 from grid.peer.commands import notifications
 from grid.protocol import limits
-from grid.protocol.attempts import KILLS_MAX
 from grid.protocol.reports import lane_recorder
 from grid.scheduler import script_files
 from grid.scheduler.actors import service
@@ -35,8 +35,8 @@ STATEMENTS = [
     ("use/commands", "may print {} GiB", limits.LOG_BYTES_MAX / GIB),
     ("use/commands", "SIGKILL {} seconds later", limits.STOP_S),
     ("reference/failures", "took under {} ms", ref_cache.SHORT_TASK_S * 1000),
-    ("use/failures", "After {} runs", limits.RETRIES_LOST_MAX + 1),
-    ("reference/failures", "After {} kills", KILLS_MAX),
+    ("use/failures", "After {} runs", COMMAND[Cause.KILLED]),
+    ("reference/failures", "After {} kills", SCRIPT[Cause.KILLED]),
     ("use/files", "up to {} MiB and", tarball.BYTES_MAX / MIB),
     ("use/files", "MiB and {} files", auto_files.FILES_MAX),
     ("use/files", "exceed {} MiB", script_files.REPLICATED_BYTES_MAX / MIB),

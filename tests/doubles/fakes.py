@@ -14,6 +14,7 @@ from blake3 import blake3
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
+from grid.ipc.attempts import Cause
 from grid.protocol.job import JobId
 from grid.protocol.reports.lane_recorder import LaneRecorder
 from grid.protocol.signed import StageOptions
@@ -52,6 +53,7 @@ class FakeChild:
         self.exited = trio.Event()
         self.status: int | None = None
         self.why = ""
+        self.cause = Cause.ERROR
         self.cell = (-1, 0)
         self.begun = 1 << 62
         """The last bundle that was begun. By default, no task can be taken back."""

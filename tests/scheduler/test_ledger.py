@@ -10,6 +10,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from grid.ipc.attempts import COMMAND, Cause
 from grid.ipc.ranges import RangeSet
 from grid.ipc.wire import DIED
 from grid.protocol import limits
@@ -85,8 +86,8 @@ def test_task_that_raises_is_retried_as_often_as_the_stage_says() -> None:
 
 def test_lost_worker_is_retried_whatever_the_retries_and_given_up_in_the_end() -> None:
     ledger, _ = opened(1, retries=0)
-    answers = [ledger.fail(0, F, 0, DIED) for _ in range(limits.RETRIES_LOST_MAX + 1)]
-    assert answers == [True] * limits.RETRIES_LOST_MAX + [False]
+    answers = [ledger.fail(0, F, 0, DIED) for _ in range(COMMAND[Cause.KILLED])]
+    assert answers == [True] * (COMMAND[Cause.KILLED] - 1) + [False]
 
 
 def test_deaths_do_not_use_up_the_retries_of_what_raises() -> None:
@@ -244,7 +245,7 @@ class DictTwin(RuleBasedStateMachine):
             assert again is None
             return
         counts, allowed = (
-            (self.died, limits.RETRIES_LOST_MAX) if kind == DIED else (self.raised, RETRIES)
+            (self.died, COMMAND[Cause.KILLED] - 1) if kind == DIED else (self.raised, RETRIES)
         )
         counts[task] = counts.get(task, 0) + 1
         assert again is (counts[task] <= allowed)

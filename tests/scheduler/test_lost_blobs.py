@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from grid.protocol.attempts import Cause
+from grid.ipc.attempts import Cause
 from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
 from grid.replication.state.events import Discarded

@@ -18,6 +18,7 @@ import trio.testing
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
+from grid.ipc.attempts import COMMAND, Cause
 from grid.ipc.ranges import TaskRange
 from grid.ipc.wire import DIED
 from grid.protocol import limits
@@ -315,7 +316,7 @@ async def test_task_that_may_be_retried_is_queued_first_with_its_attempt(world: 
 async def test_task_that_kills_its_workers_is_given_up(world: World) -> None:
     world.open()
     world.page(1)
-    for _ in range(limits.RETRIES_LOST_MAX):
+    for _ in range(COMMAND[Cause.KILLED] - 1):
         world.fails(0, DIED)
         assert world.driver.got == []
     world.fails(0, DIED)

@@ -15,6 +15,7 @@ import trio
 import trio.testing
 
 from grid.ipc import wire
+from grid.ipc.attempts import COMMAND, Cause
 from grid.ipc.ranges import TaskRange
 from grid.ipc.wire import DIED, TIMEOUT
 from grid.protocol import limits
@@ -289,7 +290,7 @@ async def test_task_that_can_not_even_begin_is_given_up(
     """Loading the task's arguments crashes the worker, so the task never starts."""
     place = make()
     await started(place, 10)
-    for _ in range(limits.RETRIES_LOST_MAX):
+    for _ in range(COMMAND[Cause.KILLED] - 1):
         place.children[-1].die(-11)
         await settle()
         assert scheduler.failures == []
@@ -350,10 +351,10 @@ async def test_worker_that_can_not_start_is_tried_again_a_few_times(
     make: Make, scheduler: FakeScheduler, autojump_clock: trio.testing.MockClock
 ) -> None:
     place = make()
-    place.processes.errors = [WorkerStartError("no memory")] * limits.RETRIES_LOST_MAX
+    place.processes.errors = [WorkerStartError("no memory")] * (COMMAND[Cause.KILLED] - 1)
     place.hold(0, 3)
     place.runner.push([TaskRange(0, 0, 3)])
-    await trio.sleep(limits.WORKER_RESTART_S * (limits.RETRIES_LOST_MAX + 1))
+    await trio.sleep(limits.WORKER_RESTART_S * COMMAND[Cause.KILLED])
     assert place.children[0].runs[0].lo == 0
 
 

@@ -206,7 +206,9 @@ def load(data: wire.Buffer) -> Any:
 def error_of(parcel: wire.Parcel) -> BaseException | None:
     """Return the exception in an answer that has `error` set."""
     # An actor's error is loaded like a task's. The zeros stand in for the stage and the task.
-    return Failure(wire.Failure(0, 0, *parcel.error), bytes(fetch(parcel))).load(0)[1]
+    kind, type_name, message, traceback = parcel.error
+    failure = wire.Failure(0, 0, kind, type_name, message, traceback)
+    return Failure(failure, bytes(fetch(parcel))).load(0)[1]
 
 
 def unpack_call(parcel: wire.Parcel) -> Callable[[], tuple[str, list[Any], Kwargs]]:

@@ -18,7 +18,7 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 
-from grid.api.errors import GridError
+from grid.api.errors import GridError, with_cause
 from grid.ipc import wire
 from grid.platform.signals import open_raw
 
@@ -71,7 +71,7 @@ class Requests:
         if reply is None:
             raise self._error or GridError("the peer did not answer: check it with grid doctor")
         if reply.error:
-            raise GridError(reply.error)
+            raise with_cause(GridError(reply.error), reply.cause)
         return reply
 
     def answer(self, reply: wire.Reply) -> None:

@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 from grid.api.commands import plan, process
 from grid.api.commands.input_copies import InputCopies
 from grid.api.commands.input_copies import fetch as fetch
-from grid.api.errors import GridError
+from grid.api.errors import GridError, with_cause
 from grid.api.folders import (
     large_files,
     observer,
@@ -39,6 +39,7 @@ from grid.api.folders import (
 )
 from grid.api.session.current import current
 from grid.ipc import wire
+from grid.ipc.attempts import COMMAND, Cause, may_repeat
 from grid.ipc.patterns import RECEIPTS
 from grid.ipc.phrases import last_line
 from grid.platform.host import is_macos
@@ -112,8 +113,10 @@ def run(settings: plan.Settings, line: str) -> Result:
     if ended.status and not (ended.is_unfinished or is_shell):
         why = ended.why or f"exit status {ended.status}"
         _explain(program, ended)
-        if _runs_again(ended, why, settings.retries):
-            raise GridError(why)
+        is_sigill = ended.status == process.SIGILL_STATUS
+        if _runs_again(last_line(ended.err) or why, is_sigill, settings.retries):
+            cause = Cause.ILLEGAL_INSTRUCTION if is_sigill else Cause.ERROR
+            raise with_cause(GridError(why), cause)
         current().trace_failure(why)
     report_system()
     return Result(ended, removed_inputs=tuple(removed_inputs))
@@ -157,22 +160,16 @@ def _explain(program: str, ended: process.Ended) -> None:
         outside_writes.current.warn(text)
 
 
-def _runs_again(ended: process.Ended, why: str, retries: int) -> bool:
+def _runs_again(error: str, is_sigill: bool, retries: int) -> bool:
     """Return True if the running command, which has failed, will run again."""
     session = current()
     # The first attempt is 0.
     stage, index, attempt = session.task
-    question = partial(
-        wire.MayRetry,
-        stage=stage,
-        index=index,
-        is_sigill=ended.status == process.SIGILL_STATUS,
-        error=last_line(ended.err) or why,
-    )
+    question = partial(wire.MayRetry, stage=stage, index=index, is_sigill=is_sigill, error=error)
     with contextlib.suppress(GridError):
         session.requests.ask(question)
         return True
-    return attempt < retries
+    return may_repeat(COMMAND, Cause.ERROR, attempt + 1, retries)
 
 
 def report_system() -> None:

@@ -14,13 +14,10 @@ from typing import Final
 
 from grid.api.folders import outside_writes
 from grid.ipc import wire
+from grid.ipc.attempts import Cause
 
 FUNCTIONS_MAX: Final = 100
 """The number of functions whose refusals are kept."""
-NO_FUNCTION: Final = "the function can't be loaded: "
-NO_ARGUMENTS: Final = "the arguments can't be loaded: "
-"""The beginnings of a worker's messages for a task that it could not start."""
-_GENERATOR: Final = "the task returned a generator", "the task returned a coroutine"
 
 _kept: dict[str, str] = {}
 """The first refusal of each function, by the function's name, or "" once it has been shown."""
@@ -34,9 +31,8 @@ def note(name: str, text: str) -> None:
 
 def note_failure(name: str, failure: wire.Failure) -> None:
     """Keep a task's failure, unless it comes from the task's own code or exceeds its limits."""
-    # Workers report these like any exception of the task, so only the text shows them.
-    is_ours = failure.message.startswith((NO_FUNCTION, NO_ARGUMENTS, *_GENERATOR))
-    if failure.kind == "unpicklable" or failure.type_name == "GridError" or is_ours:
+    is_refused = failure.cause is Cause.REFUSED
+    if failure.kind == "unpicklable" or failure.type_name == "GridError" or is_refused:
         note(name, failure.message)
 
 

@@ -33,13 +33,14 @@ from typing import Any, TypeAlias
 from grid.api.call_types import Body
 from grid.api.channel import open_stages
 from grid.api.channel.requests import Requests
-from grid.api.errors import BY_KIND, GridError, RemoteTraceback, TaskError
+from grid.api.errors import BY_KIND, GridError, RemoteTraceback, TaskError, with_cause
 from grid.api.folders import effects
 from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.values import OUT_OF_BAND_BYTES
 from grid.api.refs import Ref
 from grid.api.session.session import Session
 from grid.ipc import wire
+from grid.ipc.attempts import Cause
 from grid.ipc.segment_format import CHUNK, HEAD
 from grid.ipc.watching import task_notes
 
@@ -331,7 +332,7 @@ def _exception_of(failure: wire.Failure, body: Body) -> BaseException:
         text = failure.message
         if failure.kind == "raised":
             text = f"{failure.type_name}: {text}" if text else failure.type_name
-        error = BY_KIND.get(failure.kind, TaskError)(text)
+        error = with_cause(BY_KIND.get(failure.kind, TaskError)(text), failure.cause or Cause.ERROR)
     # The traceback's last line may name the task, as in "grid: in task 0:3, load('a.csv')".
     traceback, note = task_notes.split(failure.traceback)
     if note:

@@ -23,14 +23,13 @@ import functools
 import importlib.metadata
 import itertools
 import os
-import signal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 import grid
-from grid.api.extension import current, is_embedded, tell
+from grid.api.extension import Cause, cause_of, current, is_embedded, tell
 from grid.data.sql import (
     DATAFUSION,
     PARTITIONS_VARIABLE,
@@ -198,8 +197,7 @@ def _unless_out_of_memory() -> Iterator[None]:
     except MemoryError:
         pass
     except grid.WorkerDied as error:
-        # Workers up to release 0.11.0 report the signal only in the error's text.
-        if not any(f"(signal {each:d})" in str(error) for each in (signal.SIGABRT, signal.SIGKILL)):
+        if cause_of(error) is not Cause.ABORTED:
             raise
 
 

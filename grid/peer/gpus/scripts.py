@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from grid.ipc import wire
+from grid.ipc.attempts import Cause
 from grid.peer.gpus.holders import NOT_RESERVED
 from grid.peer.takeover.orderly_stop import running_script
 from grid.peer.takeover.replicated_run import ReplicatedRun
-from grid.protocol.attempts import Cause
 from grid.protocol.job import JobId
 
 if TYPE_CHECKING:
@@ -87,6 +87,6 @@ class QueuedScripts:
         """Stop a script in order. The job's next leader puts it back into the queue."""
         try:
             if await run.stop_script(Cause.DEVICE_TAKEN_BACK):
-                run.restart_if_stopped(Cause.DEVICE_TAKEN_BACK)
+                run.restart_if_stopped()
         finally:
             self._stopping.discard(run.job)

@@ -37,7 +37,6 @@ from grid.peer.asking import request
 from grid.peer.home import parse_address
 from grid.peer.takeover.kept_scripts import KeptScripts
 from grid.peer.takeover.replicated_run import Admitter, ReplicatedRun
-from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.protocol.gossip.announcements import sign_announcement
 from grid.protocol.job import JobId, JobSpec, SignedSpec, first_leader, job_id
 from grid.protocol.messages import Announcement, LoneFailure, Needs
@@ -46,7 +45,6 @@ from grid.scheduler.helpers.helpers import HelperPolicy, Helpers
 from grid.scheduler.helpers.machines import MachineFacts
 from grid.scheduler.job_run import JobRun, Links
 from grid.scheduler.recorder import recorded_leaders
-from grid.scheduler.resigning import resign
 from grid.scheduler.verify.gate import open_gate
 from grid.storage.copies import CopyHolder, CopyManager
 from grid.worker.stealing.helper import Helper
@@ -151,7 +149,7 @@ class LedJobs:
                 run.abandon()
                 # Offer the leadership to those voters that may run the job.
                 successors = self.access.runners(run.replica.voters, run.spec)
-                resign(run.replica, decide(SCRIPT, Cause.REFUSED), successors)
+                run.replica.resign(successors)
 
     def links(self, signed: SignedSpec, spec: JobSpec, replicas: Sequence[PeerId]) -> Links:
         """Return a run's ties to the other peers. `replicas` are those that store the job's log."""

@@ -32,11 +32,11 @@ from msgspec.structs import replace
 
 from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
+from grid.ipc.attempts import SCRIPT, Cause, may_repeat
 from grid.ipc.release import upgrade_command
 from grid.peer.rest import times
 from grid.peer.takeover.readiness import trial_key
 from grid.protocol import limits, queueing, restarts
-from grid.protocol.attempts import MOVE, SCRIPT, Cause, decide
 from grid.protocol.job import JobKind, JobSpec, Placement, first_leader, kind_of
 from grid.protocol.lifecycle import Phase
 from grid.protocol.queueing import Notes
@@ -261,7 +261,7 @@ class Placer:
         """Return those of `peers` that have not failed to start such a job, the best one first."""
         spec = held.spec
         causes = [each.why for each in restarts.read_note(held.notes).latest]
-        avoids_rests = decide(SCRIPT, Cause.RESTED, causes.count(Cause.RESTED)) is MOVE
+        avoids_rests = not may_repeat(SCRIPT, Cause.RESTED, causes.count(Cause.RESTED))
         submitter = first_leader(spec)
         # Jobs with the same `trial_key` need the same software and sandbox to start.
         key = trial_key(spec)

@@ -12,13 +12,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from grid.ipc.attempts import SCRIPT, Cause, may_repeat
 from grid.ipc.phrases import last_line, series
 from grid.peer.takeover.leader_log import YES
 from grid.protocol import queueing, remarks
-from grid.protocol.attempts import FAIL, SCRIPT, Cause, decide
 from grid.protocol.job import FAILED, JobSpec, Outcome
 from grid.replication.state.events import Noted
-from grid.scheduler.resigning import carry_out
+from grid.scheduler.resigning import restart_script
 
 if TYPE_CHECKING:
     from grid.peer.queue.placement import Placer
@@ -71,13 +71,9 @@ async def requeue_if_lacking(run: ReplicatedRun, outcome: Outcome, placer: Place
     if outcome.state != FAILED or run.is_ending:
         return
     folders = lacking_here(run.spec, placer)
-    decision = decide(
-        SCRIPT,
-        Cause.SHARES_MISSING if folders else Cause.ERROR,
-        times=2 if queueing.RETURNED_NOTE in run.replica.job_state.notes else 1,
-        has_better_machine=placer.has_member_with_shares(run.spec),
-    )
-    if decision is FAIL:
+    times = 2 if queueing.RETURNED_NOTE in run.replica.job_state.notes else 1
+    has_better_machine = folders and placer.has_member_with_shares(run.spec)
+    if not (has_better_machine and may_repeat(SCRIPT, Cause.SHARES_MISSING, times)):
         return
     output = run.execution.script_output
     said = last_line(output.last_stderr) if output else ""
@@ -93,4 +89,4 @@ async def requeue_if_lacking(run: ReplicatedRun, outcome: Outcome, placer: Place
             *run.log.notice(queueing.RETURNED_NOTE, [text]),
         ]
     )
-    await carry_out(run.replica, decision)
+    await restart_script(run.replica)

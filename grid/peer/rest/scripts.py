@@ -23,10 +23,10 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.supervision import Nursery
+from grid.ipc.attempts import Cause
 from grid.peer.rest.neighbours import Neighbours
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.successors import Search
-from grid.protocol.attempts import Cause
 from grid.protocol.job import JobId, JobSpec
 
 ELECTED_S: Final = 5.0
@@ -110,4 +110,4 @@ class Scripts:
             await search.pause()
         # The successor has gone while the script was being stopped, so it starts here again.
         if is_stopped:
-            run.restart_if_stopped(Cause.RESTED)
+            run.restart_if_stopped()

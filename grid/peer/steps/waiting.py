@@ -56,14 +56,13 @@ from grid.peer.jobs.queries import recently_live
 from grid.peer.steps.inheritance import SHOWN_MAX, Ended, Inheritance
 from grid.peer.steps.unfinished import Leftovers
 from grid.protocol import codec, limits, listing, queueing
-from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.protocol.errors import PeerError, RefusedError, cause_of
 from grid.protocol.job import FAILED, FINAL, FINISHED, BlobRef, JobId, Outcome, Step, Stored
 from grid.protocol.messages import Inherited, InheritedWanted
 from grid.protocol.traits import Trait
 from grid.replication import minority
 from grid.replication.state.events import Noted
-from grid.scheduler.resigning import carry_out
+from grid.scheduler.resigning import restart_script
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BlobId, StoreFull
 from grid.storage.blobs.manifest import Manifest
@@ -179,7 +178,7 @@ class _Wait:
                 "The job will try again. Check the disk of its leader with: grid doctor"
             )
             await trio.sleep(limits.JOB_FORGET_S)
-            await carry_out(self._run.replica, decide(SCRIPT, Cause.INHERITANCE_FAILED))
+            await restart_script(self._run.replica)
 
     async def _wait_and_log(self) -> None:
         """Wait for the dependencies and log the result, unless an earlier leader has done so.

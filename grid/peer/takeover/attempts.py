@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
+from grid.ipc.attempts import Cause
 from grid.protocol import codec, restarts
-from grid.protocol.attempts import Cause
 from grid.scheduler.restart_record import RestartRecord
 
 if TYPE_CHECKING:

@@ -31,11 +31,11 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from dht.core.identity import PeerId
 from grid.protocol import limits
-from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.protocol.traits import Trait
 from grid.replication.state.events import Restarted
-from grid.scheduler.resigning import carry_out
+from grid.scheduler.resigning import restart_script
 from grid.scheduler.tasks.fence import Fence
 from grid.worker.in_place.marker import LAST_RUN, Marker
 
@@ -124,5 +124,5 @@ async def take_folder(
     if must_drop:
         # This scheduler has loaded the old results, so hand over to ourselves in a new term.
         await recorder.try_flush()
-        await carry_out(replica, decide(SCRIPT, Cause.RESULTS_DROPPED))
+        await restart_script(replica, [PeerId(replica.raft.node.peer)])
     nursery.start_soon(fence.run)

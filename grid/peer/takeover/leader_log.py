@@ -14,10 +14,8 @@ from typing import TYPE_CHECKING, Final
 from dht.core.identity import PeerId
 from grid.peer.takeover.detach_wait import DURABLE_S
 from grid.protocol import remarks
-from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.protocol.errors import NotLeadingError
 from grid.replication.state.events import JobEvent, Noted, Told
-from grid.scheduler.resigning import resign
 
 if TYPE_CHECKING:
     from grid.replication.replica import Replica
@@ -95,4 +93,4 @@ class LeaderLog:
             if progress.match == raft.log.last_index
         }
         if successors := [peer for peer in voters if peer in caught_up_peers]:
-            resign(replica, decide(SCRIPT, Cause.DEPOSED), successors)
+            replica.resign(successors)

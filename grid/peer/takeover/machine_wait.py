@@ -37,11 +37,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from grid.ipc.answers.jobs import Reason
+from grid.ipc.attempts import Cause
 from grid.peer.takeover import in_place
 from grid.peer.takeover.leader_log import LeaderLog
 from grid.peer.takeover.readiness import PREPARING, READY, Readiness
 from grid.peer.takeover.successors import Candidates, Search
-from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.protocol.job import (
     FAILED,
     Outcome,
@@ -49,10 +49,8 @@ from grid.protocol.job import (
 )
 from grid.protocol.messages import Prepared
 from grid.replication import minority
-from grid.scheduler.resigning import resign
 from grid.scheduler.waiting import leaderless
 from grid.storage.blobs.blob import BlobId
-from grid.worker.in_place import marker
 
 if TYPE_CHECKING:
     from grid.worker.workspace import Services
@@ -115,7 +113,7 @@ class MachineWait:
                 # The script has already started once in this epoch. The log and the peers that run
                 # tasks expect only one start per epoch, so we force a new election. The winner
                 # either starts the job or hands it back to this machine.
-                resign(replica, decide(SCRIPT, Cause.MACHINE_RECOVERED))
+                replica.resign([self._services.me])
             elif readiness != PREPARING and search.is_exhausted:
                 if self._should_fail and (reasons := search.explain(self._own_readiness)):
                     return Outcome(
@@ -145,9 +143,9 @@ class MachineWait:
         me = self._services.me
         mesh = self._mesh
         answers = [self._own_readiness, *self._search.answers.values()]
-        reasons = [answer.reason for answer in answers if answer]
+        causes = [answer.cause for answer in answers if answer]
         # Case 1. The file server may come back.
-        if any(map(marker.reports_timeout, reasons)):
+        if Cause.SERVER_SILENT in causes:
             return False
         # Case 2. A queued job may lose its submitter before it has either started or been copied.
         submitter = first_leader(self._replica.spec)
@@ -160,7 +158,7 @@ class MachineWait:
             and not (has_files or self._is_startable())
         ):
             return False
-        if not self._is_startable() or any(map(marker.reports_removal, reasons)):
+        if not self._is_startable() or Cause.MARKER_REMOVED in causes:
             # Case 3. The machines that are missing may be the only ones with the job's files. They
             # may also have finished the job, which removes its marker.
             return not minority.unmet(self._replica, self._replica.voters)
@@ -181,7 +179,7 @@ class MachineWait:
 
     def reasons(self) -> list[Reason]:
         """Return the reasons for `grid explain`."""
-        if self._own_readiness is not None and marker.reports_removal(self._own_readiness.reason):
+        if self._own_readiness is not None and self._own_readiness.cause is Cause.MARKER_REMOVED:
             return leaderless(in_place.ENDED_ELSEWHERE, None)
         return leaderless(
             "the job waits for a machine that can run it", self._replica.job_state

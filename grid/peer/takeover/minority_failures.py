@@ -17,11 +17,10 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from grid.peer.takeover.leader_log import YES, LeaderLog
-from grid.protocol.attempts import SCRIPT, Cause, decide
 from grid.protocol.limits import HEARTBEAT_S
 from grid.replication import minority
 from grid.replication.state.events import Noted
-from grid.scheduler.resigning import carry_out
+from grid.scheduler.resigning import restart_script
 
 if TYPE_CHECKING:
     from grid.protocol.branches import Branch
@@ -91,7 +90,7 @@ class MinorityFailures:
                 recorder.tell("in-doubt", FAILED_IN_DOUBT)
             await recorder.drain()
             await self.log.commit(minority.second_attempt(replica))
-            await carry_out(replica, decide(SCRIPT, Cause.FAILED_IN_MINORITY))
+            await restart_script(replica)
         if not unmet_groups:
             return None
         if replica.branch.name:

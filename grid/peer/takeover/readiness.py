@@ -35,12 +35,12 @@ from dht.core.bounded import BoundedTable
 from dht.core.callbacks import ListPeers
 from dht.core.identity import PeerId, short_id
 from dht.supervision import Nursery
+from grid.ipc.attempts import SCRIPT, Cause, may_repeat
 from grid.peer.job_registry import JobRegistry
 from grid.peer.wiring import Wiring
 from grid.protocol import limits
-from grid.protocol.attempts import MOVE, SCRIPT, Cause, decide
 from grid.protocol.env_encryption import decrypt_env
-from grid.protocol.errors import RefusedError
+from grid.protocol.errors import PeerError, RefusedError, cause_of
 from grid.protocol.gossip.job_board import Entry
 from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.protocol.messages import Prepare, Prepared
@@ -67,9 +67,9 @@ READY: Final = Prepared("ready")
 log = logging.getLogger(__name__)
 
 
-def unable(reason: str) -> Prepared:
+def unable(reason: str, cause: Cause = Cause.ERROR) -> Prepared:
     """Return the answer of a machine that can't start a job for this reason."""
-    return Prepared("unable", reason[:REASON_CHARS_MAX])
+    return Prepared("unable", reason[:REASON_CHARS_MAX], cause)
 
 
 @dataclass
@@ -83,7 +83,6 @@ class _StartAttempts:
     """The scope of the trial that is running, if there is one."""
     interruptions: int = 0
     """The number of times that the job's script had to stop because of this machine."""
-    has_given_up: bool = False
 
 
 def trial_key(spec: JobSpec) -> Hashable:
@@ -165,8 +164,12 @@ class Readiness:
         """Return True if the job's last start here failed, or its first trial is unfinished."""
         return job in self._records and self._records[job].answer != READY
 
-    def failed(self, job: JobId, reason: str) -> None:
-        """Record that the job could not be started here, and postpone the next trial."""
+    def failed(self, job: JobId, error: Exception) -> str:
+        """Record that the job could not be started here, and postpone the next trial.
+
+        Return the reason for the user.
+        """
+        reason, inner = reason_for(job, error), cause_of(error)
         log.warning(
             "job %s can't start here: %s. For the job's state, type: grid explain %s",
             short_id(job),
@@ -175,23 +178,24 @@ class Readiness:
         )
         self._valid_until_s.clear()
         record = self._records.setdefault(job, _StartAttempts())
-        record.answer = unable(reason)
+        record.answer = unable(reason, inner.cause if isinstance(inner, PeerError) else Cause.ERROR)
         # A successful trial doesn't reset the pause. A fault may occur only in a real start, and
         # not in a trial. Two machines with that fault would each pass the trial, fail to start the
         # job, and hand it to the other. The growing pause slows that cycle down.
         record.retry_at_s = trio.current_time() + record.backoff.take()
+        return reason
 
-    def interrupted(self, job: JobId, cause: Cause) -> None:
+    def interrupted(self, job: JobId) -> None:
         """Count a failure that stopped the job's running script. Call this after `failed`."""
         record = self._records[job]
         record.interruptions += 1
-        if decide(SCRIPT, cause, record.interruptions) is MOVE:
-            record.has_given_up = True
+        if self.has_given_up(job):
             record.retry_at_s = math.inf
 
     def has_given_up(self, job: JobId) -> bool:
         """Return True if the job was interrupted here so often that it gets no further trial."""
-        return job in self._records and self._records[job].has_given_up
+        times = self._records[job].interruptions if job in self._records else 0
+        return not may_repeat(SCRIPT, Cause.MACHINE_FAILED, times)
 
     def _forget_if_over(self, job: JobId) -> None:
         entry = self.jobs.announced(job)
@@ -207,7 +211,7 @@ class Readiness:
                 record.answer = READY
                 self._valid_until_s.renew(trial_key(spec), trio.current_time() + TRIAL_VALID_S)
         except Exception as error:
-            self.failed(job, reason_for(job, error))
+            self.failed(job, error)
         finally:
             record.trial = None
 

@@ -25,6 +25,7 @@ from msgspec import UNSET
 
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Description, Reason
+from grid.ipc.attempts import Cause
 from grid.peer.takeover import in_place, kept_scripts, late_claims, older_replicas, orderly_stop
 from grid.peer.takeover.attempts import Attempts
 from grid.peer.takeover.kept_scripts import KeptScripts
@@ -34,7 +35,6 @@ from grid.peer.takeover.minority_failures import MinorityFailures
 from grid.peer.takeover.readiness import REASON_CHARS_MAX, Readiness
 from grid.peer.takeover.successors import Candidates
 from grid.protocol import codec, queueing
-from grid.protocol.attempts import FAIL, SCRIPT, Cause, decide
 from grid.protocol.errors import PeerError, cause_of
 from grid.protocol.job import (
     CANCELLED,
@@ -47,9 +47,8 @@ from grid.protocol.lifecycle import Event, Phase
 from grid.protocol.messages import Claims, Completed, Message
 from grid.replication import minority
 from grid.replication.state.events import Noted
-from grid.scheduler.job_run import JobRun, Links, reason_for
+from grid.scheduler.job_run import JobRun, Links
 from grid.scheduler.output import snapshots
-from grid.scheduler.resigning import resign
 from grid.scheduler.summary import logged_progress
 from grid.scheduler.waiting import PEERS_MAX, leaderless
 from grid.storage.blobs.blob import StoreFull
@@ -253,11 +252,9 @@ class ReplicatedRun(JobRun):
                     if self.abandoned:
                         self._kept.bequeath(self, self.replica)
         except Exception as error:
-            cause = self._cause_of(cause_of(error))
-            if self.is_over or decide(SCRIPT, cause) is FAIL:
+            if self.is_over or not self._is_machines_fault(cause_of(error)):
                 raise
-            reason = reason_for(self.job, error)
-        await self._give_up_attempt(reason, cause, was_startable)
+            await self._give_up_attempt(error, was_startable)
         return None
 
     async def _await_folder(self) -> None:
@@ -370,10 +367,10 @@ class ReplicatedRun(JobRun):
         await self.note_end(cause)
         return is_stopped
 
-    def restart_if_stopped(self, cause: Cause) -> None:
+    def restart_if_stopped(self) -> None:
         """Have the script start again, if `stop_script` has signalled it and the run goes on."""
         if self.script and self.script.is_stopped and not (self.abandoned or self.is_ending):
-            resign(self.replica, decide(SCRIPT, cause))
+            self.replica.resign()
 
     async def note_end(self, why: str) -> None:
         """Record why the script is going to start again, in the form of `Restart.why`."""
@@ -382,26 +379,27 @@ class ReplicatedRun(JobRun):
 
     # ---- failures of this machine ----
 
-    async def _give_up_attempt(self, reason: str, cause: Cause, was_startable: bool) -> None:
+    async def _give_up_attempt(self, error: Exception, was_startable: bool) -> None:
         """Record that this machine has failed to run the job, and discard the attempt.
 
-        The cause decides whether the attempt has proved the job to be startable, and whether it
+        The fault decides whether the attempt has proved the job to be startable, and whether it
         counts towards the few tries after which this machine gives the job up:
 
-            cause             proves it startable    counts as a try
-            FOLDER_AWAY       yes                    no
-            SETUP_FAILED      no                     no
-            WORKERS_FAILED    no                     yes
-            DISK_FAILED       yes                    unless the disk stays full
+            fault                      proves it startable    counts as a try
+            the folder is away         yes                    no
+            the set-up has failed      no                     no
+            the workers have failed    no                     yes
+            the disk has failed        yes                    unless it stays full
 
         If the disk is still full without the job's workspace, the job didn't fill it.
         """
-        self.readiness.failed(self.job, reason)
+        reason, fault = self.readiness.failed(self.job, error), cause_of(error)
         had_script = self.script is not None
-        is_disk = cause is Cause.DISK_FAILED
-        is_proof = is_disk or cause is Cause.FOLDER_AWAY
-        if cause is Cause.WORKERS_FAILED or (is_disk and has_room(self._services.store)):
-            self.readiness.interrupted(self.job, cause)
+        is_folder_away = isinstance(fault, marker.Interruption)
+        is_disk = had_script and not isinstance(fault, WorkerStartError)
+        is_proof = is_disk or (is_folder_away and not had_script)
+        if had_script and (not is_disk or has_room(self._services.store)):
+            self.readiness.interrupted(self.job)
         await self._undo_start(is_startable=was_startable or is_proof)
         if is_disk:
             self._failed.error_code = DiskError.code
@@ -409,17 +407,12 @@ class ReplicatedRun(JobRun):
             self._tell_stopped(reason)
         self._discard_execution()
 
-    def _cause_of(self, error: BaseException) -> Cause:
-        """Return the fault of this machine that `error` shows, or else `Cause.ERROR`."""
-        is_folder_away = isinstance(error, marker.Interruption)
-        if self.script is None:
-            return Cause.FOLDER_AWAY if is_folder_away else Cause.SETUP_FAILED
-        if isinstance(error, WorkerStartError):
-            return Cause.WORKERS_FAILED
+    def _is_machines_fault(self, error: BaseException) -> bool:
+        """Return True if `error` shows a fault of this machine, and not of the job."""
+        if self.script is None or isinstance(error, WorkerStartError):
+            return True
         is_disk = isinstance(error, DiskError | StoreFull | OSError)
-        if self._can_move and (is_disk or isinstance(error.__cause__, StoreFull)):
-            return Cause.FOLDER_AWAY if is_folder_away else Cause.DISK_FAILED
-        return Cause.ERROR
+        return self._can_move and (is_disk or isinstance(error.__cause__, StoreFull))
 
     def _tell_stopped(self, reason: str) -> None:
         """Say on the job's stderr why the script has stopped, once for each machine."""

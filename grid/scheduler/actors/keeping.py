@@ -26,13 +26,13 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from grid.protocol.attempts import SCRIPT, Cause, decide
+from grid.ipc.attempts import SCRIPT, Cause, may_repeat
 from grid.protocol.codec import BlobSizes
 from grid.protocol.job import FAILED, BlobRef, Stored
 from grid.protocol.traits import Trait
 from grid.scheduler.extension import DeleteBlobs, Extension, Run
 from grid.scheduler.recorder import EventRecorder, Recorder
-from grid.scheduler.resigning import carry_out
+from grid.scheduler.resigning import restart_script
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import StoreFull
 
@@ -157,7 +157,8 @@ async def _replicate_or_resign(run: Run, blobs: BlobSizes) -> None:
     """
     if run.replica is None or await _replicate(run.copies, run.replica, blobs):
         return
-    await carry_out(run.replica, decide(SCRIPT, Cause.CALL_DATA_LOST, run.epoch))
+    if may_repeat(SCRIPT, Cause.CALL_DATA_LOST, run.epoch):
+        await restart_script(run.replica)
     run.end(FAILED, None, "the data of an actor's call was lost: submit the job again")
 
 

@@ -12,15 +12,14 @@ the job's log. Its successor treats them as ended, until their machines list the
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from dht.core.identity import PeerId
+from grid.ipc.attempts import Cause
 from grid.protocol import codec, limits, restarts
-from grid.protocol.attempts import COMMAND, MOVE, Cause, decide
 from grid.scheduler.restart_record import RestartRecord
 
 if TYPE_CHECKING:
@@ -93,7 +92,6 @@ class CommandRuns:
         """The latest run of each unfinished command that has begun, oldest first."""
         self._inherited: list[Run] = []
         """The commands that this machine still runs from an earlier term of leadership."""
-        self._rested = Counter[tuple[int, int]]()
         self._restarts = RestartRecord(scheduler.recorder, scheduler.notes)
         self._lines = 0
         self._noted: tuple[bytes, float] = codec.encode(([], [])), 0.0
@@ -109,8 +107,7 @@ class CommandRuns:
             self._count_rests(task, count)
 
     def _count_rests(self, task: Task, count: int) -> None:
-        self._rested[task] += count
-        if decide(COMMAND, Cause.RESTED, self._rested[task]) is MOVE:
+        if self._scheduler.ledger.rest(task, count):
             self._retries.prefer_steady(task)
 
     def heard(self, peer: PeerId, running: Iterable[Run]) -> None:
@@ -250,7 +247,8 @@ class CommandRuns:
             for run in self._runs.values()
             if now_s - run.began_s >= limits.HEARTBEAT_S or run.why in (Cause.LEFT, Cause.RESTED)
         ]
-        rested = [(task, count) for task, count in self._rested.items() if not is_over(*task)]
+        rests = self._scheduler.ledger.rests
+        rested = [(task, count) for task, count in rests.items() if not is_over(*task)]
         noted = _Noted(now_s, runs[:NOTED_MAX], rested[:NOTED_MAX])
         content = codec.encode((noted.runs, noted.rested))
         old_content, old_s = self._noted

@@ -181,6 +181,8 @@ class Helpers:
         # tables say why a peer is not working. `lost` removes a peer from all but `reasons`.
         self.reasons: dict[PeerId, str] = {}
         """The peers that can't run the job's tasks, each with the reason."""
+        self.lacking_room: set[PeerId] = set()
+        """Those of them whose disks have no room for output files."""
         self.installing: dict[PeerId, None] = {}
         """The peers that are installing the job's packages."""
         self.resting: dict[PeerId, None] = {}
@@ -699,6 +701,10 @@ class Helpers:
             self.reasons[peer] = message.blocked[: limits.TEXT_MAX]
         else:
             self.reasons.pop(peer, None)
+        if message.lacks_room:
+            self.lacking_room.add(peer)
+        else:
+            self.lacking_room.discard(peer)
         # 4. Note the blobs that the peer has downloaded, and tell it which tasks to drop.
         self._record_blobs(peer, message.have[: limits.HAVE_MAX])
         if tasks_to_drop := (*self._finished_tasks(message), *unproven):

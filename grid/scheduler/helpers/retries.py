@@ -3,8 +3,8 @@
 **The problem.** A machine on which everything crashes is the first to ask for more. Under plain
 work stealing, it would take most tasks, and then use up their retries.
 
-**The approach.** `grid.protocol.attempts` decides whether a task runs again, and whether it should
-move. Such a task gets a *preference*: the machines that should run it.
+**The approach.** `grid.ipc.attempts` decides whether a task runs again. Such a task gets a
+*preference*: the machines that should run it.
 
 - A retry prefers machines on which the task has not failed.
 - SIGILL usually means that a processor is too old for a program. The task then gets one *trial* on
@@ -33,7 +33,6 @@ A job with `--verify` has no preferences, because its gate decides who runs whic
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
@@ -43,10 +42,10 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
+from grid.ipc.attempts import COMMAND, Cause, may_repeat
 from grid.ipc.phrases import LINE_CHARS_MAX
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import codec, limits, remarks
-from grid.protocol.attempts import COMMAND, MOVE, RETRY, Cause, decide
 from grid.worker.task_queue import STEAL_RANGES_MAX
 
 if TYPE_CHECKING:
@@ -75,11 +74,6 @@ BANNED: Final = (
     "a task died there of SIGILL (illegal instruction), and succeeded on another machine. "
     "Its processor is probably too old for the program"
 )
-_WORKER_SIGILL: Final = "(signal 4)"
-_COMMAND_SIGILL: Final = re.compile(r"killed by signal 4 |exit status 132$")
-"""No field of a failure has the signal, but all releases describe it in these words."""
-_OVER_LIMIT: Final = "to allow more there, use grid set"
-"""All releases have these words in the failure of a task that a machine's limit has killed."""
 
 
 @dataclass(slots=True)
@@ -156,7 +150,8 @@ class MachinePreferences:
 
     def excuses(self, peer: PeerId, task: Task, failure: wire.Failed) -> bool:
         """Return True if a failure may be the machine's fault, and so uses up no retry."""
-        return self._moves(peer, task, self._cause_of(failure))
+        is_sigill = failure.cause is Cause.ILLEGAL_INSTRUCTION
+        return (is_sigill or failure.kind != wire.DIED) and self._moves(peer, task, is_sigill)
 
     def would_recur(self, peer: PeerId, task: Task, failure: wire.Failed) -> bool:
         """Return True if a task has now exceeded the limits of every machine that fits it."""
@@ -167,35 +162,24 @@ class MachinePreferences:
         return {*fitting} <= {peer, *self._preferences.get(task, _Preference()).exceeded_on}
 
     def _is_over_limit(self, failure: wire.Failed) -> bool:
-        return self._runner.is_resumable and _OVER_LIMIT in failure.message
+        return self._runner.is_resumable and failure.cause is Cause.OVER_LIMIT
 
-    def _cause_of(self, failure: wire.Failed) -> Cause:
-        """Return the cause of a task's failure, which only its text tells."""
-        if failure.kind == wire.DIED:
-            is_sigill = _WORKER_SIGILL in failure.message
-            return Cause.ILLEGAL_INSTRUCTION if is_sigill else Cause.KILLED
-        if self._runner.runs_commands and _COMMAND_SIGILL.match(failure.message):
-            return Cause.ILLEGAL_INSTRUCTION
-        return Cause.ERROR
-
-    def _moves(self, peer: PeerId, task: Task, cause: Cause) -> bool:
+    def _moves(self, peer: PeerId, task: Task, is_sigill: bool) -> bool:
         """Return True if a task that has failed on `peer` gets a second chance elsewhere."""
         runner = self._runner
-        if cause is Cause.ERROR and runner.runs_commands and self._facts.missing_shares(peer):
-            cause = Cause.SHARES_MISSING
-        is_machines_fault = cause in (Cause.ILLEGAL_INSTRUCTION, Cause.SHARES_MISSING)
+        is_machines_fault = is_sigill or (runner.runs_commands and self._facts.missing_shares(peer))
         if not (is_machines_fault and self._scheduler.gate.allows_referrals):
             return False
         self._look_at_machines()
         needs = runner.store.stages[task[0]].needs
         others = [each for each in self._fitting(needs) if each != peer]
-        if cause is Cause.SHARES_MISSING:
-            others = self._with_shares(others)
+        if not is_sigill:
+            return bool(self._with_shares(others))
         # Crashes count once for each machine, because a helper may have passed the task back to
         # one on which it has crashed before. Those on a shunned machine don't count.
         crashed_on = self._preferences.get(task, _Preference()).crashed_on
         times = 1 if self.shuns(peer, needs) else len({peer, *crashed_on})
-        return decide(COMMAND, cause, times, has_better_machine=bool(others)) is MOVE
+        return bool(others) and may_repeat(COMMAND, Cause.ILLEGAL_INSTRUCTION, times)
 
     def _with_shares(self, peers: list[PeerId]) -> list[PeerId]:
         return [peer for peer in peers if not self._facts.missing_shares(peer)]
@@ -218,8 +202,7 @@ class MachinePreferences:
         is_granted = scheduler.granted.allows(peer, index, number, number + 1)
         if not is_granted or index not in scheduler.ledger:
             return False
-        cause = Cause.ILLEGAL_INSTRUCTION if question.is_sigill else Cause.ERROR
-        if self._moves(peer, task, cause):
+        if self._moves(peer, task, question.is_sigill):
             if not question.is_sigill:
                 self._tell_lack(peer, question)
             return True
@@ -229,7 +212,7 @@ class MachinePreferences:
         # A trial has raised the command's attempt number, but has used no retry.
         stage = scheduler.ledger.stage(index)
         times = stage.attempts.get(number, 0) + 1
-        if decide(COMMAND, Cause.ERROR, times, retries=stage.options.retries) is RETRY:
+        if may_repeat(COMMAND, Cause.ERROR, times, stage.options.retries):
             return True
         # The failure will arrive as a result, which must not be mistaken for a success.
         preference.has_failed = True
@@ -247,7 +230,7 @@ class MachinePreferences:
 
     def failed(self, peer: PeerId, task: Task, failure: wire.Failed) -> None:
         """Give a preference to a task that is about to be queued again after a failure."""
-        is_sigill = self._cause_of(failure) is Cause.ILLEGAL_INSTRUCTION
+        is_sigill = failure.cause is Cause.ILLEGAL_INSTRUCTION
         # The crashes of a shunned machine need no further trials.
         if is_sigill and self.shuns(peer, self._runner.store.stages[task[0]].needs):
             return

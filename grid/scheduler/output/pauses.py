@@ -29,7 +29,6 @@ from grid.protocol.errors import PeerError
 from grid.scheduler.extension import Extension, Run
 from grid.scheduler.output.output_files import blobs_by_name
 from grid.storage import trees
-from grid.worker.room import NO_ROOM
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -62,7 +61,7 @@ def is_paused(helpers: Helpers) -> bool:
     reasons = [helpers.reasons.get(peer) for peer in helpers.machines]
     # If the leader runs tasks itself, its own disk must be short. If it has no working slots, some
     # helper must be stopped by its disk. In both cases, no helper may be able to work.
-    lacks_room = runner.room.is_short if runner.slots.working else NO_ROOM in reasons
+    lacks_room = runner.room.is_short if runner.slots.working else bool(helpers.lacking_room)
     return lacks_room and all(reasons) and not helpers.scheduler.is_idle
 
 
@@ -110,7 +109,7 @@ class Pauses(Extension):
             await trio.sleep(extra_sleep_s)
             await next_tick(CHECK_S)
             began_s = trio.current_time()
-            if self._delivered_files and (room.is_short or NO_ROOM in helpers.reasons.values()):
+            if self._delivered_files and (room.is_short or helpers.lacking_room):
                 # These errors are expected, because the script is changing the folder meanwhile.
                 with suppress(OSError, PeerError, trees.TooDeepError):
                     await self._free_removed_files()

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.identity import short_hash
-from grid.protocol.attempts import Cause
+from grid.ipc.attempts import Cause
 from grid.replication.state.job_state import JobState
 from grid.scheduler.history.volumes import read_volume
 from grid.scheduler.replay import changed_files

@@ -47,6 +47,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc import segment_hints, wire
+from grid.ipc.attempts import cause_in
 from grid.ipc.file_use import KeyTail
 from grid.ipc.ranges import Range, RangeSet, TaskRange
 from grid.ipc.segment_format import CALL
@@ -458,7 +459,8 @@ class Replayer:
         outcome = reuse.result
         if isinstance(outcome, TaskFailed):
             texts = outcome.kind, outcome.type_name, outcome.message, outcome.traceback
-            failure = wire.Failed(0, reuse.lo, *texts, elapsed_us=0, final=False)
+            cause = cause_in(outcome.message)
+            failure = wire.Failed(0, reuse.lo, *texts, elapsed_us=0, final=False, cause=cause)
             self._scheduler.recorded_failure(stage, failure, payloads.read(body), outcome.peer)
             payloads.release(body)
         else:

@@ -46,7 +46,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final
 
-from grid.api.errors import GridError
+from grid.api.errors import GridError, TaskError, cause_of
 from grid.api.folders import changes, effects, log_files, outside_writes, touches, unsent_messages
 from grid.api.folders.effects import Read, TaskEffects, Temporary
 from grid.api.folders.folder import Folder
@@ -59,6 +59,7 @@ from grid.api.ref_cache import cache
 from grid.api.session import interruptions
 from grid.api.session.session import Session
 from grid.ipc import file_use, wire
+from grid.ipc.attempts import Cause
 from grid.ipc.segment_format import IN_BLOB
 from grid.platform.processes import OwnUsage
 from grid.worker.child.error_text import TEXT_MAX, format_traceback, message_of
@@ -245,7 +246,7 @@ class Reporter:
                 # reported as having raised `error`. Any other error means that the value can't be
                 # pickled.
                 if isinstance(value, serialize.GENERATORS):
-                    self.fail(index, error, None)
+                    self.fail(index, error, None, Cause.REFUSED)
                     with contextlib.suppress(BaseException):
                         value.close()  # type: ignore[union-attr]
                 elif isinstance(error, MemoryError):
@@ -539,7 +540,13 @@ class Reporter:
             ):
                 self.flush()
 
-    def fail(self, index: int, error: BaseException, trace: TracebackType | None) -> None:
+    def fail(
+        self,
+        index: int,
+        error: BaseException,
+        trace: TracebackType | None,
+        cause: Cause | None = None,
+    ) -> None:
         """Report that task `index` raised `error`."""
         self._stopwatch.failed(index)
         unsent_messages.explain(error, self._session.setup)
@@ -550,20 +557,17 @@ class Reporter:
             message_of(error),
             format_traceback(error, trace),
             error,
+            # A `TaskError` has the cause of a nested call's failure, which is not this task's.
+            cause or (Cause.ERROR if isinstance(error, TaskError) else cause_of(error)),
         )
 
-    def fail_all(self, kind: str, error: BaseException, message: str) -> None:
+    def fail_all(self, error: BaseException, message: str, cause: Cause) -> None:
         """Report every task of the bundle as failed, because the bundle could not be loaded."""
         unsent_messages.explain(error, self._session.setup)
         text = format_traceback(error, error.__traceback__)
         for index in range(self._run.lo, self._bundle_end):
             self._report_failure(
-                index,
-                kind,
-                type(error).__qualname__,
-                message,
-                text,
-                error if kind == "raised" else None,
+                index, "raised", type(error).__qualname__, message, text, error, cause
             )
 
     def _report_failure(
@@ -574,6 +578,7 @@ class Reporter:
         message: str,
         trace: str,
         error: BaseException | None = None,
+        cause: Cause = Cause.ERROR,
     ) -> None:
         """Report the earlier results, and then the failure of task `index` with its effects.
 
@@ -598,7 +603,14 @@ class Reporter:
             self._charged_until_ns = now_ns
             self._first_unreported = index + 1
             self._make_failed(
-                index, kind, type_name[:NAME_CHARS_MAX], message[:TEXT_MAX], trace, body, elapsed_us
+                index,
+                kind,
+                type_name[:NAME_CHARS_MAX],
+                message[:TEXT_MAX],
+                trace,
+                body,
+                elapsed_us,
+                cause,
             )
             if not self._has_failed or elapsed_us > QUICK_US:
                 self._has_failed = True
@@ -637,11 +649,21 @@ class Reporter:
         trace: str,
         body: bytes,
         elapsed_us: int,
+        cause: Cause = Cause.ERROR,
     ) -> None:
         final = index + 1 == self._bundle_end
         usage = self._usage.take()
         failed = wire.Failed(
-            self._run.bundle, index, kind, type_name, message, trace, elapsed_us, final, *usage
+            self._run.bundle,
+            index,
+            kind,
+            type_name,
+            message,
+            trace,
+            elapsed_us,
+            final,
+            *usage,
+            cause,
         )
         self._queue_report(failed, [body], len(body))
 

@@ -46,12 +46,13 @@ from grid.api.folders import folder, opens, outside_writes, touches
 from grid.api.folders.effects import TaskEffects
 from grid.api.pickling import main_module
 from grid.api.ref_cache import cache
-from grid.api.session import current, initializers, interruptions, refusals, task_output
+from grid.api.session import current, initializers, interruptions, task_output
 from grid.api.session.seeds import stage_seed, task_seed
 from grid.api.session.session import Session
 from grid.api.session.setups import SETUPS
 from grid.api.settings import process, threads, warning_hooks
 from grid.ipc import wire
+from grid.ipc.attempts import Cause
 from grid.ipc.channel import Channel, ChannelClosed
 from grid.worker.child import import_path, tidy
 from grid.worker.child.argument_text import ArgumentText
@@ -250,10 +251,10 @@ class TaskLoop:
         except BaseException as error:
             if SETUPS.failed:
                 reporter.take_prints(run.lo)
-                reporter.fail_all("raised", error, f"a set-up failed in the worker: {error}")
+                reporter.fail_all(error, f"a set-up failed in the worker: {error}", Cause.ERROR)
                 # The set-up may be half done, so only a new worker can try it again.
                 self._flush_and_exit()
-            reporter.fail_all("raised", error, f"{refusals.NO_FUNCTION}{error}")
+            reporter.fail_all(error, f"the function can't be loaded: {error}", Cause.REFUSED)
             return
         # 2. Load the arguments.
         try:
@@ -266,7 +267,7 @@ class TaskLoop:
             if self._job_folder is not None:
                 folder.enter_inherited(loaded.states.get(folder.ASPECT.name) or ())
         except BaseException as error:
-            reporter.fail_all("raised", error, f"{refusals.NO_ARGUMENTS}{error}")
+            reporter.fail_all(error, f"the arguments can't be loaded: {error}", Cause.REFUSED)
             return
         del body
         # `CALLS` marks calls that were submitted one by one, as opposed to the items of a map.

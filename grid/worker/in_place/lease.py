@@ -21,6 +21,7 @@ from typing import Final
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.attempts import Cause
 from grid.worker.in_place.marker import SILENT, FolderError, Interruption, Marker
 
 RENEW_S: Final = 1.0
@@ -72,18 +73,21 @@ class FolderLease:
         processes may still run. It must ensure that they then end, even if this peer is frozen.
         """
         with self._renewing:
-            stop_reason = f"the file server {SILENT} {LEASE_S:g} s, or this machine was asleep"
+            error = FolderError(
+                f"the file server {SILENT} {LEASE_S:g} s, or this machine was asleep",
+                cause=Cause.SERVER_SILENT,
+            )
             with trio.CancelScope(deadline=self._expires_s) as expiry:
                 while True:
                     allow(expiry.deadline - trio.current_time() + RENEW_S)
                     await trio.sleep(RENEW_S)
                     began_s = trio.current_time()
                     if renewal_error := await self._renew():
-                        stop_reason = renewal_error
+                        error = renewal_error
                         break
                     # The file was touched at some moment of the renewal, so assume the earliest.
                     expiry.deadline = began_s + LEASE_S
-            raise LeaseLost(f"the job's processes were stopped: {stop_reason}")
+            raise LeaseLost(f"the job's processes were stopped: {error}", cause=error.cause)
 
     def step_down(self) -> None:
         """Have the next renewal replace a leader's lease with a helper's.
@@ -92,8 +96,8 @@ class FolderLease:
         """
         self._wanted_name = f"helper.{self.id}"
 
-    async def _renew(self) -> str:
-        """Renew the lease once. Return why that has failed, or ""."""
+    async def _renew(self) -> FolderError | None:
+        """Renew the lease once. Return why that has failed, or None."""
         try:
             # The new lease comes first, so that the leader always finds one of the two.
             if (name := self._wanted_name) != self.name:
@@ -103,8 +107,10 @@ class FolderLease:
                 await self.marker.discard(self.name)
                 self.name = name
         except FolderError as error:
-            return str(error)
-        return "" if is_valid else "another machine has taken over the work in the job's folder"
+            return error
+        if is_valid:
+            return None
+        return FolderError("another machine has taken over the work in the job's folder")
 
     async def give_back(self) -> None:
         """Remove the lease. Call this when all of the job's processes here are dead."""

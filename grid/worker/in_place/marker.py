@@ -33,6 +33,7 @@ import trio
 from dht.core.identity import PeerId, peer_from_hex
 from grid.ipc import patterns
 from grid.ipc.advice import objection
+from grid.ipc.attempts import Cause
 from grid.protocol.job import InPlace, JobId
 from grid.storage import trees
 from grid.worker.processes.fork_server import WorkerStartError
@@ -52,22 +53,8 @@ REVOKED: Final = ".revoked"
 """The suffix of the file that revokes the lease of the same name."""
 LAST_RUN: Final = "last-run"
 """The file that identifies the latest run of the job that has worked in the folder."""
-REMOVED: Final = "was removed before the job had ended: leave such folders alone, and submit again"
-"""The end of the message about a missing marker."""
 SILENT: Final = "has not answered for"
-"""A part of each message about a file server that doesn't answer."""
-
-
-# Release 0.11.0 sends nothing but the text of these two failures (in `Prepared.reason`), and
-# recognizes ours by their text too. `REMOVED` and `SILENT` must therefore keep their wording.
-def reports_removal(reason: str) -> bool:
-    """Return True if a machine's reason for not starting a job is that the marker is gone."""
-    return reason.endswith(REMOVED)
-
-
-def reports_timeout(reason: str) -> bool:
-    """Return True if a machine's reason for not starting a job is an unresponsive file server."""
-    return SILENT in reason
+"""A leader of 0.14.0 recognizes a file server that doesn't answer by these words."""
 
 
 class FolderError(WorkerStartError):
@@ -176,7 +163,12 @@ class Marker:
                     marker = stack.enter_context(trees.opened(folder, self._name, 0))
                 except FileNotFoundError:
                     path = os.path.join(self._folder.path, self._name)
-                    raise FolderError(f"the job's marker {path} {REMOVED}") from None
+                    # A leader of 0.14.0 recognizes this failure by its words.
+                    raise FolderError(
+                        f"the job's marker {path} was removed before the job had ended: "
+                        "leave such folders alone, and submit again",
+                        cause=Cause.MARKER_REMOVED,
+                    ) from None
                 return function(marker)
 
         return await self._in_folder(call)
@@ -200,7 +192,8 @@ class Marker:
                 "Check that it is mounted, and that the peer's user can write to it"
             ) from None
         raise Interruption(
-            f"the file server of {path} {SILENT} {ANSWER_S:g} s: check that server and its network"
+            f"the file server of {path} {SILENT} {ANSWER_S:g} s: check that server and its network",
+            cause=Cause.SERVER_SILENT,
         )
 
     @contextmanager

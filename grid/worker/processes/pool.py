@@ -399,7 +399,7 @@ class JobProcesses:
         def exceeded(error: LimitError) -> None:
             self._exceeded = str(error)
             for child in self.children:
-                child.kill(self._exceeded)
+                child.kill(self._exceeded, error.cause)
             self.on_exceeded(error)
 
         if self._watch is not None:

@@ -18,6 +18,7 @@ from typing import Final
 
 import trio
 
+from grid.ipc.attempts import Cause
 from grid.ipc.phrases import format_limit, format_size
 from grid.ipc.wire import RESERVED_BYTES, DumpStack, LimitMemory
 from grid.platform import processes, resources, shutdown
@@ -56,6 +57,8 @@ class Child(ChildChannel):
         - "idle" and "dropped": no task is at fault, so the worker's tasks are queued again.
         - "given back": the job's leader reassigns the worker's tasks.
         """
+        self.cause = Cause.ERROR
+        """The cause that was passed to `kill` together with `why`."""
         self.root = ""
         """The path of the process's private copy of the job's files, or "" if it has none."""
         self.machine = ""
@@ -164,13 +167,14 @@ class Child(ChildChannel):
             return f"{used}, and {limit}. To allow more there, use grid set --memory SIZE"
         return f"{used}, and {limit}. Ask for a larger machine with {MEMORY_OPTION}"
 
-    def kill(self, reason: str = "killed") -> None:
+    def kill(self, reason: str = "killed", cause: Cause = Cause.ERROR) -> None:
         """Send SIGKILL to the process and its descendants, without waiting.
 
         `reason` is stored in `why`, unless an earlier call has already stored a reason.
         """
         if not self.exited.is_set():
-            self.why = self.why or reason
+            if not self.why:
+                self.why, self.cause = reason, cause
             self._kill()
 
     async def stack(self) -> list[Thread]:

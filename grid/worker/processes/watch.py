@@ -43,6 +43,7 @@ from typing import Final, Protocol, TypeVar
 import trio
 
 from dht.ticks import next_tick
+from grid.ipc.attempts import Cause
 from grid.ipc.phrases import format_limit
 from grid.platform import capacity, memory, resources
 from grid.platform.features import KERNEL_VERSION
@@ -320,7 +321,8 @@ class Watch:
     def _error(self, what: str, option: str) -> LimitError:
         # `what` is a phrase such as "had more than 2 GiB of files". `option` raises that limit.
         return LimitError(
-            f"the job {what} on {self._limits.name}: to allow more there, use grid set {option}"
+            f"the job {what} on {self._limits.name}: to allow more there, use grid set {option}",
+            cause=Cause.OVER_LIMIT,
         )
 
     async def _in_thread(self, measure: Callable[..., T], *arguments: object) -> tuple[T, float]:

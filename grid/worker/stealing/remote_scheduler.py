@@ -443,6 +443,7 @@ class RemoteScheduler:
             exception,
             failure.elapsed_us,
             self._segment_name(stage, failure.index),
+            failure.cause,
         )
         if report.segment or not self.runner.is_retired:
             self.completions.failure(report)
@@ -704,6 +705,7 @@ class RemoteScheduler:
                 NO_ROOM if runner.room.is_short else "",
                 returned=tuple(returned),
                 running=tuple(running),
+                lacks_room=runner.room.is_short,
             )
         )
 

@@ -5,8 +5,11 @@ import re
 import pytest
 
 import grid
+from grid.api.errors import with_cause
 from grid.data.sql import query
 from grid.data.sql.language import parsing
+from grid.ipc.attempts import Cause
+from grid.worker.worker_handle import BY_STATUS
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
 TABLE = {"id": [1, 2, 3], "city": ["Oslo", "Rome", None]}
@@ -60,7 +63,8 @@ def test_crash_is_not_blamed_on_memory(monkeypatch, signal, modes):
 
     def crash(text, tables, frugal):
         tried.append(frugal)
-        raise grid.WorkerDied(f"the worker process died while it ran the task (signal {signal})")
+        error = grid.WorkerDied(f"the worker process died while it ran the task (signal {signal})")
+        raise with_cause(error, BY_STATUS.get(-signal, Cause.ERROR))
 
     monkeypatch.setattr(query, "_run", crash)
     with pytest.raises(grid.SqlError, match=f"crashed.*signal {signal}") as caught:

@@ -4,8 +4,8 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from grid.ipc.attempts import Cause
 from grid.protocol import restarts
-from grid.protocol.attempts import Cause
 from grid.scheduler.helpers import command_runs
 from grid.scheduler.helpers.machines import MachineFacts
 from grid.scheduler.helpers.retries import MachinePreferences

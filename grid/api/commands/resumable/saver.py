@@ -26,12 +26,13 @@ from grid.api.commands.resumable.outside_state import OutsideState
 from grid.api.commands.resumable.pieces import Pieces, hand_over
 from grid.api.commands.resumable.timing import Timing
 from grid.api.commands.resumable.trial import Trial
-from grid.api.errors import GridError
+from grid.api.errors import GridError, cause_of
 from grid.api.folders import opens
 from grid.api.scratch import scratch
 from grid.api.session import interruptions
 from grid.api.session.current import current
 from grid.ipc import progress, wire
+from grid.ipc.attempts import Cause
 from grid.ipc.progress import ProgramSnapshot, Progress
 from grid.platform import holding, open_log, signals
 
@@ -53,8 +54,6 @@ OPENS_MAX: Final = 256
 """The record has this many opens. For further files, the merge can't tell an append."""
 DYING_S: Final = 0.25
 """A program that writes to a file later than this after a signal is evidently completing it."""
-NO_ROOM: Final = "no room"
-"""The peer's refusal of a piece has these words if a disk or `--scratch` is full."""
 OUTSIDE_LOOK_S: Final = 2.0
 """The shortest interval between looks at what the program writes outside its folder."""
 
@@ -195,7 +194,7 @@ class Saver:
         except (GridError, OSError) as error:
             self.record.warning = f"{self._session.setup.name} can take no snapshot: {error}"
             self._look_at_s = _next_look_s(began_s, PAUSE_S)
-            if isinstance(error, GridError) and NO_ROOM in str(error):
+            if cause_of(error) is Cause.NO_ROOM:
                 retention.make_room(self.record)
 
     def _take_snapshot(self, timing: Timing) -> float:

@@ -30,6 +30,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from grid.api.commands.resumable import retention
+from grid.ipc.attempts import COMMAND, Cause, may_repeat
 from grid.ipc.progress import ProgramSnapshot, Progress, Search
 
 PROBATION_S: Final = 600.0
@@ -47,8 +48,6 @@ be the files that each start writes.
 """
 ORIGINS_MAX: Final = 2
 """`Progress.origins` has the running attempt's, which may yet fail, and the one before."""
-REPEATS_MAX: Final = 4
-"""Step 1 is repeated up to this often while each of its attempts has been at work."""
 
 
 def take_over(record: Progress) -> None:
@@ -177,12 +176,12 @@ class Trial:
         """Count a failure with the newest files, and return True if they get another attempt."""
         search.failures += 1
         search.failed_after_s = ran_s
-        if search.failures == 1:
+        was_at_work = self._generations() >= WORKING_GENERATIONS
+        cause = Cause.FAILED_AT_WORK if was_at_work else Cause.FAILED_AT_START
+        if may_repeat(COMMAND, cause, search.failures):
             return True
-        if self._generations() < WORKING_GENERATIONS:
+        if not was_at_work:
             search.tried.append(origin.worked_s)
-        elif search.failures <= REPEATS_MAX:
-            return True
         newest = self._record.newest or origin
         search.return_key = newest.worked_s
         search.last_key = max(self.began_s, newest.worked_s)
