@@ -195,7 +195,6 @@ class Mesh:
         connector = self._connector
         self.connected, self.neighbours = remotes.connected, remotes.neighbours
         self.hello, self.path, self.channels = remotes.hello, remotes.path, remotes.channels
-        self.supports = remotes.supports
         self.failure, self.incompatible = remotes.failure, remotes.incompatible
         self.learn = remotes.addresses.learn
         self.connect = connector.connect
