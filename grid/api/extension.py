@@ -7,8 +7,8 @@ only these names working. They are not public, and may change in any release.
 
 - Each name is imported when it is first asked for. The command line imports parts of `grid.data`,
   and so does a script that merely imports joblib. Neither should wait for the whole API to load.
-- Pickles never name this module, because workers of earlier releases lack it. They name the module
-  that defines an object. A function that is defined here must not be pickled.
+- Pickles never name this module, because its names may change. They name the module that defines
+  an object. A function that is defined here must not be pickled.
 
 To add a name, put it into its group in `_HOMES`, and into the imports for type checkers.
 """

@@ -2,8 +2,7 @@
 
 A task that needs 8 GiB on each of its GPUs has the tag "machine:gpu-memory:8589934592". A machine
 has such a tag for each of its GPUs, with the GPU's position as a suffix. `Resources.lacks` compares
-the amounts. Earlier releases compare tags only for equality, and so never run such a task. They
-leave tags with this beginning out of `grid status`.
+the amounts.
 """
 
 from __future__ import annotations

@@ -72,9 +72,7 @@ marks an exception: a file that was sent, but is linked to another name on the u
 `grid.packing.unsent`).
 """
 FACT = LINKED + "/"
-"""The beginning of that list's further prefixes. Earlier releases take such an entry for a linked
-file that the job doesn't have, and so ignore it.
-"""
+"""The beginning of that list's further prefixes."""
 WITHHELD = FACT + "withheld/"
 """This prefix marks a path that no message may suggest sending, nor any folder that contains it."""
 NOT_ABOVE = FACT + "not-above/"

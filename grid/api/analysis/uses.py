@@ -57,8 +57,8 @@ FUNCTIONS_MAX: Final = 300
 """The search enters at most this many functions of the user's imported modules."""
 DEPTH_FIRST_MAX: Final = 100
 """After this many functions, the search goes on breadth first, so that one call into a large
-package can't use up `FUNCTIONS_MAX`. Until then its order is that of workers of earlier releases,
-which must give the same keys to attributes of the same name.
+package can't use up `FUNCTIONS_MAX`. The order until then must not change, because it decides
+the keys of attributes of the same name, which stored results have.
 """
 _IMPLICIT_METHODS: Final = ("__init__", "__post_init__", "__call__")
 """The methods that run when a class or an object is called, although the call doesn't name them."""

@@ -210,7 +210,7 @@ def copy_submitted(source: str, root: str, name: str, shares: bool) -> None:
     else:
         _copy(source, path)
         if os.path.islink(source):
-            # A peer of an earlier release keeps its inputs read-only.
+            # The machine's single copy of an input may be read-only.
             os.chmod(path, os.stat(path).st_mode | stat.S_IWUSR)
 
 

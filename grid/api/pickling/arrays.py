@@ -8,8 +8,6 @@ A pickler meets one object at a time, and can't know that a later one overlaps i
 therefore only notes them in a first pass. If some overlap, which is rare, the value is pickled
 again. Each group of overlapping arrays is then written as one buffer, and each of its members as a
 view of that. The buffer leaves out the parent array's other items (see `layouts.py`).
-
-The pickles name nothing that an earlier release lacks, so every release can load them.
 """
 
 from __future__ import annotations

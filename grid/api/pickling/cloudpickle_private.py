@@ -43,7 +43,7 @@ into the same two tables, so that a restarted script produces the same pickles:
     lookup_class_or_track       It enters a loaded class into both tables.
 
 cloudpickle's functions are aliased and not wrapped. A pickle names a function by the module that
-defines it, and peers of earlier releases, which lack this module, must be able to load our pickles.
+defines it, so a wrapper would change the pickles by which a replay recognizes stored calls.
 """
 
 # The imports are what this module exports.

@@ -48,7 +48,7 @@ REPORT_S: Final = 0.5
 ASK_S: Final = 1.0
 """The pause before the leader is asked again for finished files, if it had no new ones."""
 RETRY_S: Final = 10.0
-"""The pause after the leader has failed to answer, as one of an earlier release always does."""
+"""The pause after the leader has failed to answer."""
 SPARE_BYTES: Final = 2 << 30
 """An early download leaves this much of the disk free, or a tenth of a small disk. The running job
 may need the same disk, and the file may turn out to be temporary.

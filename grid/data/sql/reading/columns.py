@@ -321,8 +321,7 @@ class Evidence:
         # Some rows hold lists or structs, and others text that can't be parsed into those.
         if self.is_text and any(map(pa.types.is_nested, self.kinds.values())):
             return Reading(pa.string())
-        # Release 0.1.0 left JSON's times as text if they had fractions of a second. A query that
-        # treats such a column as text must keep working.
+        # A query that treats JSON's times as text expects their fractions of a second as spelled.
         has_fraction = not self.has_unquoted and self.example and "." in self.example.text
         if rules.is_used_as_text and has_fraction and self.best == PLAIN:
             return Reading(pa.string())
