@@ -16,7 +16,7 @@ import grid
 
 FIRST: Final = "0.1.0"
 """The version of the first two releases, whose peers can't be asked for it."""
-RESTART_HINT: Final = "restart the peer: grid set --restart"
+RESTART_HINT: Final = "restart the peer with grid set --restart"
 UPGRADE_HINT: Final = "install the newest peergrid on this machine, and type: grid set --restart"
 
 

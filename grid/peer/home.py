@@ -546,8 +546,8 @@ class Home:
                 raise ConfigError(
                     "peer-running",
                     f"a peer already runs in {self.path} (pid {pid})",
-                    "to change its settings: grid set. To stop it: grid leave. To run a second "
-                    "peer: grid join --home DIR",
+                    "to change its settings: grid set. After an upgrade: grid set --restart. "
+                    "To stop it: grid leave. To run a second peer: grid join --home DIR",
                 ) from None
             os.ftruncate(file, 0)
             os.pwrite(file, f"{os.getpid()}\n".encode(), 0)

@@ -35,8 +35,6 @@ def _update(machine: Machine, newest: Machine, is_own: bool) -> Update:
     can_talk = release.can_talk(version, newest.version)
     newer = f"{newest.name[:WORD_CHARS_MAX]} runs {newest.version[:WORD_CHARS_MAX]}"
     reason = f"it runs peergrid {version}, and {newer}"
-    if not can_talk:
-        reason += ", so they are incompatible"
     who = f"{name} (this machine)" if is_own else name
     return Update(
         id=machine.id,

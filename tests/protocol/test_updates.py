@@ -34,7 +34,7 @@ def test_nobody_is_named_in_a_grid_of_one_release():
 def test_an_incompatible_machine_is_named_with_the_command_that_upgrades_it():
     (entry,) = updates(machine("desk"), [machine("my lap", "0.13.0")])
     assert (entry.can_talk, entry.hint) == (False, "grid add 'my lap'")
-    assert entry.reason.endswith("and desk runs 0.15.0, so they are incompatible")
+    assert entry.reason.endswith("and desk runs 0.15.0")
 
 
 def test_this_machine_is_named_when_another_is_newer():

@@ -190,7 +190,7 @@ class Helper:
             self.over(job)
             if self._slots.total and entry.announcement.state != PENDING:
                 command = upgrade_command([self._services.name_of(entry.leader)])
-                why = f"it has a later release than the job's leader. To upgrade, type: {command}"
+                why = f"the job's leader has an older release. To upgrade it, type: {command}"
                 self._workspaces.refuse(job, entry, why)
             return
         if job in self._leading or self._leads(job) or entry.leader == self._services.me:
