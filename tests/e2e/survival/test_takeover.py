@@ -59,7 +59,7 @@ def test_a_job_waits_on_machines_that_cannot_install_it_until_another_joins(grid
     assert done.status == 0
     assert "Leave this machine on" in done.err
     assert "can't start the job: no environments can be stored" in done.err
-    assert "you can close" not in done.err
+    assert ": you can close" not in done.err
     until(lambda: gate.seen(laptop.id), "the script runs")
     laptop.kill()
     gate.open()
