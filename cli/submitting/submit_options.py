@@ -82,6 +82,11 @@ class SubmitFlags(Flags, frozen=True):
     )
     requirements: Repeated = requirements_option(ENVIRONMENT)
     env: Repeated = _need(metavar="NAME[=VALUE]", help="Set an environment variable. Repeatable.")
+    without: Repeated = _need(
+        metavar="PATH|NAME",
+        help="Let the job ask for this file, folder or variable of yours, and find it missing. "
+        "Repeatable.",
+    )
     network: bool = _need(
         help="Give the job network access. It then runs only on machines that allow this."
     )
@@ -315,6 +320,7 @@ class SubmitFlags(Flags, frozen=True):
             "with": self.requirement,
             "requirements": self.requirements,
             "env": environment(self.env or []),
+            "without": self.without,
             "network": self.network or None,
             "timeout": parse_duration(self.timeout) if self.timeout else None,
             "task-timeout": parse_duration(self.task_timeout) if self.task_timeout else None,

@@ -44,6 +44,7 @@ OPTIONS: dict[str, Any] = {
     "with": _TEXTS,
     "requirements": _TEXTS,
     "env": dict[str, str] | str | list[str],
+    "without": _TEXTS,
     "stdin": str,
     "network": bool,
     "name": str,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -95,12 +96,16 @@ def with_header(
     """Combine the options in a script's header with those on the command line.
 
     The header is the script's `# /// script` comment. The command line (`line`) overrides it,
-    except that the variables of "env" are merged. The second result has the input files of both, as
+    except that "env" and "without" are merged. The second result has the input files of both, as
     `inputs.find` takes them. The header's paths are relative to the script's `folder`.
     Raises PackError if options conflict.
     """
     merged = header.options | {key: value for key, value in line.items() if value is not None}
     merged["env"] = {**header.options.get("env", {}), **(line.get("env") or {})}
+    # A word of the header may be a variable's name, or else a path from the script's folder.
+    meant = header.options.get("without", [])
+    paths = (str(folder / os.path.expanduser(word)) for word in meant)
+    merged["without"] = [*meant, *paths, *(line.get("without") or ())]
     if merged.get("cache") and merged.get("verify", "none") != "none":
         raise PackError(
             "--verify can't check a job with --cache, whose machines have different files",

@@ -913,9 +913,8 @@ def arrive(effects: TaskEffects, key: changes.Key) -> None:
         try:
             arrivals.make(effects.files, key, keep_links=current is None)
         except GridError as error:
-            # This makes a job with `--as-is` fail at its end, even if the program catches the
-            # error.
-            outside_writes.current.note_loss(str(error))
+            # The script may never ask for this result, as is common with `apply_async`.
+            outside_writes.current.fail_later(str(error))
             raise
     if current is not None and effects.files:
         # Our writes cause inotify events, so the copy must drain its queue before it overflows.

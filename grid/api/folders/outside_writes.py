@@ -22,8 +22,8 @@ Each process has one `Outside`, called `current`. For example, a task writes /tm
 4. When the script ends, `deliver_leftovers` copies the file into the working folder, together with
    those in the script's own private folders.
 
-A job with `--as-is` runs an unmodified script, whose author expects every write to last. Such a job
-fails at its end if a write was lost (`note_loss`).
+`current` also carries the failures that a job can't catch. If the grid knows that a result differs
+from the one at home, as when a write is lost, the job fails at its end (`fail_later`).
 """
 
 from __future__ import annotations
@@ -54,14 +54,14 @@ REMOVED_MAX: Final = 10_000
 """The maximum number of removed paths that a process remembers. Forgetting one is harmless: at
 worst, an error about that path gets a needless hint that the sandbox hides it.
 """
-DROPPED: Final = Notice("the files that a failed task wrote are lost: catch its error in the task")
-"""A worker sends this notice in a job with --as-is, and `_add` then makes the job fail. The notice
-is recognized by its text alone, which earlier releases send too, so the text must not change.
-"""
+FAILURE: Final = "error: "
+"""A notice that begins like this makes the job fail."""
+DROPPED: Final = Notice(
+    f"{FAILURE}the files that a failed task wrote are lost: catch its error in the task"
+)
 ON_MACOS: Final = Notice("commands ran on macOS, whose programs may differ from those of Linux")
 """A Mac sends this notice with each shell command's result, and the script counts them instead of
-printing them. It is a notice because earlier releases could not read a new field of the result. It
-is recognized by its text, which must not change.
+printing them. Stored results have its text, which therefore must not change.
 """
 _SYSTEM_FOLDERS: Final = ("/dev/", "/proc/", "/sys/")
 
@@ -94,8 +94,8 @@ class Outside:
         """The files that tasks have sent. Only the script's process has any."""
         self._removed: set[str] = set()
         """The paths that this process has removed from the private folders."""
-        self._lost_write_error = ""
-        """The message with which the job fails when its script ends, or "" if nothing is lost."""
+        self.failure = ""
+        """The message with which the job fails when its script ends, or "" if it need not."""
         self._lock = threading.Lock()
 
     def begin(self, setup: wire.Setup, private: Private | None, journal: Journal | None) -> None:
@@ -136,17 +136,13 @@ class Outside:
         self._add(Notice(f"{MACHINE_PREFIX}{name}, {text}", is_about_machine=True))
 
     def fail(self, text: str) -> NoReturn:
-        """Raise GridError for a task's lost write, now and again when a job's script ends.
+        """Raise GridError, and make the job fail at its end even if that error is caught."""
+        self.fail_later(text)
+        raise GridError(text) from None
 
-        The script may never ask for that task's result, as is common with `apply_async`.
-        """
-        self._lost_write_error = text
-        raise GridError(text)
-
-    def note_loss(self, text: str) -> None:
-        """Make a job with --as-is fail when its script ends, because a task's write is lost."""
-        if self._setup is not None and wire.AS_IS in self._setup.env:
-            self._lost_write_error = text
+    def fail_later(self, text: str) -> None:
+        """Make the job fail with this message when its script ends."""
+        self._add(Notice(FAILURE + text))
 
     def note(self, path: str) -> None:
         """Record that a task has opened the file at this absolute path for writing."""
@@ -227,7 +223,7 @@ class Outside:
             self._journal.removed(path)
         elif self._leftovers is not None:
             if self._leftovers.names(name):
-                self.note_loss(
+                self.fail_later(
                     f"what tasks on other machines wrote to {path} is lost: use a relative path"
                 )
             self._leftovers.remove(name)
@@ -304,8 +300,6 @@ class Outside:
             leftovers.deliver(
                 local_files, os.getcwd() if self._setup is None else self._setup.workdir
             )
-        if self._lost_write_error and self._setup is not None:
-            raise GridError(self._lost_write_error)
 
     def own(self, is_final: bool = False) -> dict[str, str]:
         """Return the files to deliver from this process's own sandbox, as a map of name to path.
@@ -393,8 +387,14 @@ class Outside:
 
     def _add(self, notice: Notice) -> None:
         """Print a new notice or, in a worker, queue it for the next result."""
-        if notice == DROPPED:
-            self.note_loss(notice.text)
+        # A notebook or a REPL has no status, so it shows a failure at once.
+        if notice.text.startswith(FAILURE) and (self._is_worker or not hasattr(sys, "ps1")):
+            # Each result has its own failure, because an earlier result may have been discarded.
+            if not self._is_worker:
+                self.failure = self.failure or notice.text.removeprefix(FAILURE)
+            elif not any(each.text.startswith(FAILURE) for each in self.unsent().notices):
+                self.unsent().notices.append(notice)
+            return
         # There are three groups of notices, which are counted apart so that none crowds out the
         # others. A notice with a `machine` has as its text a folder whose files stay on that
         # machine. One that `is_about_machine` warns of a machine's configuration. The rest are

@@ -54,6 +54,11 @@ def finish() -> None:
     except GridError as error:
         tell(str(error))
         fail()
+    failure = outside_writes.current.failure
+    # The traceback of an uncaught error has already said it.
+    if failure and failure not in str(getattr(sys, "last_value", "")):
+        tell(failure)
+        fail()
 
 
 def _keep_modules() -> None:
