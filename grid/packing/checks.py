@@ -23,6 +23,7 @@ from grid.ipc.phrases import warning_note
 from grid.packing import credentials, locale
 from grid.packing.auto_files import SHOWN_MAX, FileCollector
 from grid.packing.terms import JobOptions, Notes, Variables
+from grid.packing.without import Without
 from grid.platform import proxies
 
 GIVEN_VARIABLES = (
@@ -46,6 +47,26 @@ PARSERS = re.compile(
     r"|\b(?:import|from)\b.*\b(?:click|typer|fire|docopt|getopt|absl|hydra|tyro|cyclopts)\b"
 )
 """Matches source code that uses an argument parser, which rejects unknown options by itself."""
+DOTENV_ENTRY = re.compile(
+    r"""(?m)^[ \t]*(?:export +)?([\w.-]+)[ \t]*=[ \t]*(?:"(?:\\.|[^"\\])*"|'[^']*')?"""
+)
+"""Matches an entry of a `.env` file, whose quoted value may span lines. The group is its name."""
+
+
+def is_passed_on(path: str, options: JobOptions) -> bool:
+    """Return whether `path` is a `.env` file whose names are all in `--env` or `--without`."""
+    return path.endswith("/.env") and os.path.isfile(path) and not _lacking(path, options)
+
+
+def _lacking(dotenv: str, options: JobOptions) -> list[str]:
+    """Return the names in a `.env` file that are in neither `--env` nor `--without`."""
+    # The job couldn't read an unreadable file at home either.
+    text = Path(dotenv).read_text("utf-8-sig", "replace") if os.access(dotenv, os.R_OK) else ""
+    return [
+        name
+        for name in DOTENV_ENTRY.findall(text)
+        if name not in options["env"] and not Without(options).has_variable(name)
+    ]
 
 
 def check_dotenv(collector: FileCollector, env: Variables, inputs: Container[str]) -> None:
