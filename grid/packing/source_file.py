@@ -34,6 +34,7 @@ from grid.ipc.errors import PackError
 from grid.packing import path_literals
 from grid.packing.hash_cache import HashCache
 from grid.packing.path_literals import Finder, References, last_name
+from grid.packing.tarball import BYTES_MAX
 from grid.packing.terms import top_level
 
 CALLERS = frozenset({"grid", "joblib", "dask"})
@@ -77,7 +78,7 @@ class SourceFile:
         self._data: bytes | None = None
         # `parse` reports a file that can't be read.
         with contextlib.suppress(OSError):
-            self._data = None if tree else path.read_bytes()
+            self._data = None if tree else _read(path)
 
     def imports(self) -> ImportFacts:
         """Return the file's imports."""
@@ -121,6 +122,18 @@ def _analysis_id() -> bytes:
     return blake3(b"".join([sys.version.encode(), *sources])).digest()
 
 
+def _read(path: Path) -> bytes:
+    """Return a source file's bytes. Raises OSError, or PackError if no job could hold the file."""
+    # A syntax tree can take a hundred times the memory of its text, so this must come first.
+    if path.stat().st_size > BYTES_MAX:
+        raise PackError(
+            f"{os.path.relpath(path)} is more than {BYTES_MAX >> 20} MiB, the limit for a script "
+            "and its local modules",
+            "move data out of the code, and send it with --file",
+        )
+    return path.read_bytes()
+
+
 def parse(path: Path, data: bytes | None = None) -> tuple[str, ast.Module]:
     """Return the text and syntax tree of a file, whose `data` may be known. Raises PackError."""
     # A notebook's JSON is valid Python, which would do nothing.
@@ -130,7 +143,7 @@ def parse(path: Path, data: bytes | None = None) -> tuple[str, ast.Module]:
             f"type: grid submit {os.path.relpath(path)}",
         )
     try:
-        text = decode_source(path.read_bytes() if data is None else data)
+        text = decode_source(_read(path) if data is None else data)
         return text, ast.parse(text, str(path))
     except SyntaxError as error:
         hint = ""

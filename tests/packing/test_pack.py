@@ -16,6 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from grid.ipc import patterns
+from grid.packing import imports, tarball
 from grid.packing.pack import PackError, Submission, pack
 
 pytestmark = pytest.mark.slow
@@ -464,3 +465,11 @@ def test_options_decide_whether_a_script_without_calls_queues(desk: Path) -> Non
     assert not packed(desk, "", gpus=1, as_is=True).queues
     assert packed(desk, "", gpu_memory=1 << 30).queues
     assert packed(desk, "# /// script\n# [tool.grid]\n# gpus = 0.5\n# ///").queues
+
+
+def test_module_beyond_the_limit_is_refused_before_it_is_parsed(tmp_path: Path) -> None:
+    # Parsing would complain of this file's null bytes instead.
+    with (module := tmp_path / "table.py").open("wb") as file:
+        file.truncate(tarball.BYTES_MAX + 1)
+    with pytest.raises(PackError, match=r"table\.py is more than 64 MiB"):
+        imports.parse(module)
