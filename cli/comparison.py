@@ -154,8 +154,6 @@ class Comparison:
         is_copy = is_as_old(os.stat(self._path), self._file.time_ns or 0)
         if self._is_equal() and (is_copy or self._history.is_shell):
             return Action.WRITE
-        if self._marks & APPENDED_UNSEEN and not self.shared:
-            return Action.SET_ASIDE_PART
         has_grown = _begins_with(chunks_of(self._path), self._base)
         return Action.APPEND if is_extension and has_grown and not self._history.is_shell else None
 

@@ -55,6 +55,7 @@ _ALIASES: Final = {
         "tokenize._builtin_open",
     ),
     "os.scandir": ("glob._StringGlobber.scandir",),
+    "_sqlite3.connect": ("sqlite3.connect", "sqlite3.dbapi2.connect"),
     "_locale.setlocale": ("locale._setlocale",),
     "_csv.field_size_limit": ("csv.field_size_limit",),
     "_csv.register_dialect": ("csv.register_dialect",),

@@ -75,8 +75,17 @@ FACT = LINKED + "/"
 """The beginning of that list's further prefixes."""
 WITHHELD = FACT + "withheld/"
 """This prefix marks a path that no message may suggest sending, nor any folder that contains it."""
-NOT_ABOVE = FACT + "not-above/"
-"""This prefix marks a name that is in none of the folders above the job's on the user's machine."""
+OUTSIDE = FACT + "outside/"
+"""This prefix marks an entry for a path that lies outside the job's folder."""
+ABSENT = FACT + "absent/"
+"""This prefix marks a pattern for paths that the job may find missing."""
+EMPTY = FACT + "empty/"
+"""This prefix marks a listed file that has no content."""
+MARKS = ".grid.unsent"
+"""This folder of the job's records what it has done to unsent files (see
+`grid.api.folders.unsent_list`). Each removed path is a folder in it that holds `REMOVAL_MARK`.
+"""
+REMOVAL_MARK = ".removed"
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
 """The folders inside the standard library's folder that hold third-party packages."""
 

@@ -301,10 +301,6 @@ class Setup(ToChild, tag=1, frozen=True):
     """
     shared_bytes: int = 0
     """The amount of shared memory that a driver may use to pass large arguments to workers."""
-    unsent_folders: tuple[str, ...] = ()
-    """Folders that the script may try to read but that were not sent with the job. The paths are
-    relative to `workdir`.
-    """
     inherited: bytes = b""
     """The script's process-wide settings, such as its warning filters, encoded for workers to
     apply. This is used only if the user ran the script directly, with `python job.py`.

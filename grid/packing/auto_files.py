@@ -135,8 +135,8 @@ class FileCollector:
     """
     explained: set[str] = field(default_factory=set)
     """The paths of the dotfiles that the line of `--as-is` has named already."""
-    suggested: list[str] = field(default_factory=list)
-    """Those of them that are not sent, but that the line suggests sending."""
+    named: OrderedSet = field(default_factory=dict)
+    """The mentioned paths that begin with / or ~, up to any wildcard. They are not sent."""
     withheld: list[str] = field(default_factory=list)
     """The files that `--as-is` has left out because they may hold secrets."""
     hidden: OrderedSet = field(default_factory=dict)
@@ -187,6 +187,7 @@ class FileCollector:
         the script passes `text` to `grid.files` or `grid.sql`.
         """
         self._note_words(text)
+        self.note_named(text)
         paths = self._search(text, near)
         for path in paths:
             group = self._add(path, is_input)
@@ -214,6 +215,11 @@ class FileCollector:
                     )
                 )
         return bool(paths)
+
+    def note_named(self, text: str) -> None:
+        """Record `text` if it is an absolute path, or one from the home folder."""
+        if text.startswith(("/", "~/")) and "\n" not in text:
+            self.named[fixed_prefix(text)] = None
 
     def _note_words(self, text: str) -> None:
         self.words.update(NAME.findall(text))
@@ -245,6 +251,7 @@ class FileCollector:
         self._note_words(text)
         self.variables.update(dict.fromkeys(SHELL_VARIABLE.findall(text)))
         for word in [*dict.fromkeys(WORDS.split(OWN_FOLDER_PREFIX.sub(" ", text)))][:WORDS_MAX]:
+            self.note_named(word)
             is_name = path.endswith(SETTINGS) or "." in word or "/" in word
             if len(word) > 1 and is_name and self._search(word, Path(path).parent):
                 self.take(word, Path(path).parent)
@@ -254,6 +261,7 @@ class FileCollector:
 
         Return True if the folder exists on this machine and may be sent.
         """
+        self.note_named(text)
         path = os.path.expanduser(fixed_prefix(text))
         if (
             text.startswith(("/", "~"))

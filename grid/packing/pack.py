@@ -65,6 +65,7 @@ from grid.packing.shared_links import SharedLinks
 from grid.packing.staging import NOBODY, Recipient, stage
 from grid.packing.submission import TARBALL, Submission, assemble, with_header
 from grid.packing.terms import FileSpec, InputPaths, JobOptions, Notes, Sizes
+from grid.packing.without import Without
 
 __all__ = ["PackError", "Submission", "pack"]
 
@@ -141,17 +142,15 @@ def pack(
         tarball_contents,
         collector.bases,
         [*pack_files, *database_copies.superseded],
+        Without(submission.options),
         oversized=oversized,
-        dotfiles=collector.suggested,
         links=links,
     )
     links.add_to(tarball_contents, submission)
     checks.check_outside(collector, {*scan.sent, *input_sizes, *links.targets}, notes)
     checks.check_absolute(collector, notes)
     checks.check_variables(collector, submission.options | {"env": submission.env}, notes)
-    # An unedited program may search all folders above its own for its settings.
-    sought = collector.words if "as-is" in submission.options else ()
-    submission.unsent = scan.write(staging, collector.withheld, sought)
+    submission.unsent = scan.write(staging, collector, specs)
     submission.unsent_stamps = versions.stamps(scan.missing)
     notes += sent_line.describe(sent_descriptions, scan, collector, submission)
     # 5. Complete and write the tarball. It gets files that recreate the user's import path. URLs in
@@ -238,6 +237,8 @@ def prepare(
         Path.cwd(), script_path, module.name if module and not launcher else ""
     )
     collector.show = recipient.show
+    for value in merged_options["env"].values():
+        collector.note_named(value)
     if "as-is" in options:
         credentials.withhold(collector)
     script_imports = imports.walk(tree, collector, declared_by(header, options), module)
@@ -362,7 +363,7 @@ def _divide_files(
 
     Return the tarball's contents, the sizes of the files that go into packs, and the paths that are
     too large to send. Two arguments are changed: `sent_descriptions` gains a phrase that lists the
-    automatically sent files, and `submission` gains notes and the omitted folders (`left`).
+    automatically sent files, and `submission` gains notes.
 
     The room in the tarball is given out in this order:
 
@@ -412,11 +413,12 @@ def _divide_files(
     # Tell the user what is sent and what is not.
     if included:
         sent_descriptions.append(auto_files.listed(included))
+    without = Without(submission.options)
     for group in omitted:
         # `is_listed` means that the script lists the files, as with `glob`. Opening a missing file
         # fails, but a listing would just be empty, and the script would silently give a wrong
         # result.
-        if group.is_listed:
+        if group.is_listed and not without.covers(group.path):
             raise PackError(
                 f"the script lists the files in {auto_files.listed([group])}, "
                 "which is too large to send automatically",
@@ -439,7 +441,6 @@ def _divide_files(
         ),
     ]
     omitted_folders = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
-    submission.left = list(map(collector.shown, omitted_folders))
     oversized = {
         *map(str, omitted_folders),
         *(path for group in omitted for path in group.files or ()),

@@ -54,8 +54,6 @@ class Submission:
     """Messages to show to the user, for example about files that were not sent."""
     cwd: str = ""
     """The script's working folder, as a path within the tarball."""
-    left: list[str] = field(default_factory=list)
-    """Folders that the script may read but that were too large to send, relative to `cwd`."""
     unsent: str | None = None
     """The path of the list of nearby files that are not sent (see `unsent.py`). It is None if there
     are no such files.

@@ -7,9 +7,9 @@ names, against which it checks its failed lookups (see `grid.api.folders.unsent_
 
 The list covers all that lies below the *base folders*: the working folder, the script's, and those
 of the user's other code. It also covers the entries of any other folder that the job has, except
-for the tarball's root. It has no names that begin with a dot, except for those that `--as-is`
-suggests sending or withholds (see `dotfiles.py`). Nor does it have virtual environments, peers'
-data folders (homes), or the logs and folders that earlier jobs have left.
+for the tarball's root. It leaves out `.git`, caches, the dotfiles of the home folder, virtual
+environments, peers' data folders (homes), the logs and folders that earlier jobs have left, and
+what `--without` names.
 
 The list is JSON. Its paths are relative to the tarball's root, and have three forms:
 
@@ -21,17 +21,10 @@ The list is JSON. Its paths are relative to the tarball's root, and have three f
 For example, desk/ has job.py, a.csv and a folder data/ with a million files. If only job.py is
 sent, the list is ["desk/a.csv", "desk/data", "desk/data/"].
 
-A script gets an error if it merely tests for an unsent path. With the prefix "./", the first two
-forms cause at most a warning. That prefix marks:
+The first two forms have the prefix "./" in a folder above the base folders. Libraries search there
+for their settings, so such an entry counts only for the job's own code.
 
-- a partly listed folder that the job has, where most missing names exist on no machine;
-- what is too large to send, since the user has been warned and the script may do without it;
-- what lies outside the base folders, and dotfiles.
-
-Two more prefixes give facts by which the job words its warnings. `WITHHELD` marks the files that
-may hold secrets, and the home folder. `NOT_ABOVE` marks the names that a search in the folders
-above the job's would not find. Only names that occur in the job's own files are marked so, because
-the contents of those folders are private.
+`grid.ipc.patterns` defines the prefixes of further facts, most of which `named_paths.py` finds.
 """
 
 from __future__ import annotations
@@ -48,10 +41,13 @@ from pathlib import Path
 from typing import Final
 
 from grid.ipc import advice
-from grid.ipc.patterns import LINKED, NOT_ABOVE, WITHHELD, is_peer_home
-from grid.packing import credentials
+from grid.ipc.patterns import ABSENT, EMPTY, LINKED, WITHHELD, has_magic, is_hidden, is_peer_home
+from grid.packing import credentials, named_paths
+from grid.packing.auto_files import FileCollector
 from grid.packing.shared_links import SharedLinks
 from grid.packing.tarball import FolderSnapshot
+from grid.packing.terms import FileSpec
+from grid.packing.without import Without
 
 NAMES_MAX: Final = 5_000
 """The scan stops after this many names, and takes no more than this from one folder. A folder that
@@ -64,6 +60,10 @@ but adds only one name.
 """
 GRID_OUTPUT: Final = re.compile(r"grid-([0-9a-f]{8}(-\d+)?|versions|outside)|slurm-[\d_]+\.out")
 """Matches the names of the folders and logs that the grid itself leaves beside the user's files."""
+IGNORED: Final = re.compile(
+    r"__pycache__|\.(git|hg|svn|grid.*|cache|\w+_cache|hypothesis|ipynb_checkpoints|DS_Store)"
+)
+"""Matches the names of version control's folders and of caches, which no job needs."""
 
 
 def _linked(paths: Iterable[str]) -> list[str]:
@@ -98,11 +98,11 @@ class Scan:
         snapshot: FolderSnapshot,
         bases: Sequence[Path],
         files: Iterable[str],
+        without: Without,
         *,
         folders: Iterable[str] = (),
         oversized: Collection[str] = (),
         logs: str = "",
-        dotfiles: Iterable[str] = (),
         links: SharedLinks | None = None,
     ) -> None:
         """Scan the folders, beginning with those in which a job most likely looks.
@@ -110,7 +110,7 @@ class Scan:
         `snapshot` describes the tarball, and `bases` are the base folders. `files` and `folders`
         are those that the job gets outside the tarball. `oversized` are the files and folders that
         are too large to send. The regular expression `logs` matches the job's own logs, which are
-        ignored. `dotfiles` are the only hidden paths to list. `links` is offered each unsent link.
+        ignored. `links` is offered each unsent link.
         """
         self.sent = {*map(str, snapshot.files), *files}
         self.missing: list[str] = []
@@ -119,7 +119,8 @@ class Scan:
         """
         self._snapshot = snapshot
         self._links = links
-        self._listed: list[tuple[str, str, str]] = [("./", path, "") for path in dotfiles]
+        self._without = without
+        self._listed: list[tuple[str, str, str]] = []
         """The list so far, as (prefix "" or "./", absolute path, suffix "" or "/")."""
         self._empty_folders: list[str] = []
         """The absent folders with nothing to list. `write` adds them to the tarball."""
@@ -134,20 +135,19 @@ class Scan:
         self._logs = re.compile(logs)
         self._absent_folders: deque[str] = deque()
         """The queue of absent folders that are still to be scanned."""
+        self._hidden_folders: deque[str] = deque()
+        """The same for those with a leading dot, which programs need less often."""
         self._entries_read = 0
         """The number of unsent entries that have been read, which `ENTRIES_MAX` limits."""
         # All of the job's own files lie below `top`. It is also the tarball's root,
         # `snapshot.root`, except in a job with dependencies, whose root is "/".
         self._run(str(snapshot.top))
 
-    def write(
-        self, staging: Path, withheld: Iterable[str] = (), sought: Iterable[str] = ()
-    ) -> str | None:
+    def write(self, staging: Path, collector: FileCollector, specs: list[FileSpec]) -> str | None:
         """Write the list into `staging`, and return its path, or None if everything is sent.
 
         The empty folders below the base folders are added to the snapshot instead of the list.
-        `withheld` are files that are known to hold secrets. `sought` are the words of the job's
-        files, any of which it may look for in the folders above its own.
+        `specs` are the job's `--file` options.
         """
         snapshot = self._snapshot
         snapshot.folders.update(map(Path, self._empty_folders))
@@ -166,14 +166,24 @@ class Scan:
         names += [LINKED + snapshot.name(path) for path in islice(linked, NAMES_MAX)]
         names += [
             WITHHELD + snapshot.name(path)
-            for path in map(Path, dict.fromkeys([*withheld, *self._private_paths()]))
+            for path in map(Path, dict.fromkeys([*collector.withheld, *self._private_paths()]))
             if path.is_relative_to(snapshot.root)
         ]
-        names += [NOT_ABOVE + name for name in _not_above(snapshot.top, sought)]
+        names += [
+            EMPTY + snapshot.name(Path(path))
+            for _, path, _ in self._listed
+            if os.path.isfile(path) and not os.path.getsize(path)
+        ]
+        names += named_paths.entries(collector, snapshot.root, self._without)
+        # A pattern that was sent whole can be answered even in a folder that is not listed in full.
+        if any(name.endswith("/") for name in names):
+            names += named_paths.complete_patterns(collector, snapshot.root, self.sent)
+            wanted = (folder / spec for spec, folder in specs if has_magic(spec))
+            names += [ABSENT + os.path.relpath(path, snapshot.root) for path in wanted]
         if not names:
             return None
         file = staging / "unsent.json"
-        file.write_text(json.dumps(names), "ascii")
+        file.write_text(json.dumps([*dict.fromkeys(names)]), "ascii")
         return str(file)
 
     def _private_paths(self) -> Iterator[str]:
@@ -215,43 +225,42 @@ class Scan:
         """Scan in order of importance, because the limits may end the scan early.
 
         1. The present folders within the base folders. This queues their absent subfolders.
-        2. Those absent folders, breadth first.
-        3. The other present folders, children before parents, whose entries get the prefix "./".
+        2. Those absent folders, breadth first, and the hidden ones last.
+        3. The other present folders, children before parents. Their subfolders are not entered.
         """
         folders = self._folders_of_job(root)
         folders_in_bases = dict.fromkeys(filter(self._is_in_base_folder, folders))
         for folder in folders_in_bases:
             if not self._is_behind_kept_link(folder):
                 self._scan_present(folder, "")
-        while self._absent_folders:
-            self._scan_absent(self._absent_folders.popleft())
+        while queue := self._absent_folders or self._hidden_folders:
+            self._scan_absent(queue.popleft())
+        above = _with_parents(self._bases)
         for folder in reversed(folders):
             if folder not in folders_in_bases:
-                self._scan_present(folder, "./")
+                self._scan_present(folder, "./" if folder in above else "")
         # The summary must also know which folders were not listed in full.
-        self.missing += [path + suffix for _, path, suffix in self._listed if suffix]
+        self.missing += [
+            path + suffix
+            for _, path, suffix in self._listed
+            if suffix and not self._is_hidden(path)
+        ]
+
+    def _is_hidden(self, folder: str) -> bool:
+        return is_hidden(os.path.relpath(folder, self._snapshot.top), is_file=False)
 
     def _folders_of_job(self, root: str) -> list[str]:
         """Return the folders of the job's copy whose entries may be listed, with parents first."""
         folders = {root: None, **self._bases}
         # Parents sort first, so a folder that is left out takes its subfolders with it.
         for path in sorted(self._job_folders):
-            parent, name = os.path.split(path)
-            if (
-                parent in folders
-                and not name.startswith((".", "__pycache__"))
-                and not is_private(path)
-            ):
+            if os.path.dirname(path) in folders and not (_is_ignored(path) or is_private(path)):
                 folders[path] = None
         # The root only starts the walk. Its own entries are listed only if it is a base folder.
         return [folder for folder in folders if folder != root or folder in self._bases]
 
     def _is_in_base_folder(self, folder: str) -> bool:
-        """Return whether a folder lies in a base folder, and not in one that is too large."""
-        ancestors = _with_parents([folder])
-        return not ancestors.isdisjoint(self._bases) and not any(
-            p in self.oversized for p in ancestors
-        )
+        return not _with_parents([folder]).isdisjoint(self._bases)
 
     def _is_behind_kept_link(self, path: str) -> bool:
         return self._links is not None and not _with_parents([path]).isdisjoint(self._links.targets)
@@ -262,7 +271,7 @@ class Scan:
     def _scan_present(self, folder: str, prefix: str) -> None:
         """List the unsent entries of a folder that the job has, each with `prefix`.
 
-        If the limits cut the listing short, "./folder/" stands for the rest. Once the limits are
+        If the limits cut the listing short, "folder/" stands for the rest. Once the limits are
         used up, one entry is still read, to learn whether anything is unsent at all.
         """
         if self._has_room():
@@ -273,7 +282,7 @@ class Scan:
             room = 0
         self._add(entries[:room], prefix)
         if len(entries) > room:
-            self._listed.append(("./", folder, "/"))
+            self._listed.append((prefix, folder, "/"))
 
     def _scan_absent(self, folder: str) -> None:
         """List all entries of a folder that the job doesn't have, or "folder/" if too many."""
@@ -287,33 +296,33 @@ class Scan:
     def _add(self, entries: Iterable[os.DirEntry[str]], prefix: str) -> None:
         """Add unsent entries to the list, and queue their subfolders. `prefix` is "" or "./"."""
         for entry in entries:
-            if entry.path in self.oversized:
-                self._listed.append(("./", entry.path, ""))
-            elif not entry.is_dir():
+            if not entry.is_dir():
                 self._listed.append((prefix, entry.path, ""))
             elif not is_private(entry.path):
                 self._listed.append((prefix, entry.path, ""))
-                # Links and folders with the prefix "./" are not entered, so they may hold anything.
-                if prefix or entry.is_symlink():
+                is_open = self._is_in_base_folder(entry.path) and not entry.is_symlink()
+                # A folder that is not entered may hold anything.
+                if not is_open or advice.is_secret_name(entry.path):
                     self._listed.append((prefix, entry.path, "/"))
+                elif self._is_hidden(entry.path):
+                    self._hidden_folders.append(entry.path)
                 else:
                     self._absent_folders.append(entry.path)
 
     def _entries(self, folder: str, most: int) -> list[os.DirEntry[str]]:
         """Return at most `most` of a folder's unsent entries, sorted by name.
 
-        Names that begin with a dot are not returned. The files that are seen, including dotfiles,
-        are also appended to `missing`, from which the user's summary is made.
+        The files that are seen outside hidden folders are also appended to `missing`, from which
+        the user's summary is made.
         """
+        is_shown = not self._is_hidden(folder)
         entries: list[os.DirEntry[str]] = []
         with contextlib.suppress(OSError), os.scandir(folder) as listing:
             for entry in filter(self._is_unsent, listing):
                 self._entries_read += 1
-                is_dotted = entry.name.startswith(".")
-                if (is_dotted or len(entries) < NAMES_MAX) and entry.is_file():
+                if is_shown and len(entries) < NAMES_MAX and entry.is_file():
                     self.missing.append(entry.path)
-                if not is_dotted:
-                    entries.append(entry)
+                entries.append(entry)
                 if len(entries) == most:
                     break
         return sorted(entries, key=lambda entry: entry.name)
@@ -328,28 +337,18 @@ class Scan:
             return False
         if GRID_OUTPUT.fullmatch(entry.name) or self._logs.fullmatch(entry.path):
             return False
+        if _is_ignored(entry.path) or self._without.covers(entry.path):
+            return False
         # These checks raise OSError for a symbolic link that points to itself.
         with contextlib.suppress(OSError):
-            return entry.is_file() or (entry.is_dir() and entry.name != "__pycache__")
+            return entry.is_file() or entry.is_dir()
         return False
 
 
-def _not_above(top: Path, words: Iterable[str]) -> list[str]:
-    """Return the words with a dot that are in no folder from `top` or the home upwards."""
-    home = Path.home()
-    absent = {word for word in words if "." in word.rstrip(".")}
-    for folder in dict.fromkeys([top, *top.parents, home, *home.parents]) if absent else ():
-        try:
-            with os.scandir(folder) as listing:
-                present = [entry.name for entry in islice(listing, ENTRIES_MAX)]
-        except FileNotFoundError:
-            continue
-        except OSError:
-            return []
-        if len(present) == ENTRIES_MAX:
-            return []
-        absent.difference_update(present)
-    return sorted(absent)[:NAMES_MAX]
+def _is_ignored(path: str) -> bool:
+    folder, _, name = path.rpartition("/")
+    is_personal = name.startswith(".") and advice.contains(folder, os.path.expanduser("~"))
+    return is_personal or bool(IGNORED.fullmatch(name))
 
 
 def _with_parents(paths: Iterable[str]) -> set[str]:

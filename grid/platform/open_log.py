@@ -33,6 +33,8 @@ BY_LIBRARY: Final = 1
 Libraries routinely test whether a path exists before they write to it, so the job's result doesn't
 depend on the answer.
 """
+BY_PYTHON: Final = 1
+"""The number of a `LISTED` entry for a listing by Python, which has included the unsent names."""
 
 # The kinds of entry follow. An *earlier version* of a file is one of the same name that the process
 # doesn't have in its folder, such as the log.txt of an earlier run, which was not submitted.
@@ -54,8 +56,6 @@ with a mode such as "w", or renames a file into place (see `grid.api.folders`).
 """
 REMOVED: Final = "d"
 """The file or folder was missing when the job tried to remove it, so no earlier version counts."""
-CLEARED: Final = "x"
-"""The job has removed a path, or tried to, at or below which the user has unsent files."""
 READ: Final = "r"
 """The file was opened for reading, in a process that has stubs, which are placeholders for files
 that are downloaded on first use (see `stubs.py`).

@@ -208,9 +208,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     cwd: str = ""
     """The path, inside the tarball `code`, of the folder in which the script starts."""
     left: tuple[str, ...] = ()
-    """The folders that the script may try to read, but that were not sent with the job. The paths
-    are relative to `cwd`.
-    """
+    """Only stored jobs have folders here, which `unsent` has too."""
     lay_out: bool = False
     """True if a peer must download all input files before it runs its first task. Otherwise a peer
     that only runs tasks fetches a file when a task receives it as an argument.

@@ -363,7 +363,6 @@ class _Builder:
             workdir=workdir,
             spool=str(self.spool.exchange.folder),
             inputs=str(data.inputs.folder) if data.inputs else "",
-            unsent_folders=spec.left,
             unsent=unsent,
             env=variables,
             sealed=tuple(decrypted),

@@ -28,9 +28,8 @@ from typing import Any, Final
 
 from grid.api.commands import plan, slurm
 from grid.api.errors import tell
-from grid.api.folders import unsent_hooks, unsent_messages
+from grid.api.folders import outside_writes, unsent_hooks, unsent_messages
 from grid.api.folders.changes import Key
-from grid.api.folders.effects import Read, Reading
 from grid.api.session.current import current
 from grid.ipc import advice
 
@@ -97,11 +96,11 @@ class OwnFiles:
         if self._failures > FAILURES_MAX:
             return
         text = os.fsdecode(bytes(memoryview(stderr)[-ERROR_BYTES_MAX:]))
-        # 1. The text names one of the user's files that were not uploaded. `unsent_hooks` lists
-        # those files, and prints the warning when it is told of a failed attempt to read one.
-        was_told = unsent_messages.WARNING.search(text)  # A guarded program warns by itself.
-        if not was_told and (name := self._named_in(text, unsent_hooks.names())):
-            unsent_hooks.review([Read(Reading.MISSED, os.path.join(self._root, name))])
+        # 1. The text names one of the user's files that were not uploaded.
+        was_told = f"grid: {outside_writes.FAILURE}" in text  # A guarded program tells by itself.
+        lacked = (os.path.relpath(path, self._root) for path in unsent_hooks.lacked())
+        if not was_told and (name := self._named_in(text, lacked)):
+            unsent_hooks.warn(os.path.join(self._root, name))
         # 2. The shell missed FOLDER/bin/PROGRAM, and the job can't see FOLDER (`match[1]`) at all.
         match = NOT_FOUND.search(text)
         if match and match[1] not in self._warned and not os.path.lexists(match[1]):

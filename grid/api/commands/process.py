@@ -30,7 +30,7 @@ from io import FileIO
 from typing import IO, Any, Final, NamedTuple, Protocol
 
 from grid.api import patches
-from grid.api.folders import changes, tmp_hooks
+from grid.api.folders import changes, outside_writes, tmp_hooks
 from grid.api.folders import folder as folders
 from grid.api.scratch import scratch
 from grid.api.session.current import current
@@ -75,6 +75,8 @@ SIGNALLED_STATUSES: Final = -signal.SIGTERM, -signal.SIGHUP
 """The raw statuses of a process that has died of a shutdown's signal."""
 FILES_LOOK_S: Final = 60.0
 """The interval at which a long command's folder is checked for files, until it has some."""
+GUARDS_FAILURE: Final = f"(?m)^grid: {outside_writes.FAILURE}".encode()
+"""Matches the line in a guarded program's stderr that makes its command fail."""
 STOPPED: Final = "stopped before its end"
 """The `Ended.why` of a command that was stopped because its job was cancelled or ran out of
 time.
@@ -385,10 +387,13 @@ def execute(
         out = _Capture(1, stack, logs[0], copies[0])
         err = _Capture(2, stack, logs[1], copies[1])
 
+        def said() -> Any:
+            return changes.read(attempt.streams[1].name) if attempt else err.take()
+
         def add_warnings() -> None:
             for line in guards.warnings() if guards else ():
                 # A fork of the program, or an earlier attempt, may have given the same warning.
-                earlier = changes.read(attempt.streams[1].name) if attempt else err.take()
+                earlier = said()
                 if not re.search(re.escape(line), earlier):
                     is_fresh_line = bytes(memoryview(earlier)[-1:]) in (b"", b"\n")
                     err.add(line if is_fresh_line else b"\n" + line)
@@ -406,6 +411,8 @@ def execute(
             status = TIMED_OUT
         elif status < 0:
             status, why = 128 - status, f"killed by signal {-status} ({signal.strsignal(-status)})"
+        elif guards and not status and re.search(GUARDS_FAILURE, said()):
+            status, why = 1, "the program has gone on without files that it needs"
         return Ended(status, why, out.take(), err.take())
 
 

@@ -98,7 +98,7 @@ def run(settings: plan.Settings, line: str) -> Result:
             execute = partial(execute, _under_shell_server([program, *words]), None, 0)
         else:
             execute = partial(execute, [program, *words], stdin, settings.timeout_s)
-        if not (settings.has_items or is_shell) and _can_be_guarded(call, program):
+        if not is_shell and _can_be_guarded(call, program):
             execute = partial(execute, guards=guards)
         if current().setup.is_resumable:
             from grid.api.commands.resumable import attempt

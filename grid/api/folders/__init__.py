@@ -32,7 +32,6 @@ These modules deal with files that are written outside the job's folder:
 These modules explain why a job can't see a file:
 
 - `unsent_hooks.py` and `unsent_messages.py` cover files that were not sent with the job.
-- `unsent_list.py` reads the list of those files.
-- `parent_search.py` recognises a search in all folders above the job's.
+- `unsent_list.py` knows the names of those files, and `unsent_stand_ins.py` answers for them.
 - `sandbox_hooks.py` and `sandbox_messages.py` cover paths and hosts that the sandbox blocks.
 """

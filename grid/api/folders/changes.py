@@ -26,6 +26,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from io import BufferedReader
+from os import lstat  # This is the function without the grid's patches.
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.channel import requests
@@ -204,7 +205,7 @@ def state_of(path: str) -> State | None:
     Special files, and SQLite's auxiliary files that hold no data, are treated as absent.
     """
     try:
-        status = os.lstat(path)
+        status = lstat(path)
     except OSError:
         return None
     if stat.S_ISDIR(status.st_mode):
@@ -227,7 +228,7 @@ def explicit_mtime_ns(path: str, since_ns: int) -> int:
     `since_ns` and the inode's change time, so a time outside that range must have been set
     explicitly.
     """
-    status = os.lstat(path)
+    status = lstat(path)
     return 0 if since_ns <= status.st_mtime_ns <= status.st_ctime_ns else status.st_mtime_ns
 
 
@@ -238,7 +239,7 @@ def backdate(path: str) -> None:
     one that a task writes within the same tick of the clock.
     """
     with contextlib.suppress(OSError):
-        status = os.lstat(path)
+        status = lstat(path)
         if stat.S_ISREG(status.st_mode) and status.st_mtime_ns == status.st_ctime_ns:
             os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns - 1))
 

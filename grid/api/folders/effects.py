@@ -79,8 +79,6 @@ class Reading(enum.IntEnum):
     # The number 6 is taken, because stored results of 0.10.0 have it. It is ignored.
     LOGGED = 7
     """A logging handler has written a file. The text has the handler's number and the name."""
-    CLEARED = 8
-    """The task has removed a path at which the user has files that were not sent."""
 
 
 class Read(NamedTuple):

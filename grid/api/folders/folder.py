@@ -60,6 +60,7 @@ from grid.api.folders import (
     sqlite_wal,
     touches,
     unsent_hooks,
+    unsent_list,
     watcher,
 )
 from grid.api.folders.changes import (
@@ -87,7 +88,8 @@ from grid.api.folders.merging.arrivals import Arrivals
 from grid.api.folders.observer import Action
 from grid.api.pickling import serialize
 from grid.api.refs import Ref
-from grid.ipc.patterns import RECEIPTS
+from grid.ipc import wire
+from grid.ipc.patterns import LINKED, RECEIPTS
 from grid.ipc.phrases import first_few
 from grid.platform import open_log
 from grid.platform.files import writers
@@ -396,11 +398,6 @@ class Folder:
         reads = [Read(Reading.READ, name) for name in sorted(files)]
         # Add the files that were looked for and not found, and the folders that were listed.
         reads += [Read(kind, path[root_length:]) for kind, path in lookups.in_vain()]
-        reads += [
-            Read(Reading.CLEARED, path[root_length:])
-            for kind, path in opens.seen
-            if kind == open_log.CLEARED
-        ]
         # Without inotify (`watch.active`), a subprocess may have read any file unseen.
         if opens.has_run_programs and not self.copy.watch.active:
             reads.append(Read(Reading.READ_ANY))
@@ -794,7 +791,7 @@ def _outdated(layers: list[list[Change]]) -> list[set[str]]:
 
 def review_lookups() -> None:
     """Warn of lookups of files that were not uploaded, and of readers of outdated shared files."""
-    unsent_hooks.review(lookups.in_vain())
+    unsent_hooks.review()
     for kind, path in list(opens.seen):
         if kind == open_log.STALE:
             large_files.warn_of_stale_reader(path)
@@ -854,7 +851,7 @@ def begin(root: str, base_snapshot: str, worker: bool, room_bytes: int) -> None:
         observer.subscribe(Action.TRUNCATE, after=_after_truncate)
 
 
-def report_end(beside: str) -> None:
+def report_end(setup: wire.Setup, beside: str) -> None:
     """Warn of the ways in which the script's use of files has differed from a local run.
 
     The script may have looked for files that were not uploaded, or changed files that are links on
@@ -865,7 +862,10 @@ def report_end(beside: str) -> None:
     current.copy.poll()
     opens.complete()
     review_lookups()
-    linked = map(current.copy.path, filter(current.is_written, unsent_hooks.linked()))
+    entries = unsent_list.marked(setup, LINKED)
+    # An entry that goes on with a slash has a longer prefix.
+    links = (name for name in entries if not name.startswith("/"))
+    linked = map(current.copy.path, filter(current.is_written, links))
     if names := [os.path.relpath(path, beside) for path in linked]:
         tell(
             f"the job changed {first_few(names, SHOWN_MAX)}, which on your machine is "

@@ -25,6 +25,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import os
+import shlex
 import stat
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -43,6 +44,13 @@ class Action(enum.Enum):
     OPEN = ("builtins.open",)
     OPEN_DESCRIPTOR = ("os.open",)
     TEST = ("os.stat",)
+    PROBE = "os.lstat", "os.access"
+    """These tests are apart from `TEST`, because they matter only if files were not sent."""
+    ENTER = ("os.chdir",)
+    CONNECT = ("_sqlite3.connect",)
+    RENAME = "os.rename", "os.replace"
+    """The path is the source."""
+    REMOVE_FOLDER = ("os.rmdir",)
     LIST = "os.listdir", "os.scandir"
     MATCH = "glob.iglob", "pathlib.Path.glob", "pathlib.Path.rglob"
     """The path is a pattern. `glob.glob` is covered because it calls `iglob`."""
@@ -146,6 +154,12 @@ def _publish(
         given = _pattern(call, name)
     elif action is Action.START:
         given = call.argument(0, "command") if name == "os.system" else call.argument(1, "args")
+    elif action is Action.MAKE_FOLDER:
+        given = call.argument(0, "path")
+        flags = _MODE_FLAGS["x"] | os.O_DIRECTORY
+    elif action is Action.CONNECT:
+        given = call.argument(0, "database")
+        flags = os.O_RDWR | os.O_CREAT
     else:
         given = call.argument(0, "path", "." if action is Action.LIST else None)
     path = "" if action is Action.START else _absolute(call, given)
@@ -163,6 +177,20 @@ def _publish(
 
 def _call_with(handler: Handler, event: Event, _call: patches.Call) -> None:
     handler(event)
+
+
+def words_of(command: Any) -> list[str]:
+    """Return the words of a command, including those of a script that is passed to `sh -c`."""
+    # Consuming an iterator would leave nothing for Popen. A malformed command fails by itself.
+    with contextlib.suppress(TypeError, ValueError):
+        if isinstance(command, str | bytes | os.PathLike):
+            lexer = shlex.shlex(os.fsdecode(command), posix=True, punctuation_chars=True)
+            lexer.whitespace_split = True
+            return [*lexer]
+        words = [] if isinstance(command, Iterator) else [*map(os.fsdecode, command)]
+        is_script = words[1:2] == ["-c"] and words[0].endswith("sh")
+        return words_of(" ".join(words[2:])) if is_script else words
+    return []
 
 
 def _is_pipe(path: str) -> bool:

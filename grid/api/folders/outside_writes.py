@@ -124,12 +124,9 @@ class Outside:
         """Return True if this process has reported a warning that ends with `remedy`."""
         return any(each.text.endswith(remedy) for each in self._known.get((False, False), ()))
 
-    def refuse(self, text: str) -> None:
-        """Raise GridError for a lookup that would silently give a wrong answer.
-
-        In a guarded program, this only warns (see `grid.worker.child.program`).
-        """
-        raise GridError(text) from None
+    def is_private(self, path: str) -> bool:
+        """Return True if an absolute path lies in one of the sandbox's own folders."""
+        return self._private is not None and bool(self._private.name(path))
 
     def warn_about_machine(self, name: str, text: str) -> None:
         """Make the script print a warning about the configuration of the machine `name`."""
@@ -186,7 +183,7 @@ class Outside:
         Return True if the file was marked. That happens only in a worker, and only for a path in a
         private folder.
         """
-        if self._private is None or self._journal is None or not self._private.name(path):
+        if self._journal is None or not self.is_private(path):
             return False
         self._journal.hold(path)
         return True

@@ -23,7 +23,6 @@ from grid.api import patches
 from grid.api.folders import (
     observer,
     outside_writes,
-    parent_search,
     sandbox_messages,
     unsent_messages,
 )
@@ -57,7 +56,6 @@ def _failed_open_warning(event: observer.Event, error: OSError, setup: wire.Setu
     if error.errno == errno.EROFS:
         advice = sandbox_messages.read_only(path, setup)
         return f"nothing can be written to {os.path.dirname(path)}: {advice}"
-    search_warning = parent_search.warning(path, setup)
     if not sandbox_messages.hides(path, setup.sandbox):
         return ""
     access = ":rw" if event.flags & os.O_ACCMODE else ""
@@ -66,8 +64,8 @@ def _failed_open_warning(event: observer.Event, error: OSError, setup: wire.Setu
         # needed. The error doesn't record the mode of the `open` call, so later code can't know
         # that. We therefore add the note here. A guarded program's errors stay as they are.
         error.add_note(sandbox_messages.hidden_path_message(path, setup, access))
-    elif search_warning is not None:
-        return search_warning
+    elif not sandbox_messages.may_be_missed(path, setup):
+        return ""
     return sandbox_messages.hidden_path_message(path, setup, access, by_folder=True)
 
 

@@ -7,8 +7,9 @@ folders. The visible folders include those that the machine's owner has shared w
 script, hidden files simply seem not to exist, so this module follows these rules:
 
 - An error that the sandbox may have caused gets a note, which says what to type to fix it.
-- A hidden folder must not be mistaken for an empty one. Listing a facade raises an error, and
-  listing a private folder prints a warning.
+- A hidden folder must not be mistaken for an empty one. Listing a facade or the home makes
+  the job fail. A test for a hidden path gives only a warning, since the user may lack it too. The
+  paths that the user is known to have are handled by `unsent_hooks.py`.
 - No note suggests sharing credentials or a home folder (see `grid.ipc.advice`).
 - Only lookups by the job's own code are reported. Libraries probe for optional files all the time,
   and it doesn't matter to the user if those files are hidden.
@@ -27,8 +28,7 @@ from types import FrameType
 from typing import Final
 
 from grid.api import patches
-from grid.api.errors import GridError
-from grid.api.folders import observer, outside_writes, parent_search
+from grid.api.folders import observer, outside_writes, unsent_list
 from grid.api.folders.observer import Action, Event
 from grid.api.patches import exists
 from grid.ipc import advice, wire
@@ -144,6 +144,19 @@ def hidden_path_message(
         f"the sandbox on {setup.name} hides {shown_path}: "
         f"if that machine has this path, share it by typing there: {how_to_share(share, mode)}"
     )
+
+
+def if_meant(name: str) -> str:
+    """Return the sentence that ends each failure for a path that the job lacks."""
+    return f". If the job should do without it, add --without {shlex.quote(name)}"
+
+
+def may_be_missed(path: str, setup: wire.Setup) -> bool:
+    """Return True if the sandbox hides a path, and the job doesn't know that the user lacks it."""
+    assert setup.sandbox is not None
+    # `grid submit` has looked into the folders above the project for the names in the job's code.
+    is_above = advice.contains(os.path.dirname(path), setup.workdir) and not exists(path)
+    return hides(path, setup.sandbox) and not (is_above or unsent_list.is_absent(path, setup))
 
 
 def read_only(path: str, setup: wire.Setup) -> str:
@@ -350,27 +363,19 @@ class Lookups:
         # Tasks have left files at this path in another machine's sandbox, so the lookup would give
         # a wrong answer. `os.makedirs` is exempt, because it looks only in order to create.
         if outside_writes.current.elsewhere(path) and "makedirs" not in helpers:
-            raise GridError(hidden_path_message(path, self._setup)) from None
-        # `helpers[-1]` is the function that the job called.
-        is_test = bool(helpers) and helpers[-1] in _EXISTENCE_TESTS
-        search_warning = parent_search.warning(path, self._setup) if is_test else None
-        if not hides(path, self._sandbox):
+            outside_writes.current.fail(hidden_path_message(path, self._setup))
+        if not may_be_missed(path, self._setup):
             return
-        # A private folder gets only a warning, because the job may be looking for files that it has
-        # written there itself.
-        if path in self._sandbox.private:
+        is_search = any(word in name for name in helpers for word in _SEARCH_FUNCTION_WORDS)
+        # The job may be looking in /tmp for files that it has written there itself.
+        if path in self._sandbox.private and path != os.path.expanduser("~"):
             outside_writes.current.warn(hidden_path_message(path, self._setup))
-        # A hidden path that exists and is not private is a facade. Listing it, or searching a
-        # hidden folder, would silently find too few files.
-        elif exists(path) or any(
-            word in function for function in helpers for word in _SEARCH_FUNCTION_WORDS
-        ):
-            outside_writes.current.refuse(hidden_path_message(path, self._setup))
-        elif search_warning:
-            outside_writes.current.warn(search_warning)
+        # Listing or searching a hidden folder would silently find too few files.
+        elif exists(path) or is_search:
+            outside_writes.current.fail(hidden_path_message(path, self._setup) + if_meant(path))
         # A test would silently return False. Other calls raise FileNotFoundError, which `note`
-        # explains.
-        elif is_test and search_warning is None:
+        # explains. `helpers[-1]` is the function that the job called.
+        elif helpers and helpers[-1] in _EXISTENCE_TESTS:
             outside_writes.current.warn(hidden_path_message(path, self._setup, by_folder=True))
 
     def _helper_functions(self, call: patches.Call) -> list[str] | None:

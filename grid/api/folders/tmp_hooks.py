@@ -21,8 +21,6 @@ import contextlib
 import functools
 import os
 import re
-import shlex
-from collections.abc import Iterator
 from typing import Any
 
 from grid.api import patches
@@ -99,11 +97,9 @@ def _after_open(event: Event) -> None:
 
 def hold_paths_in(command: Any) -> None:
     """Mark the paths that a command line mentions as held by the running task."""
-    # Ignore a malformed command, which will fail by itself.
-    with contextlib.suppress(TypeError, ValueError):
-        for path in filter(None, map(_path, _words(command))):
-            outside_writes.current.hold(path)
-            outside_writes.current.claim(path)
+    for path in filter(None, map(_path, observer.words_of(command))):
+        outside_writes.current.hold(path)
+        outside_writes.current.claim(path)
 
 
 def _path(word: str) -> str:
@@ -112,18 +108,3 @@ def _path(word: str) -> str:
     # "/tmp/a", and "$HOME/x" is expanded.
     match = _PATH_IN_WORD.match(word)
     return os.path.normpath(os.path.expanduser(match[1].replace("$HOME", "~"))) if match else ""
-
-
-def _words(command: Any) -> Iterator[str]:
-    """Yield the words of a command, including those of a script that is passed to `sh -c`."""
-    # Skip a command that is an iterator, because consuming it would leave nothing for Popen.
-    if isinstance(command, Iterator):
-        return
-    if isinstance(command, str | bytes | os.PathLike):
-        lexer = shlex.shlex(os.fsdecode(command), posix=True, punctuation_chars=True)
-        lexer.whitespace_split = True
-        yield from lexer
-    elif (words := [*map(os.fsdecode, command)])[1:2] == ["-c"] and words[0].endswith("sh"):
-        yield from _words(" ".join(words[2:]))
-    else:
-        yield from words

@@ -1,34 +1,26 @@
-"""Tells the user when a job looks for a file that the user has but didn't send with the job.
+"""Keeps a file that was not sent with a job from looking like a file that doesn't exist.
 
-Opening such a file fails, but a program may go on without it. `os.path.exists`, `os.listdir` and
-`glob` would simply report that nothing is there, and the job would finish with a wrong result. The
-machine that submits the job therefore sends a list of the names that were left out (see
-`grid.packing.unsent`). The rules are:
+A program may go on without a file, and finish with a wrong result. The job therefore carries the
+names of what stayed on the user's machine (`unsent_list.py`). If Python code asks for one of them,
+whether it is the job's own or a library's, one rule applies: **it gets the answer that it would get
+at home if the name alone gives that answer, and otherwise the job fails**, even if the error is
+caught.
 
-- A test or a listing by the job's own Python code raises an error. Libraries often probe for
-  optional files, such as settings, and such a probe must not make the job fail.
-- A library's lookup, or another program's listing, gives a warning at the end of the task or the
-  script. Other programs' lookups can't be seen, so `grid submit` says beforehand what is not
-  uploaded.
-- If the job itself has created a file under a listed name, the lookup succeeds as usual.
-- A Python program that runs as a command gets warnings in place of the errors.
-- Looking for a path only in order to create or remove it is no reason for a message.
+    with "runs/0/model.pt" unsent
+    os.path.exists("runs/0")            True
+    os.listdir("runs")                  ["0"]
+    open("runs/0/model.pt", "x")        FileExistsError
+    os.remove("runs/0/model.pt")        succeeds, and the download sets the user's file aside
+    open("runs/0/model.pt")             the job fails
+    os.path.getsize("runs/0/model.pt")  the job fails
 
-The list has these forms of entry:
+A folder is created as soon as a program has been told that it exists, because C code may then write
+into it.
 
-    "a.csv"      The user has this file or folder, and it was not sent.
-    "data/"      The folder's contents are unknown. The user may have any path that is missing here.
-    "./big.bin"  With this prefix, either form causes at most a warning. It marks, for example, a
-                 file that was too large to send, of which the user has already been told.
-    ".//a.csv"   This file was sent, but it is a link on the user's machine. Only `linked` uses it.
-    ".///..."    This is a further fact, such as `patterns.WITHHELD`.
-
-`observer.py` intercepts the process's operations on files, and passes them to subscribers as
-events. The hooks of `_Unsent` raise errors at once. For warnings, they only record the lookup in
-`opens.py`, since the job may yet create the file. `review` examines those records afterwards.
-
-For example, the list has "a.csv". The script's own `os.path.exists("a.csv")` raises an error that
-says how to send the file. The same call in a library returns False, and the user is warned later.
+We can't see C code or another program fail to open a file. A name that we hand out could thus be
+lost on them unnoticed. So the job also fails if it passes such a name to a program, or if its own
+code searches for unsent files, which it nearly always does in order to read them. After a mere test
+for a file, `review` warns.
 
 Each process of a job calls `guard` at startup. That function also makes this package's other
 modules subscribe to the events of `observer.py`.
@@ -36,14 +28,17 @@ modules subscribe to the events of `observer.py`.
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import functools
 import glob
 import os
 import sys
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Callable
+from io import FileIO
+from os import lstat  # This is the function without the grid's patches.
+from typing import Any, Final, NamedTuple, NoReturn
 
-from grid.api import patches
 from grid.api.folders import (
     observer,
     opens,
@@ -52,28 +47,29 @@ from grid.api.folders import (
     unsent_list,
     unsent_messages,
 )
-from grid.api.folders.effects import Read, Reading
 from grid.api.folders.merging import siblings, temporary
 from grid.api.folders.observer import Action, Event
+from grid.api.folders.unsent_list import Kind, Mark, Names
+from grid.api.folders.unsent_stand_ins import Entry, Listing, Status
+from grid.api.patches import exists
 from grid.ipc import advice, patterns, wire
 from grid.platform import open_log
 
-_TASK_RUNNER_MODULE: Final = "grid.worker.child.tasks"
-"""The module that calls a task's function. It counts as the job's own code, because the function
-may be `os.path.exists` itself.
-"""
-_LOOKUP_HELPERS: Final = {
-    "genericpath": None,
-    "glob": ("glob",),
-    "os": ("walk", "_walk", "fwalk", "_fwalk"),
-    "pathlib": ("exists", "is_dir", "is_file", "stat", "iterdir", "walk", "_scandir"),
-    "shutil": ("copytree",),
-}
-"""The standard library's functions that look up files on behalf of their caller, by module. A
-lookup by one of them counts as the caller's lookup. None stands for all functions of the module.
-"""
-_IGNORED_MODULES: Final = ("grid", "importlib", "zipimport", "linecache", *_LOOKUP_HELPERS)
-"""The modules whose own lookups are mere steps of an import, of a search or of creating a file."""
+_HELPER_MODULES: Final = "os", "genericpath", "posixpath", "glob", "pathlib", "shutil"
+"""A lookup by one of these modules counts as that of the code which has called the module."""
+_IMPORTING_MODULES: Final = (
+    *("grid", "importlib", "importlib_metadata", "zipimport", "pkgutil", "pkg_resources"),
+    *("linecache", "inspect", "site"),
+)
+"""The lookups of these modules are steps of an import or of the grid's own work."""
+_CREATING_HELPERS: Final = {"makedirs", "copy", "copy2", "copyfile", "move", "realpath"}
+"""These functions test for a path only in order to write or name it."""
+_MATCHING_HELPERS: Final = {"_iterdir", "_select_from", "select_wildcard", "select_recursive_step"}
+"""These functions list folders for a pattern, which `_before_matching` has checked."""
+_REMOVING_PROGRAMS: Final = {"rm", "rmdir", "unlink", "mv", "find"}
+_DATABASE_SUFFIXES: Final = ".db", ".sqlite", ".sqlite3"
+_FORKS_FAILURE: Final = f"{patterns.MARKS}/failure"
+"""A forked process leaves its failure in this file of the job's folder."""
 TOLD_MAX: Final = 5
 """The number of unsent files about which one process warns."""
 
@@ -89,14 +85,11 @@ def guard(setup: wire.Setup) -> None:
     # lookups, so it needs the hooks even if nothing is unsent.
     if setup.base_snapshot and (setup.unsent or setup.role == "worker"):
         _unsent = _Unsent(setup)
-        _unsent.guard()
     # The driver is the script's process. It does the merging, and warns of a task that has read
     # what other tasks of its stage (its siblings) wrote, provided that results list their reads.
     if setup.base_snapshot and setup.role == "driver":
         temporary.watch_script()
         siblings.are_unreported = not setup.notes_reads
-    if setup.unsent_folders:
-        _guard_oversized_folders(setup)
     if setup.sandbox is not None:
         # These modules are imported late because they load shutil. A script that is run directly
         # with `python job.py` has no sandbox and doesn't need them.
@@ -110,11 +103,10 @@ def guard(setup: wire.Setup) -> None:
         tmp_hooks.guard(setup)
 
 
-def review(lookups: Iterable[Read]) -> None:
-    """Warn of the unsent files among the paths that the job failed to find or has listed."""
+def review() -> None:
+    """Judge the lookups in `opens.seen`, which could not be judged when they were made."""
     if _unsent is not None:
-        for kind, path in lookups:
-            _unsent.review(path, is_pattern=kind == Reading.LISTED)
+        _unsent.review()
 
 
 def end_reviews() -> None:
@@ -123,284 +115,306 @@ def end_reviews() -> None:
     _unsent = None
 
 
-def names() -> list[str]:
-    """Return the unsent files and folders that the job knows by name, and still lacks."""
-    return [] if _unsent is None else _unsent.lacked()
+def warn(path: str) -> None:
+    """Warn that another program may have missed the unsent file at this absolute path."""
+    if _unsent is not None:
+        _unsent.warn(path)
 
 
-def linked() -> list[str]:
-    """Return the submitted files that are linked to another name on the user's machine."""
-    entries = [] if _unsent is None else _unsent.entries
-    links = (name for name in entries if not name.startswith(patterns.FACT))
-    prefix = patterns.LINKED
-    return [name.removeprefix(prefix) for name in links if name.startswith(prefix)]
+def lacked() -> list[str]:
+    """Return the absolute paths of the listed files and folders that the job still lacks."""
+    return [] if _unsent is None else [*filter(_unsent.names.lacked, _unsent.names.kinds)]
 
 
-def _calling_module(call: patches.Call) -> tuple[str, str]:
-    """Return the name and the file of the module on whose behalf `call` is made."""
-    for frame in call.callers():
-        module = str(frame.f_globals.get("__name__"))
-        # Skip the helpers' frames. A module that isn't listed has no helpers, so it ends the walk.
-        functions = _LOOKUP_HELPERS.get(module.partition(".")[0], ())
-        if functions is not None and frame.f_code.co_name not in functions:
-            return module, str(frame.f_globals.get("__file__"))
-    return "", ""
+class _Caller(NamedTuple):
+    """The code on whose behalf a call is made."""
 
-
-def _is_asked_by_job(call: patches.Call, setup: wire.Setup) -> bool:
-    """Return True if `call` comes from the job's own code and not from a library's probing."""
-    module, file = _calling_module(call)
-    return module in ("__main__", _TASK_RUNNER_MODULE) or file.startswith(setup.code + "/")
-
-
-def _is_asked_by_library(call: patches.Call) -> bool:
-    """Return True if a library makes `call`, and might act on what it finds."""
-    return _calling_module(call)[0].partition(".")[0] not in _IGNORED_MODULES
-
-
-def _guard_oversized_folders(setup: wire.Setup) -> None:
-    """Raise an error when the job lists a folder that was too large to send.
-
-    Such a folder exists in the job's copy so that files can be written to it, but it would look
-    empty.
-    """
-    oversized_folders = [
-        os.path.normpath(os.path.join(setup.workdir, name)) for name in setup.unsent_folders
-    ]
-
-    def check(event: Event) -> None:
-        path = event.path
-        is_oversized = any(
-            path == folder or path.startswith(folder + "/") for folder in oversized_folders
-        )
-        if is_oversized and not event.module.startswith("grid."):
-            raise unsent_messages.error(path, setup)
-
-    observer.subscribe(Action.LIST, before=check)
-
-
-class _Names:
-    """A list of unsent names, which are relative to the job's folder `root`.
-
-    A name that ends in "/" is a folder whose contents are unknown.
-    """
-
-    def __init__(self, root: str, names: Iterable[str]) -> None:
-        self._root = root
-        self._by_folder: dict[str, dict[str, None]] = {}
-        for name in names:
-            self._by_folder.setdefault(os.path.dirname(name.rstrip("/")), {})[name] = None
-
-    def all(self) -> list[str]:
-        return [name for names in self._by_folder.values() for name in names]
-
-    def forget(self, folder: str) -> None:
-        """Drop a folder and the names in it."""
-        for names in self._by_folder.values():
-            for name in [each for each in names if f"{each}/".startswith(f"{folder}/")]:
-                del names[name]
-
-    def has(self, name: str) -> bool:
-        """Return True if the user's machine is known to have this name."""
-        return name in self._by_folder.get(os.path.dirname(name.rstrip("/")), ())
-
-    def unknown_above(self, name: str) -> str:
-        """Return the innermost folder above `name` whose contents are unknown, or ""."""
-        while name := os.path.dirname(name):
-            if self.has(f"{name}/"):
-                break
-        return name
-
-    def is_absent(self, name: str) -> bool:
-        return not os.path.lexists(os.path.join(self._root, name))
-
-    def lacks(self, name: str) -> bool:
-        """Return True if `name` doesn't exist here but may exist on the user's machine."""
-        return (
-            bool(name)
-            and (self.has(name) or bool(self.unknown_above(name)))
-            and self.is_absent(name)
-        )
-
-    def matching(self, pattern: str) -> list[str]:
-        """Return the unsent names that match `pattern` and that the job has not created itself.
-
-        If the pattern leads into a missing folder with unknown contents, it might match anything
-        there. The result is then the pattern itself.
-        """
-        # "data/*.csv" splits into "data" and "*.csv". Only that folder's names need to be tested,
-        # unless the wildcard part can reach into subfolders.
-        fixed_prefix, wildcard_part = patterns.split(pattern)
-        if self.lacks(fixed_prefix) and self.lacks(pattern):
-            return [pattern]
-        # With `whole`, a name doesn't match merely because a folder above it does.
-        matches = patterns.matcher(pattern, whole=True)
-        names = (
-            self.all()
-            if "/" in wildcard_part or "**" in wildcard_part
-            else self._by_folder.get(fixed_prefix, ())
-        )
-        if not wildcard_part:
-            names = [fixed_prefix]
-        return [name for name in names if matches(name) and self.lacks(name)]
-
-    def outermost(self, name: str) -> str:
-        """Return the outermost missing folder above `name`, which one `--file` option can send."""
-        parts = name.split("/")
-        ancestors = ("/".join(parts[:count]) for count in range(1, len(parts)))
-        return next(filter(self.lacks, ancestors), name)
+    is_job: bool
+    helpers: set[str]
+    """The names of the standard library's functions between that code and the call."""
 
 
 class _Unsent:
-    """Records Python's lookups for `opens`, and checks all lookups against the unsent files.
-
-    There is one hook for tests such as `exists`, one for listings, and one for glob patterns. Each
-    raises if the job's own code asks for one of `_error_names`, and otherwise may record the
-    lookup. `review` later compares the records with `_all_names`.
-    """
+    """Answers Python's questions about unsent paths, and records its lookups for `opens`."""
 
     def __init__(self, setup: wire.Setup) -> None:
         self._setup = setup
-        self._warned_paths: set[str] = set()
-        """The paths that this process has warned about."""
-        self._refused_paths: set[str] = set()
-        """The same for the paths and patterns of `_refuse`, which need no second warning."""
-
-    @property
-    def entries(self) -> list[str]:
-        """The submitted list of unsent names. `grid.packing.unsent` describes its format."""
-        return unsent_list.entries(self._setup)
-
-    @functools.cached_property
-    def _withheld_dotfiles(self) -> list[str]:
-        """The dotfiles that may hold secrets. They have no other entry in the list."""
-        withheld = unsent_list.marked(self._setup, patterns.WITHHELD)
-        return [name for name in withheld if patterns.is_hidden(name, is_file=True)]
-
-    @functools.cached_property
-    def _error_names(self) -> _Names:
-        """The unsent names whose lookup by the job's own code is an error."""
-        lenient_prefixes = "./", patterns.LINKED
-        names = (name for name in self.entries if not name.startswith(lenient_prefixes))
-        return _Names(self._setup.code, names)
-
-    @functools.cached_property
-    def _all_names(self) -> _Names:
-        """All unsent names, including those with the prefix "./", which cause at most a warning."""
-        names = (name for name in self.entries if not name.startswith(patterns.LINKED))
-        listed = [name.removeprefix("./") for name in names]
-        return _Names(self._setup.code, [*listed, *self._withheld_dotfiles])
-
-    def lacked(self) -> list[str]:
-        """Return the unsent names that are listed one by one and still don't exist here."""
-        names = self._all_names
-        return [name for name in names.all() if not name.endswith("/") and names.is_absent(name)]
-
-    def _relative(self, path: str) -> str:
-        """Make an absolute path relative to the job's folder. Return "" if it lies outside."""
-        prefix = f"{self._setup.code}/"
-        return path.removeprefix(prefix) if path.startswith(prefix) else ""
-
-    def review(self, path: str, is_pattern: bool) -> None:
-        """Warn if a path that was missing, or a pattern that was listed, means an unsent file."""
-        names = self._all_names
-        name = self._relative(path)
-        if not name or len(self._warned_paths) >= TOLD_MAX or self._was_refused(path):
-            return
-        matches = names.matching(name) if is_pattern else [name]
-        # Nearly every project has such a dotfile, and a program that lists a folder doesn't seek
-        # it.
-        if is_pattern and not patterns.is_hidden(name, is_file=True):
-            matches = [match for match in matches if match not in self._withheld_dotfiles]
-        unsent_names = [names.outermost(match.rstrip("/")) for match in matches if names.has(match)]
-        # Either the user certainly has the files, or the path lies in a folder of unknown contents.
-        if unsent_names:
-            missed_paths = [
-                os.path.join(self._setup.code, match) for match in dict.fromkeys(unsent_names)
-            ]
-            text = unsent_messages.missed(missed_paths, self._setup, is_pattern)
-        elif folder := names.unknown_above(name):
-            missed_paths = [os.path.join(self._setup.code, names.outermost(folder))]
-            text = unsent_messages.may_have_missed(missed_paths[0], self._setup)
-        else:
-            return
-        self._warned_paths.add(missed_paths[0])
-        # This makes the script's process print the warning, even if this process is a worker.
-        outside_writes.current.warn(text)
-
-    def _refuse(self, name: str) -> None:
-        """Tell the user how to send `name`, by a GridError or, in a program, by a warning."""
-        path = os.path.join(self._setup.code, self._error_names.outermost(name))
-        if len(self._refused_paths) < TOLD_MAX and not self._was_refused(path):
-            outside_writes.current.refuse(str(unsent_messages.error(path, self._setup)))
-            self._refused_paths.add(path)
-
-    def _was_refused(self, path: str) -> bool:
-        # Another thread may add to the set meanwhile.
-        return any(advice.contains(each, path) for each in list(self._refused_paths))
-
-    def guard(self) -> None:
-        """Subscribe to the events that test for files or list them."""
-        observer.subscribe(Action.TEST, after=self._after_stat)
+        self._pid = os.getpid()
+        self._shown: set[str] = set()
+        """The unsent files that this process has been told exist."""
+        self._told: set[str] = set()
+        """The paths that a warning or a failure has named."""
+        observer.subscribe(Action.TEST, after=self._after_test)
         observer.subscribe(Action.LIST, before=self._before_listing)
         observer.subscribe(Action.MATCH, before=self._before_matching)
-        if self._setup.unsent:
-            observer.subscribe(Action.REMOVE_TREE, before=self._before_rmtree)
-            observer.subscribe(Action.REMOVE, after=self._after_removal)
-            # Watching other programs' listings is costly, so it begins when the job starts one.
-            observer.subscribe(Action.START, before=lambda _: observer.follow_listings())
-
-    def _after_stat(self, event: Event) -> None:
-        if not (event.is_missing and (name := self._relative(event.path))):
+        if not setup.unsent:
             return
-        # Both branches record the path as `SOUGHT` (looked for and not found), for `review`. Only
-        # the job's own lookup also counts as something that the task's result depends on.
-        if _is_asked_by_job(event.call, self._setup):
-            if self._error_names.lacks(name):
-                self._refuse(name)
-            opens.note_missing(event.path)
-        elif _is_asked_by_library(event.call):
-            opens.record(open_log.SOUGHT, event.path, open_log.BY_LIBRARY)
+        observer.subscribe(Action.PROBE, after=self._after_test)
+        observer.subscribe(Action.OPEN, before=self._before_open)
+        observer.subscribe(Action.OPEN_DESCRIPTOR, before=self._before_open)
+        observer.subscribe(Action.MAKE_FOLDER, before=self._before_open)
+        observer.subscribe(Action.ENTER, before=self._before_open)
+        observer.subscribe(Action.RENAME, before=self._before_rename)
+        observer.subscribe(Action.REMOVE, after=self._after_removal)
+        observer.subscribe(Action.REMOVE_FOLDER, before=self._before_rmdir)
+        observer.subscribe(Action.REMOVE_TREE, before=self._before_rmtree)
+        observer.subscribe(Action.START, before=self._before_program)
+        # SQLite would create an empty database. Its module is loaded only if that can happen.
+        if any(entry.endswith(_DATABASE_SUFFIXES) for entry in unsent_list.entries(setup)):
+            with contextlib.suppress(ImportError):
+                observer.subscribe(Action.CONNECT, before=self._before_open)
+
+    @functools.cached_property
+    def names(self) -> Names:
+        return Names(self._setup)
+
+    # ---- whose lookup it is ----
+
+    def _caller(self, event: Event) -> _Caller | None:
+        """Return the code that has made a call, or None if its lookups don't concern the user."""
+        helpers: set[str] = set()
+        for frame in event.call.callers():
+            if sandbox_messages.is_job_code(frame, self._setup):
+                return _Caller(is_job=True, helpers=helpers)
+            package = str(frame.f_globals.get("__name__")).partition(".")[0]
+            if package in _IMPORTING_MODULES:
+                return None
+            if package not in _HELPER_MODULES:
+                break
+            helpers.add(frame.f_code.co_name)
+        # A library's search counts only where the job has told it to look.
+        if self.names.to_name(event.path) in self.names.searched:
+            texts = filter(None, sandbox_messages.texts_from_job(event.call, self._setup))
+            given = (os.path.abspath(os.path.expanduser(text)) for text in texts)
+            if not any(advice.contains(each, event.path) for each in given):
+                return None
+        return _Caller(is_job=False, helpers=helpers)
+
+    def _lacked(self, event: Event, path: str) -> Kind | None:
+        """Return what only the user has at `path`, if that concerns the caller of `event`."""
+        kind = self.names.lacked(path)
+        return kind if kind and self._caller(event) else None
+
+    # ---- answers ----
+
+    def _fail(self, path: str) -> NoReturn:
+        path = self.names.to_name(path)
+        self._told.add(path)
+        text = unsent_messages.asked_for(path, self._setup)
+        if os.getpid() != self._pid:
+            os.makedirs(f"{self._setup.code}/{patterns.MARKS}", exist_ok=True)
+            with FileIO(f"{self._setup.code}/{_FORKS_FAILURE}", "w") as file:
+                file.write(os.fsencode(text))
+        outside_writes.current.fail(text)
+
+    def _create(self, folder: str) -> None:
+        """Create a folder that only the user has, if the job has room of its own there."""
+        is_own = self.names.is_inside(folder) or outside_writes.current.is_private(folder)
+        if is_own and self.names.lacked(folder) is Kind.FOLDER:
+            os.makedirs(folder, exist_ok=True)
+
+    def _status(self, path: str) -> Any:
+        self._create(path)
+        if exists(path):
+            return lstat(path)
+        is_folder = self.names.kinds[path] is Kind.FOLDER
+        if not is_folder:
+            self._shown.add(path)
+        return Status(path, is_folder, functools.partial(self._fail, path))
+
+    def _after_test(self, event: Event) -> None:
+        call, path = event.call, event.path
+        is_access = call.result is False
+        if not (event.is_missing or is_access) or not (caller := self._caller(event)):
+            return
+        kind = self.names.lacked(path)
+        # `Path.resolve` and `os.path.realpath` give the same result without the file.
+        if "realpath" in caller.helpers:
+            return
+        is_for_job = caller.is_job and caller.helpers.isdisjoint(_CREATING_HELPERS)
+        if kind is Kind.UNKNOWN:
+            # Libraries test for a file before they overwrite it. `review` sees whether they did.
+            may_wait = self.names.is_inside(path) or not caller.helpers.isdisjoint(
+                _CREATING_HELPERS
+            )
+            if is_for_job or not may_wait:
+                self._fail(path)
+        elif kind:
+            status = self._status(path)
+            call.result, call.error = is_access or status, None
+        # Only the job's own lookup counts as something that the task's result depends on.
+        if is_for_job and not (kind or is_access):
+            opens.note_missing(path)
+        elif not exists(path):
+            opens.record(open_log.SOUGHT, path, open_log.BY_LIBRARY)
 
     def _before_listing(self, event: Event) -> None:
-        if not (name := self._relative(event.path)):
+        path, names = event.path, self.names
+        if not path or not (caller := self._caller(event)):
             return
-        if _is_asked_by_job(event.call, self._setup):
-            if self._error_names.lacks(name) or self._error_names.matching(
-                f"{glob.escape(name)}/*"
-            ):
-                self._refuse(name)
-            opens.record(open_log.LISTED, event.path)
+        is_for_pattern = not caller.helpers.isdisjoint(_MATCHING_HELPERS)
         # Many libraries list the import path in search of plugins.
-        elif _is_asked_by_library(event.call) and event.path not in sys.path:
-            opens.record(open_log.LISTED, event.path)
+        if not is_for_pattern and (caller.is_job or path not in sys.path):
+            opens.record(open_log.LISTED, path, open_log.BY_PYTHON)
+            if names.is_unlisted(path):
+                self._fail(path)
+        self._create(path)
+        children = names.children(path)
+        if children or (path == self._setup.code and exists(f"{path}/{patterns.MARKS}")):
+            is_search = caller.is_job and not is_for_pattern
+            event.call.after.append(lambda _: self._complete(event, children, is_search))
+
+    def _complete(self, event: Event, children: list[str], is_search: bool) -> None:
+        """Add the unsent `children` to the result of a listing."""
+        call = event.call
+        if call.error is not None:
+            return
+        given = os.fspath(event.given)
+        spell: Callable[[str], Any] = os.fsencode if isinstance(given, bytes) else str
+        is_of_names = isinstance(call.result, list)
+        found = {each if is_of_names else each.name: each for each in call.result}
+        found.pop(spell(patterns.MARKS), None)
+        files = [path for path in children if self.names.lacked(path) is not Kind.FOLDER]
+        is_hidden = (patterns.is_hidden(os.path.basename(path), is_file=True) for path in files)
+        if is_search and not all(is_hidden):
+            sent = (f"{event.path}/{os.fsdecode(name)}" for name in found)
+            if not any(map(os.path.isfile, sent)):
+                self._fail(event.path)
+        for path in children:
+            kind = self.names.lacked(path)
+            if kind is Kind.UNKNOWN:
+                self._fail(path)
+            name = spell(os.path.basename(path))
+            status = functools.partial(self._status, path)
+            found[name] = Entry(name, os.path.join(given, name), kind is Kind.FOLDER, status)
+        self._shown.update(files)
+        call.result = [*found] if is_of_names else Listing(found.values())
 
     def _before_matching(self, event: Event) -> None:
-        if not (pattern := self._relative(event.path)):
+        pattern, names = event.path, self.names
+        if not pattern or not (caller := self._caller(event)):
             return
-        if _is_asked_by_job(event.call, self._setup) and self._error_names.matching(pattern):
-            self._refuse(pattern)
-        opens.record(open_log.MATCHED, event.path)
+        opens.record(open_log.MATCHED, pattern)
+        folder, rest = patterns.split(pattern)
+        if not rest or unsent_list.is_absent(pattern, self._setup):
+            return
+        reached = [folder]
+        if "/" in rest or "**" in rest:
+            reached += (each for each in names.unlisted if advice.contains(folder, each))
+        for each in filter(names.is_unlisted, reached):
+            if caller.is_job or each not in names.searched:
+                self._fail(each)
+        for path in names.matching(pattern) if caller.is_job else ():
+            name = os.path.relpath(path, folder)
+            if names.kinds[path] is Kind.FILE and not patterns.is_hidden(name, is_file=True):
+                self._fail(path if advice.contains(folder, self._setup.workdir) else folder)
 
-    def _before_rmtree(self, event: Event) -> None:
-        """Forget the unsent names in a folder that the job removes. From then on, the job expects
-        those files to be missing.
-        """
-        if folder := self._relative(event.path):
-            # A `REMOVED` record cancels the warning for an earlier test of this path, as in
-            # `if exists(folder): rmtree(folder)`.
-            if self._all_names.lacks(folder):
-                opens.record(open_log.REMOVED, event.path)
-            if self._all_names.matching(f"{glob.escape(folder)}/*"):
-                self._note_cleared(event)
-            for names in self._error_names, self._all_names:
-                names.forget(folder)
+    def _before_open(self, event: Event) -> None:
+        """Handle a call that opens, creates or enters a path."""
+        path, flags, names = event.path, event.flags, self.names
+        if flags & os.O_CREAT:
+            self._prepare_parent(event, path)
+        if not (kind := names.at_home(path)) or not self._caller(event):
+            return
+        is_replaced = flags & (os.O_TRUNC | os.O_EXCL)
+        is_append = flags & os.O_APPEND and not flags & os.O_RDWR
+        if exists(path):
+            if names.has_mark(path, Mark.EXTENDED) and not is_append:
+                if not is_replaced:
+                    self._fail(path)
+                names.mark(path, Mark.REMOVED)
+        elif kind is Kind.FOLDER and names.is_inside(path):
+            self._create(path)
+        elif flags & os.O_EXCL and kind is not Kind.UNKNOWN:
+            self._create(path)
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), event.given)
+        elif flags & os.O_CREAT and self._is_empty(path):
+            return
+        elif is_append and kind is Kind.FILE:
+            names.mark(path, Mark.EXTENDED)
+        elif not (is_replaced or is_append):
+            self._fail(path)
+
+    def _is_empty(self, path: str) -> bool:
+        """Return True if the user's file has no content, as is usual for locks and flags."""
+        name = os.path.relpath(path, self._setup.code)
+        return name in unsent_list.marked(self._setup, patterns.EMPTY)
+
+    def _prepare_parent(self, event: Event, path: str) -> None:
+        """Make sure that a new file doesn't lack a folder which the user has."""
+        parent = os.path.dirname(path)
+        if self._lacked(event, parent):
+            self._create(parent)
+            # `Path.mkdir` expects an error for a missing parent, and then creates that.
+            if not exists(parent) and not event.flags & os.O_DIRECTORY:
+                self._fail(parent)
+
+    def _before_rename(self, event: Event) -> None:
+        path, names = event.path, self.names
+        with contextlib.suppress(TypeError):
+            target = os.path.abspath(os.fsdecode(event.call.argument(1, "dst")))
+            self._prepare_parent(event, target)
+        if not (names.at_home(path) or (path and os.path.isdir(path) and names.holds_any(path))):
+            return
+        if self._caller(event):
+            is_whole = os.path.isfile(path) and not names.has_mark(path, Mark.EXTENDED)
+            if not is_whole:
+                self._fail(path)
+            names.mark(path, Mark.REMOVED)
 
     def _after_removal(self, event: Event) -> None:
-        if event.is_missing and self._all_names.lacks(self._relative(event.path)):
-            self._note_cleared(event)
+        kind = self.names.at_home(event.path)
+        if kind in (Kind.FILE, Kind.UNKNOWN) and self._caller(event):
+            if kind is Kind.FILE and event.is_missing:
+                event.call.error = None
+            if event.call.error is None or event.is_missing:
+                self.names.mark(event.path, Mark.REMOVED)
 
-    def _note_cleared(self, event: Event) -> None:
-        """Have the download remove the user's files at a path, as a run at home would have."""
-        if _is_asked_by_job(event.call, self._setup) or _is_asked_by_library(event.call):
-            opens.record(open_log.CLEARED, event.path)
+    def _before_rmdir(self, event: Event) -> None:
+        if self.names.children(event.path) and self._caller(event):
+            raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), event.given)
+        if self.names.lacked(event.path) or event.path in self.names.kinds:
+            self._before_rmtree(event)
+
+    def _before_rmtree(self, event: Event) -> None:
+        path, names = event.path, self.names
+        is_folder = path and names.lacked(path) is not Kind.FILE
+        if is_folder and names.holds_any(path) and self._caller(event):
+            self._create(path)
+            names.mark(path, Mark.REMOVED)
+
+    def _before_program(self, event: Event) -> None:
+        # Watching other programs' listings is costly, so it begins when the job starts one.
+        observer.follow_listings()
+        words = observer.words_of(event.given)
+        may_remove = not _REMOVING_PROGRAMS.isdisjoint(map(os.path.basename, words))
+        for path in map(os.path.abspath, filter(None, words)):
+            if may_remove and path != os.getcwd():
+                for each in self.names.matching(path) if patterns.has_magic(path) else [path]:
+                    if self.names.is_inside(each) and self.names.holds_any(each):
+                        self.names.mark(each, Mark.DOUBTFUL)
+            elif path in self._shown and self.names.lacked(path):
+                self._fail(path)
+
+    # ---- afterwards ----
+
+    def review(self) -> None:
+        names = self.names
+        with contextlib.suppress(OSError), FileIO(f"{self._setup.code}/{_FORKS_FAILURE}") as file:
+            outside_writes.current.fail_later(os.fsdecode(file.read()))
+        for (action, path), number in list(opens.seen.items()):
+            if action == open_log.SOUGHT and (kind := names.lacked(path)):
+                if kind is Kind.UNKNOWN:
+                    text = unsent_messages.asked_for(names.to_name(path), self._setup)
+                    outside_writes.current.fail_later(text)
+                elif kind is Kind.FILE:
+                    self.warn(path)
+            elif action == open_log.LISTED and number != open_log.BY_PYTHON:
+                for each in names.matching(f"{glob.escape(path)}/[!.]*")[:1]:
+                    self.warn(each if advice.contains(path, self._setup.workdir) else path)
+
+    def warn(self, path: str) -> None:
+        if path not in self._told and len(self._told) < TOLD_MAX:
+            self._told.add(path)
+            # This makes the script's process print the warning, even if this process is a worker.
+            outside_writes.current.warn(unsent_messages.may_have_missed(path, self._setup))

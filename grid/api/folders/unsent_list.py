@@ -1,12 +1,23 @@
-"""Reads the list of the names that stayed on the user's machine (see `grid.packing.unsent`)."""
+"""Knows what the user has at a path that is missing in the job (see `grid.packing.unsent`).
+
+The list describes the user's folder at the submission. Since then the job may have changed an
+unsent path, and all its processes must agree on that: after the script has removed `out/`, no task
+may find `out/a.csv`. Such a change is therefore recorded as a *mark*, which is an empty folder
+below `patterns.MARKS` in the job's own folder. Marks thus reach tasks, replays and snapshots
+exactly as the job's files do, and those of several tasks merge without a conflict.
+"""
 
 from __future__ import annotations
 
+import enum
 import functools
 import json
-from collections.abc import Collection
+import os
+from collections.abc import Collection, Iterator
 
-from grid.ipc import wire
+from grid.api.folders import outside_writes
+from grid.api.patches import exists
+from grid.ipc import patterns, wire
 
 
 def entries(setup: wire.Setup) -> list[str]:
@@ -19,6 +30,17 @@ def marked(setup: wire.Setup, prefix: str) -> Collection[str]:
     return _marked(setup.unsent, prefix) if setup.unsent else ()
 
 
+def absolute(name: str, setup: wire.Setup) -> str:
+    """Return the path at which the job would look for an entry's name."""
+    return os.path.normpath(os.path.join(setup.code, os.path.expanduser(name)))
+
+
+def is_absent(path: str, setup: wire.Setup) -> bool:
+    """Return True if the user lacks a missing path too, or has said that the job should lack it."""
+    names = marked(setup, patterns.ABSENT)
+    return any(patterns.matcher(absolute(name, setup))(path) for name in names)
+
+
 @functools.cache
 def _marked(path: str, prefix: str) -> Collection[str]:
     found = (entry for entry in _read(path) if entry.startswith(prefix))
@@ -29,3 +51,128 @@ def _marked(path: str, prefix: str) -> Collection[str]:
 def _read(path: str) -> list[str]:
     with open(path, encoding="ascii") as file:
         return list(json.load(file))
+
+
+class Kind(enum.Enum):
+    """The things that the user may have at a path."""
+
+    FILE = enum.auto()
+    FOLDER = enum.auto()
+    UNKNOWN = enum.auto()
+
+
+class Mark(enum.StrEnum):
+    """The ways in which the job may have changed an unsent path, with all below it."""
+
+    REMOVED = patterns.REMOVAL_MARK
+    DOUBTFUL = ".doubtful"
+    """Another program may have removed it."""
+    EXTENDED = ".extended"
+    """The job has appended to it, and so has only the end of the file."""
+
+
+class Names:
+    """The user's unsent files and folders, by the absolute paths that they would have here."""
+
+    def __init__(self, setup: wire.Setup) -> None:
+        self._setup = setup
+        self._marks = f"{setup.code}/{patterns.MARKS}"
+        self.kinds: dict[str, Kind] = {}
+        self.unlisted: dict[str, None] = {}
+        """The folders that may hold more than `kinds` has."""
+        self.searched: set[str] = set()
+        """The paths in the folders above the project and in the home, where libraries search."""
+        self._children: dict[str, list[str]] = {}
+        for entry in entries(setup):
+            if not entry.startswith(patterns.LINKED):
+                self._add(entry)
+        for entry in marked(setup, patterns.OUTSIDE):
+            if not self._is_visible(absolute(entry, setup)):
+                self._add(entry)
+        for folder in self.kinds.keys() & {*self._children, *self.unlisted}:
+            self.kinds[folder] = Kind.FOLDER
+
+    def _add(self, entry: str) -> None:
+        path = absolute(entry.removeprefix("./"), self._setup)
+        if entry.startswith("./"):
+            self.searched.add(path)
+        if entry.endswith("/"):
+            self.unlisted[path] = None
+            return
+        self.kinds[path] = Kind.FILE
+        if self.is_inside(path):
+            self._children.setdefault(os.path.dirname(path), []).append(path)
+
+    def _is_visible(self, path: str) -> bool:
+        """Return True if the job sees this machine's own file or folder at `path`."""
+        return exists(path) and not outside_writes.current.is_private(path)
+
+    def is_inside(self, path: str) -> bool:
+        return f"{path}/".startswith(f"{self._setup.code}/")
+
+    def upwards(self, path: str) -> Iterator[str]:
+        """Yield `path` and the folders above it, up to the job's folder if it lies in that."""
+        while path not in ("", "/"):
+            yield path
+            path = "" if path == self._setup.code else os.path.dirname(path)
+
+    def at_home(self, path: str) -> Kind | None:
+        """Return what the user has at `path` and has not sent, whatever the job has there."""
+        kind = self.kinds.get(path)
+        if kind is None and self.unlisted:
+            is_unlisted = any(map(self.unlisted.__contains__, self.upwards(path)))
+            # A folder that the job has is not in `kinds`, even if it is unlisted.
+            if is_unlisted and not is_absent(path, self._setup):
+                kind = Kind.UNKNOWN
+        if kind is None or self.has_mark(path, Mark.REMOVED):
+            return None
+        return Kind.UNKNOWN if self.has_mark(path, Mark.DOUBTFUL) else kind
+
+    def lacked(self, path: str) -> Kind | None:
+        """Return what the user has at `path`, if the job has nothing there."""
+        kind = self.at_home(path)
+        return kind if kind and not exists(path) else None
+
+    def children(self, folder: str) -> list[str]:
+        """Return the paths in a folder that only the user has."""
+        return [*filter(self.lacked, self._children.get(folder, ()))]
+
+    def is_unlisted(self, folder: str) -> bool:
+        """Return True if the user may have more in a folder than `children` says."""
+        return self.at_home(f"{folder}/\0") is Kind.UNKNOWN
+
+    def holds_any(self, path: str) -> bool:
+        """Return True if the user may have an unsent file at or below `path`."""
+        folders = self.unlisted.keys() | self._children.keys()
+        return bool(self.at_home(path)) or any(
+            f"{folder}/".startswith(f"{path}/") and not self.has_mark(folder, Mark.REMOVED)
+            for folder in folders
+        )
+
+    def matching(self, pattern: str) -> list[str]:
+        """Return the listed paths that match an absolute pattern, and that the job lacks."""
+        folder, rest = patterns.split(pattern)
+        is_deep = "/" in rest or "**" in rest
+        paths = self.kinds if is_deep else self._children.get(folder, [folder])
+        # With `whole`, a path doesn't match merely because a folder above it does.
+        matches = filter(patterns.matcher(pattern, whole=True), paths)
+        return [*filter(self.lacked, matches)]
+
+    def to_name(self, path: str) -> str:
+        """Return the path that a message should name, so that one option covers its neighbours."""
+        listed = (
+            each for each in self.upwards(path) if each in self.kinds or each in self.unlisted
+        )
+        return next(listed, path)
+
+    def mark(self, path: str, mark: Mark) -> None:
+        os.makedirs(self._path_of(path, mark), exist_ok=True)
+
+    def has_mark(self, path: str, mark: Mark) -> bool:
+        return exists(self._marks) and any(
+            exists(self._path_of(each, mark)) for each in self.upwards(path.removesuffix("/\0"))
+        )
+
+    def _path_of(self, path: str, mark: Mark) -> str:
+        name = patterns.manifest_name(path.removeprefix(f"{self._setup.code}/"))
+        return f"{self._marks}/{name}/{mark}"

@@ -18,20 +18,14 @@ import sys
 import traceback
 from collections.abc import Iterator
 
-from grid.api.errors import GridError
 from grid.api.folders import outside_writes, sandbox_messages, unsent_list
 from grid.api.patches import exists
 from grid.ipc import advice, patterns, wire
-from grid.ipc.phrases import first_few
 
 CHAIN_MAX = 20
 """The maximum number of exceptions that are followed in a chain of causes. A limit is needed
 because the chain may contain a cycle.
 """
-SHOWN_MAX = 3
-"""The number of unsent files that a warning lists by name."""
-CANDIDATES_MAX = 20
-"""The number of a listing's unsent files among which a harmless one is sought to suggest."""
 NO_SUCH_FILE = "No such file"
 """Some libraries report a missing file with a plain OSError instead of FileNotFoundError. Such an
 error is recognized by this text in its message.
@@ -40,8 +34,6 @@ NO_TERMINAL = (
     "a debugger was started, as by breakpoint(), but the job has no terminal: remove that call. "
     "To debug, type grid shell -- python SCRIPT, or on your machine GRID_IN_PROCESS=1 python SCRIPT"
 )
-WARNING = re.compile(r"(?m)^grid: .*not (sent|uploaded)")
-"""Matches the printed form of this module's warnings about unsent files."""
 _NO_LIBRARY = r"([^\s:]+): cannot open shared object file"
 """A pattern for the dynamic loader's error, which has the library's name or path."""
 
@@ -73,43 +65,38 @@ def _objection(path: str, setup: wire.Setup) -> str:
     return ""
 
 
-def error(path: str, setup: wire.Setup) -> GridError:
-    """Return the error for an absolute path that exists only on the user's machine."""
-    name = os.path.relpath(path, setup.workdir)
-    return GridError(f"{name} {_not_sent(name, setup)}")
+def asked_for(path: str, setup: wire.Setup) -> str:
+    """Return the failure for an absolute path at which the user has files that the job lacks."""
+    name = _as_typed(path, setup)
+    if not name.startswith(("/", "~")):
+        fact = "some of which was" if exists(path) else "which was"
+        problem = f"the job needs {name}, {fact} not sent with it: {how_to_send(name, setup)}"
+    elif setup.sandbox is not None:
+        problem = sandbox_messages.hidden_path_message(path, setup)
+    else:
+        problem = f"the job needs {name}, which is not on {setup.name}: use a relative path"
+    return problem + sandbox_messages.if_meant(name)
 
 
-def missed(paths: list[str], setup: wire.Setup, is_listing: bool) -> str:
-    """Return the warning for absolute paths that the job has looked for or would have listed."""
-    names = [os.path.relpath(path, setup.workdir) for path in paths]
-    if not is_listing:
-        remedy = how_to_send(names[0], setup, "if the job needs that, ")
-        return f"the job looked for {names[0]}, which was not uploaded: {remedy}"
-    # Suggest sending the file's folder, unless that is the working folder or one above it ("" or
-    # ".."), which may hold anything.
-    folder = os.path.dirname(names[0])
-    candidates = [folder, *names] if os.path.basename(folder).strip(".") else names
-    harmless = (name for name in candidates[:CANDIDATES_MAX] if not _objection(name, setup))
-    remedy = _objection(names[0], setup)
-    if to_send := next(harmless, ""):
-        remedy = f"if the job needs any of that, send it, as with --file {shlex.quote(to_send)}"
-    return (
-        f"the job listed a folder without {first_few(names, SHOWN_MAX)}, which you have not "
-        f"uploaded: {remedy}"
-    )
+def _as_typed(path: str, setup: wire.Setup) -> str:
+    """Return the name by which the user can give a path of the job to an option."""
+    for entry in unsent_list.marked(setup, patterns.OUTSIDE):
+        name = entry.removeprefix("./").rstrip("/")
+        if name.startswith(("/", "~")) and unsent_list.absolute(name, setup) == path:
+            return name
+    return os.path.relpath(path, setup.workdir)
 
 
 def may_have_missed(path: str, setup: wire.Setup) -> str:
-    """Return the warning for a folder whose unsent files are too many to be known by name."""
+    """Return the warning for an unsent file or folder that C code or a program may have missed."""
     name = os.path.relpath(path, setup.workdir)
-    return (
-        f"the job looked for files in {name}, some of which were not uploaded: "
-        "if the job needs those, send them with --file"
-    )
+    remedy = how_to_send(name, setup, "if a program or C code reads that, ")
+    fact = "some of which was" if exists(path) else "which was"
+    return f"the job looked for {name}, {fact} not uploaded: {remedy}"
 
 
 def missed_in_session(name: str) -> str:
-    """Return the warning for a file that a task of `grid.connect` has failed to find."""
+    """Return the error for a file that a task of `grid.connect` has failed to find."""
     top = name.partition("/")[0]
     to_send = shlex.quote(name if advice.objection(top) else top)
     remedy = advice.objection(name) or (

@@ -154,10 +154,7 @@ def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
     first_source, _ = recipe.sources[0]
     # With `--commands`, each item is a whole shell line, and has no placeholders to fill.
     has_shell_lines = first_source.option == "--commands"
-    # `unsent` has the files that stayed on the user's machine. Their names are relative to the root
-    # of the unpacked tarball, `setup.code`.
-    working_folder = os.path.relpath(os.getcwd(), current().setup.code)
-    unsent = set(unsent_hooks.names())
+    unsent = set(unsent_hooks.lacked())
     for number, row in enumerate(all_items.rows, 1):
         words = [*program.words, row[0]] if has_shell_lines else template.command(row, number)
         argv = [*program.interpreter, *words]
@@ -167,7 +164,7 @@ def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
             argv[len(program.interpreter)] = sample.argv[len(program.interpreter)]
         # If an item names a file that was not sent, its command only fails with an explanation.
         for value in row:
-            if os.path.normpath(os.path.join(working_folder, value)) in unsent:
+            if os.path.abspath(value) in unsent:
                 remedy = unsent_messages.how_to_send(value, current().setup)
                 error = f"grid: {value} was not sent with the job: {remedy}"
                 argv = [plan.JOB_PYTHON, "-c", f"raise SystemExit({error!r})"]

@@ -70,6 +70,7 @@ from grid.packing.staging import NOBODY, Recipient
 from grid.packing.submission import TARBALL, Submission, arguments_text, assemble, with_header
 from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes, Words
 from grid.packing.versions import stamps
+from grid.packing.without import Without
 from grid.protocol.job import JobKind
 from grid.protocol.traits import Trait
 from grid.worker.processes.conda import home
@@ -275,8 +276,8 @@ def _write_tarball(
         snapshot,
         [collector.cwd],
         outside_tarball,
+        Without(submission.options),
         folders=own_folders,
-        dotfiles=collector.suggested,
         logs=command.logs,
         links=links,
     )
@@ -286,7 +287,7 @@ def _write_tarball(
         snapshot.folders.update(Path(os.path.abspath(path)) for path in files.own.folders)
     links.add_to(snapshot, submission)
     checks.check_outside(collector, {*scan.sent, *links.targets}, submission.notes)
-    submission.unsent = scan.write(staging, collector.withheld)
+    submission.unsent = scan.write(staging, collector, prepared.specs)
     submission.unsent_stamps = stamps(scan.missing)
     item_source_files = {os.path.abspath(source.file) for source, _ in command.sources}
     submission.notes += sent_line.describe(

@@ -397,10 +397,8 @@ class Submissions:
             sealed_env=env_encryption.encrypt_env(submission.get("env") or {}, key),
             owner_name=user(),
             cwd=str(submission.get("cwd") or ""),
-            # `left` has the folders that the script may read but that were not sent, and `unsent`
-            # lists the files that stayed behind. With `lay_out`, a peer downloads all input files
-            # before its first task.
-            left=tuple(submission.get("left") or ()),
+            # `unsent` lists the files that stayed behind. With `lay_out`, a peer downloads all input
+            # files before its first task.
             lay_out=bool(submission.get("lay_out")),
             unsent=await adopt(str(submission["unsent"])) if submission.get("unsent") else None,
             needs=needs,

@@ -69,8 +69,6 @@ class Origins:
         """The time at which the script's copy was complete, or None if the log doesn't say."""
         self._origin_by_name = open_log.origins(open_log.parse(data))
         self._size_before_appends = open_log.appends(open_log.parse(data))
-        self.cleared = [name for kind, name, _ in open_log.parse(data) if kind == open_log.CLEARED]
-        """The names at or below which the job has removed files that were not sent."""
 
     def mode_of(self, name: str, mode: int, submitted_states: Submitted) -> int:
         """Return an output file's mode for `OutputFile.mode`, with the marks that apply."""

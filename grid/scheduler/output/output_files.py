@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
 import trio
 
 from grid.ipc import frames
-from grid.ipc.patterns import RECEIPTS, REMOVED_INPUTS
+from grid.ipc.patterns import MARKS, RECEIPTS, REMOVAL_MARK, REMOVED_INPUTS
 from grid.platform.notifications import COUNTING
 from grid.platform.stubs import Content
 from grid.protocol import codec, listing
@@ -155,6 +155,11 @@ async def _keep(
     )
     with suppress(OSError), open_below(top, REMOVED_INPUTS) as listed:
         removed_names += os.fsdecode(listed.read(OUTPUT_NAME_CHARS_MAX)).split("\0")
+    cleared_names: list[str] = []
+    with suppress(OSError), trees.opened(top, MARKS) as marks:
+        entries = await trio.to_thread.run_sync(list, trees.walk(marks))
+        parts = (posixpath.split(name) for name, _ in entries)
+        cleared_names = [name for name, mark in parts if mark == REMOVAL_MARK]
     receipts = b""
     with suppress(OSError), open_below(top, RECEIPTS) as listed:
         receipts = listed.read(RECEIPTS_BYTES_MAX)
@@ -199,7 +204,7 @@ async def _keep(
     )
     names = [
         posixpath.relpath(f"/{name}", f"/{workdir}") + suffix
-        for suffix, group in (("", removed_names), ("/", origins.cleared))
+        for suffix, group in (("", removed_names), ("/", cleared_names))
         for name in group
     ]
     removed = _packed_removed_names(names, files)

@@ -37,7 +37,7 @@ import trio
 from dht.ticks import next_tick
 from grid.api.folders import changes
 from grid.ipc import umask
-from grid.ipc.patterns import RECEIPTS, REMOVED_INPUTS
+from grid.ipc.patterns import MARKS, RECEIPTS, REMOVED_INPUTS
 from grid.platform.notifications import COUNTING
 from grid.protocol import limits
 from grid.storage import trees
@@ -248,7 +248,10 @@ def _changed(
     for name, status in trees.walk(top):
         mode = status.st_mode
         old = before.get(name)
-        is_own = name in (RECEIPTS, REMOVED_INPUTS) or changes.CACHE_FOLDER in name.split("/")
+        parts = name.split("/")
+        is_own = (
+            name in (RECEIPTS, REMOVED_INPUTS) or changes.CACHE_FOLDER in parts or MARKS in parts
+        )
         if is_own or stat.S_IFMT(mode) not in (
             stat.S_IFREG,
             stat.S_IFLNK,

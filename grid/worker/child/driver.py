@@ -78,7 +78,7 @@ def main(sock: socket.socket) -> int:
     sys.modules["__main__"] = module
     atexit.register(_fail_if_interrupted, os.getpid())
     # At the end, warn if the script's use of files has differed from that of a local run.
-    atexit.register(folder.report_end, os.getcwd())
+    atexit.register(folder.report_end, setup, os.getcwd())
     try:
         if setup.stdin_path:
             with open(setup.stdin_path, "rb") as stdin:

@@ -20,7 +20,6 @@ run in the caller, and check it.
 from __future__ import annotations
 
 import glob
-import os
 from collections.abc import Iterable, Iterator
 from itertools import filterfalse
 from typing import Final
@@ -31,16 +30,10 @@ from grid.api.folders.effects import Read, Reading
 from grid.api.folders.merging import siblings
 from grid.api.folders.merging.arrivals import Arrivals
 from grid.api.patches import exists
-from grid.ipc import patterns
 from grid.platform import open_log
 
 READS_MAX: Final = 10_000
 """The maximum number of reads that are reported by name for one task."""
-TOLD_MAX: Final = 5
-"""The most warnings that `check_own_folder` gives. It gives one for each folder."""
-
-_warned_folders: set[str] = set()
-"""The folders about which `check_own_folder` has warned."""
 
 
 def in_vain() -> Iterator[Read]:
@@ -97,8 +90,6 @@ def receive(reads: Iterable[Read], key: Key, arrivals: Arrivals) -> None:
             elif kind == Reading.LOGGED:
                 # This record is no read. It is a note about a log file, for `log_files.py`.
                 continue
-            elif kind == Reading.CLEARED:
-                opens.record(open_log.CLEARED, os.path.join(arrivals.root, name))
             elif is_inside and name and not name.startswith("/") and "\0" not in name:
                 record_use = arrivals.siblings.listed if is_pattern else arrivals.siblings.read
                 record_use(name, key)
@@ -108,20 +99,14 @@ def receive(reads: Iterable[Read], key: Key, arrivals: Arrivals) -> None:
 
 
 def check_own_folder(arrivals: Arrivals, name: str, is_pattern: bool, key: Key) -> None:
-    """Warn if the user's folder has a file that a task of `grid.connect` has failed to find.
+    """Fail if the user's folder has a file that a task of `grid.connect` has failed to find.
 
     `name` is the path that the task has missed, or the pattern that it has listed. `key` is unused,
     and is only part of the signature of `Arrivals.check_miss`.
     """
-    if len(_warned_folders) >= TOLD_MAX:
-        return
     pattern = name if is_pattern else glob.escape(name)
     matches = glob.iglob(pattern, root_dir=arrivals.root, recursive=True)
     # The user's modules are the only files that such a job gets.
     missed = next((each for each in matches if not each.endswith((".py", "__pycache__"))), None)
-    # This is the part of the pattern before its first wildcard.
-    folder = patterns.split(pattern)[0]
-    if missed is not None and folder not in _warned_folders:
-        _warned_folders.add(folder)
-        text = unsent_messages.missed_in_session(arrivals.shown(missed))
-        outside_writes.current.warn(text)
+    if missed is not None:
+        outside_writes.current.fail(unsent_messages.missed_in_session(arrivals.shown(missed)))

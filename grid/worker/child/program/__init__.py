@@ -1,10 +1,10 @@
-"""Gives a single Python program that runs as a command the guards and the stacks of a script.
+"""Gives a Python program that runs as a command the guards and the stacks of a script.
 
 A script's guards tell the user of a path that the sandbox hides, a file that was not sent, and a
 use of the network. They are hooks in the script's own process. A command such as `python train.py`
 is a new interpreter, which a worker starts, so the hooks must be brought into it. Two rules apply:
 
-- The guards only warn. Where a script gets an error, a program gets what it would get without them.
+- A failure that the program catches still makes its command fail, by a line in its stderr.
 - The program is still started as `python FILE`, so Python itself gives it its arguments, its
   `__main__`, its tracebacks and its exit status. The hooks come in through `sitecustomize`, which
   then restores the environment, the import path and the names of modules.

@@ -16,21 +16,17 @@ import faulthandler
 import os
 import sys
 import warnings
-from itertools import count
 from typing import Final
 
 import msgspec
 
 from grid.api.folders import (
-    observer,
     opens,
     outside_writes,
     sandbox_messages,
     unsent_hooks,
     unsent_messages,
 )
-from grid.api.folders.effects import Read, Reading
-from grid.api.folders.merging import lookups
 from grid.api.folders.private import Private
 from grid.ipc import wire
 from grid.platform import signals
@@ -38,12 +34,10 @@ from grid.worker.child import network_use, stacks
 
 LOOK_S: Final = 0.2
 """The interval at which the program checks whether the peer has asked for its stack."""
-REVIEW_LOOKS: Final = 25
-"""The program's lookups are compared with the unsent files after this many intervals."""
 
 
 class _Warnings(outside_writes.Outside):
-    """Appends this process's warnings to the file `log`, and turns refusals into warnings."""
+    """Appends this process's warnings and failures to the file `log`."""
 
     def __init__(self, log: str) -> None:
         super().__init__()
@@ -57,7 +51,11 @@ class _Warnings(outside_writes.Outside):
             with contextlib.suppress(OSError), signals.open_raw(self._log, "a") as file:
                 file.write(os.fsencode(f"grid: {text}\n"))
 
-    refuse = warn
+    def fail_later(self, text: str) -> None:
+        if not self.failure:
+            self.failure = text
+            self.told.clear()  # The limit on warnings must not hold this line back.
+            self.warn(outside_writes.FAILURE + text)
 
 
 def install(encoded_setup: bytes, log: str, stack_fd: int) -> None:
@@ -69,8 +67,7 @@ def install(encoded_setup: bytes, log: str, stack_fd: int) -> None:
     opens.begin_program(setup.code)
     unsent_hooks.guard(setup)
     # This reads the list of unsent files, before the program can mock `open` or fork.
-    unsent_hooks.names()
-    observer.subscribe(observer.Action.OPEN, after=_after_open)
+    unsent_hooks.lacked()
     if setup.foreign_ports is not None:
         network_use.watch(setup, setup.foreign_ports)
     atexit.register(_at_exit, setup, outside)
@@ -84,20 +81,10 @@ def install(encoded_setup: bytes, log: str, stack_fd: int) -> None:
     _thread.start_new_thread(_watch, (os.fstat(stack_fd),))
 
 
-def _after_open(event: observer.Event) -> None:
-    if event.is_missing:
-        unsent_hooks.review([Read(Reading.MISSED, event.path)])
-
-
-def _review() -> None:
-    unsent_hooks.review(lookups.in_vain())
-    opens.seen.clear()
-
-
 def _at_exit(setup: wire.Setup, outside: _Warnings) -> None:
     """Give the remaining warnings, and explain an uncaught error that Python has printed."""
     with contextlib.suppress(Exception):
-        _review()
+        unsent_hooks.review()
         for error in unsent_messages.chain(getattr(sys, "last_value", None)):
             note = sandbox_messages.note(error, setup, session=False)
             # A hook may have given the same remedy when the call failed.
@@ -113,13 +100,11 @@ def _watch(stack_file: os.stat_result) -> None:
     held = _thread.allocate_lock()
     held.acquire()
     with contextlib.suppress(Exception):
-        for look in count(1):
+        while True:
             held.acquire(timeout=LOOK_S)
             if not os.path.samestat(os.fstat(stacks.descriptor), stack_file):
                 break
             # The peer empties the file before it asks. Each end sees the position of the other.
             if os.lseek(stacks.descriptor, 0, os.SEEK_CUR) == 0:
                 stacks.dump()
-            if look % REVIEW_LOOKS == 0:
-                _review()
     faulthandler.unregister(stacks.DUMP_SIGNAL)

@@ -14,7 +14,7 @@ import cloudpickle
 import msgspec
 
 from grid.api import patches
-from grid.api.folders import unsent_hooks, unsent_messages
+from grid.api.folders import unsent_hooks
 from grid.api.scratch import scratch
 from grid.ipc import wire
 from grid.worker.child import stacks
@@ -40,6 +40,8 @@ class Host:
     @contextlib.contextmanager
     def prepared(self, env: Mapping[Any, Any]) -> Iterator[Mapping[Any, Any]]:
         """Yield the variables with which Python installs the guards. Raises OSError."""
+        # This worker sees the program's listings too, but not that they have had the right answer.
+        unsent_hooks.end_reviews()
         orders = scratch()
         self._log = scratch().open("ab+")
         # A resumable program's folder has moved, and has left a link in its place.
@@ -65,11 +67,7 @@ class Host:
 
     def warnings(self) -> Iterator[bytes]:
         """Yield the lines of the warnings that have arrived since the last call."""
-        for line in self._log:
-            # This worker sees the program's listings too, and would say the same in other words.
-            if unsent_messages.WARNING.search(os.fsdecode(line)):
-                unsent_hooks.end_reviews()
-            yield line
+        yield from self._log
 
     def answer(self) -> None:
         """Handle a `wire.DumpStack`. A guarded program answers by itself, and others can't."""
