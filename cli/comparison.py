@@ -154,6 +154,9 @@ class Comparison:
         is_copy = is_as_old(os.stat(self._path), self._file.time_ns or 0)
         if self._is_equal() and (is_copy or self._history.is_shell):
             return Action.WRITE
+        # Only in the folder of the submission is it the file to which the job meant to append.
+        if self._marks & APPENDED_UNSEEN and not self.shared and self._path != self._submitted_path:
+            return Action.SET_ASIDE_PART
         has_grown = _begins_with(chunks_of(self._path), self._base)
         return Action.APPEND if is_extension and has_grown and not self._history.is_shell else None
 
@@ -186,8 +189,11 @@ class Comparison:
     @property
     def _sent(self) -> Version | None:
         """The submitted version of the job's file, whichever folder the download goes to."""
-        originals = self._history.originals
-        return originals.sent.get(os.path.normpath(f"{originals.folder}/{self._file.name}"))
+        return self._history.originals.sent.get(self._submitted_path)
+
+    @property
+    def _submitted_path(self) -> str:
+        return os.path.normpath(f"{self._history.originals.folder}/{self._file.name}")
 
     @cached_property
     def _own(self) -> Version | None:

@@ -139,6 +139,7 @@ class _Unsent:
 
     def __init__(self, setup: wire.Setup) -> None:
         self._setup = setup
+        self.names = Names(setup)
         self._pid = os.getpid()
         self._shown: set[str] = set()
         """The unsent files that this process has been told exist."""
@@ -163,10 +164,6 @@ class _Unsent:
         if any(entry.endswith(_DATABASE_SUFFIXES) for entry in unsent_list.entries(setup)):
             with contextlib.suppress(ImportError):
                 observer.subscribe(Action.CONNECT, before=self._before_open)
-
-    @functools.cached_property
-    def names(self) -> Names:
-        return Names(self._setup)
 
     # ---- whose lookup it is ----
 

@@ -397,8 +397,7 @@ class Submissions:
             sealed_env=env_encryption.encrypt_env(submission.get("env") or {}, key),
             owner_name=user(),
             cwd=str(submission.get("cwd") or ""),
-            # `unsent` lists the files that stayed behind. With `lay_out`, a peer downloads all input
-            # files before its first task.
+            # With `lay_out`, a peer downloads all input files before its first task.
             lay_out=bool(submission.get("lay_out")),
             unsent=await adopt(str(submission["unsent"])) if submission.get("unsent") else None,
             needs=needs,

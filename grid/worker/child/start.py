@@ -116,7 +116,6 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
 
     # 4. Install the hooks that notice reads of files which were not uploaded, writes outside the
     # job's folder, and uses of the network.
-    unsent_hooks.guard(setup)
     # A sandbox has its own /tmp and home. Files that tasks leave there are returned to the user.
     private_folders = None if setup.sandbox is None else Private(setup, setup.sandbox)
     # The workers of a sandbox share its /tmp and home, and note in a journal which of those files
@@ -127,6 +126,7 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
         else None
     )
     outside_writes.current.begin(setup, private_folders, journal)
+    unsent_hooks.guard(setup)
     for warning in setup.sandbox.warnings if setup.sandbox else ():
         outside_writes.current.warn_about_machine(setup.name, warning)
     for path in setup.unshared:

@@ -66,8 +66,6 @@ def install(encoded_setup: bytes, log: str, stack_fd: int) -> None:
     outside.begin(setup, Private(setup, setup.sandbox) if setup.sandbox else None, None)
     opens.begin_program(setup.code)
     unsent_hooks.guard(setup)
-    # This reads the list of unsent files, before the program can mock `open` or fork.
-    unsent_hooks.lacked()
     if setup.foreign_ports is not None:
         network_use.watch(setup, setup.foreign_ports)
     atexit.register(_at_exit, setup, outside)

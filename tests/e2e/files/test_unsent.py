@@ -1,0 +1,208 @@
+"""Tests that Python gets the right answer about a file that was not sent, or that the job fails.
+
+Each program runs on a copy of the folder too, which gives the right answer. The programs spell
+names backwards (`n`), so that `grid submit` doesn't send the files.
+"""
+
+import shutil
+import subprocess
+import sys
+import tempfile
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from grid.packing import unsent
+from grid.worker.sandbox.probe import probe
+from tests.e2e.grids import runs
+
+pytestmark = pytest.mark.slow
+sandboxed = pytest.mark.skipif(bool(probe().why), reason="needs the sandbox")
+
+FILES = "runs/0/model.pt", "runs/1/model.pt", "notes", "rows", "out/a", "out/b", ".rc", "old.db"
+PROGRAM = """
+import configparser, contextlib, glob, multiprocessing, os, shutil, subprocess
+from pathlib import Path
+def n(name):
+    return name[::-1]
+def work():
+{body}
+{call}
+"""
+WAYS = {
+    "script": ("work()", []),
+    "task": ("import grid\ngrid.submit(work).result()", []),
+    "resumable": ("work()", ["--resumable"]),
+    "item": ("work()", ["--array", "1-1"]),
+}
+
+
+@pytest.fixture
+def peer(one, tmp_path):
+    one.folder = tmp_path / "project"
+    for name in FILES:
+        (one.folder / name).parent.mkdir(exist_ok=True, parents=True)
+        (one.folder / name).write_text("old\n")
+    (one.folder / "flag").touch()
+    return one
+
+
+@pytest.fixture
+def unshared():
+    """A folder outside those that the peer shares for the tests' sake."""
+    with tempfile.TemporaryDirectory() as folder:
+        yield Path(folder)
+
+
+def program(body, call="work()"):
+    return PROGRAM.format(body=textwrap.indent(textwrap.dedent(body), "    "), call=call)
+
+
+def submit(peer, way, body, *options):
+    call, way_options = WAYS[way]
+    (peer.folder / "job.py").write_text(program(body, call))
+    return peer("submit", *way_options, *options, "job.py")
+
+
+def contents(folder):
+    files = (path for path in folder.rglob("*") if path.is_file() and path.name != "job.py")
+    named = {str(path.relative_to(folder)): path for path in files}
+    return {name: path.read_text() for name, path in named.items() if not name.startswith("grid-")}
+
+
+BY_NAME = """
+    number = 0
+    while os.path.exists(n(f"{number}/snur")):
+        number += 1
+    os.makedirs(n(f"{number}/snur"))
+    Path(n(f"tp.ledom/{number}/snur")).write_text("new")
+    print(sorted(os.listdir(n("snur"))), sorted(os.listdir(os.curdir.encode()))[-3:])
+    print(sorted((each.name, each.is_dir()) for each in os.scandir(n("snur"))))
+    for test in os.path.isfile, os.path.isdir, os.path.lexists, lambda path: os.access(path, os.R_OK):
+        print([test(n(name)) for name in ("cr.", "tuo", "b/tuo", "c/tuo")])
+    for create in os.mkdir, lambda path: open(path, "x"):
+        for name in "seton", "0/snur":
+            try:
+                create(n(name))
+            except FileExistsError:
+                print("exists")
+    with contextlib.suppress(OSError):
+        os.rmdir(n("tuo"))
+    os.remove(n("a/tuo"))
+    print(os.path.exists(n("a/tuo")), os.path.exists(n("b/tuo")))
+    shutil.rmtree(n("1/snur"))
+    print(os.path.exists(n("1/snur")))
+    Path(n("galf")).touch()
+    Path(n("wen/0/snur")).write_text("new")
+    shutil.copy(n("wen/0/snur"), n("seton"))
+    with open(n("swor"), "a") as file:
+        file.write("row" if os.path.exists(n("swor")) else "header")
+"""
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_what_a_name_tells_is_answered_as_at_home(peer, tmp_path, way):
+    home = shutil.copytree(peer.folder, tmp_path / "home")
+    (home / "job.py").write_text(program(BY_NAME))
+    expected = subprocess.check_output([sys.executable, "job.py"], cwd=home, text=True)
+    done = submit(peer, way, BY_NAME)
+    assert (done.status, done.out) == (0, expected), done.err
+    assert contents(peer.folder) == contents(home)
+
+
+def caught(line):
+    return f"with contextlib.suppress(Exception):\n    {line}\nprint('went on')"
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_caught_read_fails_the_job_and_either_printed_option_mends_it(peer, way):
+    body = caught("print(Path(n('seton')).read_text(), end='')")
+    done = submit(peer, way, body)
+    assert done.status != 0
+    assert "add --file notes. If the job should do without it, add --without notes" in done.err
+    runs(submit(peer, way, body, "--file", "notes"), "old\nwent on\n")
+    runs(submit(peer, way, body, "--without", "notes"), "went on\n")
+
+
+@pytest.mark.parametrize(
+    ("line", "name"),
+    [
+        ("configparser.ConfigParser().read(n('cr.'))", ".rc"),
+        ("os.path.getsize(n('seton'))", "notes"),
+        ("os.open(n('seton'), os.O_RDWR | os.O_CREAT)", "notes"),
+        ("os.rename(n('tuo'), 'backup')", "out"),
+        ("shutil.copytree(n('snur'), 'backup')", "runs"),
+        ("glob.glob(n('*/tuo'))", "out"),
+        ("os.listdir(n('tuo'))", "out"),
+        ("__import__('sqlite3').connect(n('bd.dlo'))", "old.db"),
+        ("open(n('swor'), 'a').close(); open(n('swor'))", "rows"),
+        ("os.path.exists(n('seton')) and subprocess.run(['cat', n('seton')])", "notes"),
+        ("os.system('rm -rf ' + n('tuo')); os.path.exists(n('a/tuo'))", "out/a"),
+        ("os.fork() or (os.path.exists(n('seton')) and open(n('seton'))); os.wait()", "notes"),
+    ],
+)
+def test_what_a_name_does_not_tell_fails_the_job(peer, line, name):
+    done = submit(peer, "script", caught(line))
+    assert (done.status != 0, f"add --file {name}" in done.err) == (True, True), done.err
+
+
+def test_tasks_and_the_script_see_each_others_removals(peer):
+    text = """
+import grid, os, shutil
+shutil.rmtree("tuo"[::-1])
+print(grid.submit(os.path.exists, "a/tuo"[::-1]).result())
+list(grid.map(os.remove, ["seton"[::-1], "swor"[::-1]]))
+print(os.path.exists("seton"[::-1]), sorted(os.listdir()))
+"""
+    done = peer.job(text)
+    runs(done, "False\nFalse ['.rc', 'flag', 'job.py', 'old.db', 'runs']\n")
+    assert "grid: " not in done.err
+
+
+def test_a_folder_with_too_many_names_fails_only_what_depends_on_them(peer):
+    for number in range(unsent.NAMES_MAX + 1):
+        (peer.folder / f"out/{number}.png").touch()
+    (peer.folder / "out/t.csv").write_text("sent")
+    body = "os.makedirs(n('b/c/tuo')); shutil.copy('job.py', n('x/tuo')); print('done')"
+    runs(submit(peer, "script", body), "done\n")
+    body = "print(glob.glob(n('vsc.*/tuo')))"
+    runs(submit(peer, "script", body, "--file", "out/*.csv"), "['out/t.csv']\n")
+    for line in "glob.glob(n('gnp.*/tuo'))", "os.path.exists(n('gnp.7/tuo'))":
+        done = submit(peer, "script", caught(line))
+        assert (done.status != 0, "add --file out." in done.err) == (True, True), done.err
+
+
+@sandboxed
+@pytest.mark.parametrize("way", ["script", "resumable"])
+def test_a_hidden_path_fails_the_job_only_if_the_user_has_it(peer, unshared, way):
+    images = unshared / "images"
+    body = caught(f"print(os.path.isdir('{images}') and os.listdir('{images}'))")
+    done = submit(peer, way, body)
+    runs(done, "False\nwent on\n")
+    assert "sandbox" not in done.err
+    images.mkdir()
+    (images / "a.png").touch()
+    done = submit(peer, way, body)
+    assert (done.status != 0, f"--share {images}" in done.err) == (True, True), done.err
+    runs(submit(peer, way, body, "--without", str(images)), "False\nwent on\n")
+
+
+def test_only_the_jobs_own_search_above_the_project_counts(peer, tmp_path):
+    (tmp_path / "style.toml").write_text("wide")
+    body = """
+        for folder in Path.cwd().parents:
+            if (folder / "style.toml").exists():
+                print((folder / "style.toml").read_text())
+    """
+    done = submit(peer, "script", body)
+    assert (done.status, "add --file ../style.toml" in done.err) == (1, True), done.err
+    library = "{'__name__': 'library', 'os': os}"
+    runs(
+        submit(
+            peer,
+            "script",
+            f"print(eval('os.path.exists(os.pardir + os.sep + \"style.toml\")', {library}))",
+        ),
+        "False\n",
+    )
