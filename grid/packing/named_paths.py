@@ -1,9 +1,9 @@
 """Tells a job what the user has at the paths outside its folder that its code names.
 
 A job can't see the rest of the user's machine. If it finds nothing at /data/images, only the
-submission can say whether the user has that folder, so that the job must fail, or lacks it too. The
-answers are entries of the list in `unsent.py`. They reveal no name that the job's own files and
-arguments don't have.
+submission can say whether the user has that folder, so that the job must fail. The answers are
+entries of the list in `unsent.py`. They reveal no name that the job's own files and arguments
+don't have.
 """
 
 from __future__ import annotations
@@ -37,12 +37,9 @@ def entries(collector: FileCollector, root: Path, without: Without) -> Iterator[
     home = os.path.expanduser("~")
     for text in islice(collector.named, PATHS_MAX):
         path = os.path.normpath(os.path.expanduser(text))
-        if _NOT_THE_USERS.match(path) or advice.contains(path, home):
-            continue
-        if os.path.exists(path):
+        is_common = _NOT_THE_USERS.match(path) or advice.contains(path, home)
+        if not is_common and os.path.exists(path):
             yield from _present(path, os.path.normpath(text), without)
-        else:
-            yield patterns.ABSENT + os.path.normpath(text)
     for path in collector.outside:
         if not Path(path).is_relative_to(root) and os.path.exists(path):
             yield from _present(path, os.path.relpath(path, root), without)

@@ -142,7 +142,7 @@ def pack(
         tarball_contents,
         collector.bases,
         [*pack_files, *database_copies.superseded],
-        Without(submission.options),
+        submission.options | {"env": submission.env},
         oversized=oversized,
         links=links,
     )

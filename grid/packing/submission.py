@@ -103,7 +103,8 @@ def with_header(
     # A word of the header may be a variable's name, or else a path from the script's folder.
     meant = header.options.get("without", [])
     paths = (str(folder / os.path.expanduser(word)) for word in meant)
-    merged["without"] = [*meant, *paths, *(line.get("without") or ())]
+    if meant:
+        merged["without"] = [*meant, *paths, *line.get("without", ())]
     if merged.get("cache") and merged.get("verify", "none") != "none":
         raise PackError(
             "--verify can't check a job with --cache, whose machines have different files",

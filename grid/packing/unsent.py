@@ -44,9 +44,10 @@ from grid.ipc import advice
 from grid.ipc.patterns import ABSENT, EMPTY, LINKED, WITHHELD, has_magic, is_hidden, is_peer_home
 from grid.packing import credentials, named_paths
 from grid.packing.auto_files import FileCollector
+from grid.packing.checks import is_passed_on
 from grid.packing.shared_links import SharedLinks
 from grid.packing.tarball import FolderSnapshot
-from grid.packing.terms import FileSpec
+from grid.packing.terms import FileSpec, JobOptions
 from grid.packing.without import Without
 
 NAMES_MAX: Final = 5_000
@@ -98,7 +99,7 @@ class Scan:
         snapshot: FolderSnapshot,
         bases: Sequence[Path],
         files: Iterable[str],
-        without: Without,
+        options: JobOptions,
         *,
         folders: Iterable[str] = (),
         oversized: Collection[str] = (),
@@ -119,7 +120,8 @@ class Scan:
         """
         self._snapshot = snapshot
         self._links = links
-        self._without = without
+        self._options = options
+        self._without = Without(options)
         self._listed: list[tuple[str, str, str]] = []
         """The list so far, as (prefix "" or "./", absolute path, suffix "" or "/")."""
         self._empty_folders: list[str] = []
@@ -337,7 +339,8 @@ class Scan:
             return False
         if GRID_OUTPUT.fullmatch(entry.name) or self._logs.fullmatch(entry.path):
             return False
-        if _is_ignored(entry.path) or self._without.covers(entry.path):
+        is_meant = self._without.covers(entry.path) or is_passed_on(entry.path, self._options)
+        if is_meant or _is_ignored(entry.path):
             return False
         # These checks raise OSError for a symbolic link that points to itself.
         with contextlib.suppress(OSError):

@@ -4,7 +4,6 @@ import shutil
 
 import pytest
 
-from grid.api.folders.parent_search import WARNING
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import Grid, runs
 
@@ -27,10 +26,12 @@ def peer(alone, tmp_path):
 
 def test_credentials_and_homes_are_not_to_be_shared(peer):
     done = peer.job(
-        "import os\nos.listdir(os.path.expanduser('~'))\nos.path.exists('/home/bob')\n"
+        "import contextlib, os\nos.path.exists('/home/bob')\n"
+        "with contextlib.suppress(Exception): os.listdir(os.path.expanduser('~'))\n"
         "open(os.path.expanduser('~/.aws/credentials'))"
     )
-    assert (done.status, "--env" in done.err, "--share" in done.err) == (1, True, False), done.err
+    assert (done.status != 0, "--env" in done.err) == (True, True), done.err
+    assert "--share" not in done.err
 
 
 SEARCH = """
@@ -43,21 +44,21 @@ for folder in {}(pathlib.Path.cwd().parents):
 
 
 @pytest.mark.parametrize("order", ["list", "reversed"])
-def test_search_of_parents_gets_one_line_unless_it_would_find_nothing(peer, order):
-    assert "sandbox" not in peer.job(SEARCH.format(order), "--as-is").err
-    (peer.folder.parent / "style.toml").touch()
-    for options in (["--as-is"], []):
-        done = peer.job(SEARCH.format(order), *options)
-        assert [line for line in done.err.splitlines() if "sandbox" in line] == [f"grid: {WARNING}"]
+def test_search_of_parents_fails_only_if_it_would_find_something(peer, order):
+    done = peer.job(SEARCH.format(order))
+    assert (done.status, "sandbox" in done.err) == (0, False), done.err
+    (peer.folder.parent / ".stylerc").touch()
+    done = peer.job(SEARCH.format(order))
+    assert (done.status, "add --file ../.stylerc" in done.err) == (1, True), done.err
 
 
-def test_withheld_dotfile_is_missed_with_a_warning(peer):
+def test_withheld_dotfile_exists_but_is_not_to_be_sent(peer):
     (peer.folder / ".labrc").write_text("password = hunter2")
     assert "grid: " not in peer.job("import os; os.listdir()", "--as-is").err
-    done = peer.job("import os; print(os.path.exists('.labrc'))", "--as-is")
-    runs(done, "False\n")
-    assert "the job looked for .labrc, which was not uploaded: it may hold secrets" in done.err
-    assert "--file" not in done.err + peer.job("open('.labrc')", "--as-is").err
+    runs(peer.job("import os; print(os.path.exists('.labrc'))", "--as-is"), "True\n")
+    done = peer.job("open('.labrc')", "--as-is")
+    assert "the job needs .labrc, which was not sent with it: it may hold secrets" in done.err
+    assert "--file" not in done.err
 
 
 def test_unsent_folder_with_a_key_is_not_to_be_sent(peer):

@@ -46,23 +46,25 @@ def of_command(command: Any, **options: Any) -> Submission:
 
 def test_every_script_gets_the_list(desk: Path) -> None:
     fill(desk, "data/a.csv", "data/b.csv", "data/deep/c.csv", "old.dat", "../beside.txt")
-    fill(desk, ".env", ".git/config", "data/.zattrs", "venv/pyvenv.cfg", "__pycache__/a.pyc")
+    fill(desk, ".git/config", "data/.zattrs", "venv/pyvenv.cfg", "__pycache__/a.pyc")
+    write(desk, ".env", "KEY=1")
     (desk / "link").symlink_to("data")
     assert names(packed(desk, "open('data/a.csv')")) == {
-        *("data/b.csv", "data/deep", "data/deep/c.csv", "old.dat", "link", "link/")
+        *("data/b.csv", "data/deep", "data/deep/c.csv", "old.dat", "link", "link/"),
+        *("data/.zattrs", ".env", ".///withheld/.env"),
     }
 
 
-def test_no_list_if_all_is_sent_and_empty_folders_exist(desk: Path) -> None:
-    fill(desk, "a.csv", ".env", ".aws/config", ".aws/other")
+def test_no_names_if_all_is_sent_and_empty_folders_exist(desk: Path) -> None:
+    fill(desk, "a.csv", ".git/config", ".mypy_cache/a", "meant/a")
     (desk / "out/plots").mkdir(parents=True)
-    script = packed(desk, "open('a.csv')", files=[".aws/config"])
+    script = packed(desk, "open('a.csv')", without=["meant"])
     with tarfile.open(script.code) as tar:
         assert tar.getmember("desk/out/plots").isdir()
-    command = of_command(read("cat", "a.csv", "job.py"))
+    command = of_command(read("cat", "a.csv", "job.py"), without=["meant"])
     with tarfile.open(command.code) as tar:
         assert tar.getmember("desk/out/plots").isdir()
-    assert script.unsent is command.unsent is None
+    assert all(name.startswith(".///absent/") for name in names(script) | names(command))
 
 
 def test_own_files_of_commands_count_as_sent(desk: Path) -> None:
@@ -96,7 +98,7 @@ def test_folders_outside_are_listed_only_if_the_job_has_them(
     (staging := desk.parent / "staging").mkdir()
     submission = pack_command(read("cat", "../data/a.bam"), {"name": "job"}, staging)
     assert names(submission) == {
-        *("job.sh", "./desk/data/a.bam.bai", "./desk/private", "./desk/private/")
+        *("job.sh", "desk/data/a.bam.bai", "./desk/private", "./desk/private/")
     }
 
 
@@ -110,7 +112,7 @@ def test_what_is_too_large_to_send(desk: Path, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(tarball, "BYTES_MAX", 100)
     write(desk, "big.bin", "x" * 200)
     write(desk, "set/big.bin", "x" * 200)
-    assert names(packed(desk, "open('big.bin'); open('set')")) == {"./big.bin", "./set/big.bin"}
+    assert names(packed(desk, "open('big.bin'); open('set')")) == {"big.bin", "set/big.bin"}
 
 
 def test_log_of_a_database_counts_as_sent(desk: Path) -> None:
@@ -123,7 +125,7 @@ def test_folders_beyond_the_bound_are_marked(desk: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(unsent, "NAMES_MAX", 3)
     fill(desk, "a/1", "b", "c", "d", "part/1", "part/2", *(f"whole/{n}" for n in range(9)))
     found = names(packed(desk, "", files=["part/1", "whole"]))
-    assert found == {"a", "a/", "b", "c", "./", "./part/"}
+    assert found == {"a", "a/", "b", "c", "", "part/"}
 
 
 def test_many_large_folders_are_not_all_read(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -159,4 +161,7 @@ def test_sent_files_that_have_other_names_are_marked(desk: Path) -> None:
     (desk / "in/latest").symlink_to("run")
     os.link(desk / "in/hard", desk / ".backup")
     linked = {"target", "soft", "hard", "run/log", "latest/log"}
-    assert names(packed(desk, "", files=["in"])) == {f".//in/{name}" for name in linked}
+    assert names(packed(desk, "", files=["in"])) == {
+        ".backup",
+        *(f".//in/{name}" for name in linked),
+    }

@@ -64,7 +64,7 @@ def _failed_open_warning(event: observer.Event, error: OSError, setup: wire.Setu
         # needed. The error doesn't record the mode of the `open` call, so later code can't know
         # that. We therefore add the note here. A guarded program's errors stay as they are.
         error.add_note(sandbox_messages.hidden_path_message(path, setup, access))
-    elif not sandbox_messages.may_be_missed(path, setup):
+    elif not sandbox_messages.is_suspect(path, setup):
         return ""
     return sandbox_messages.hidden_path_message(path, setup, access, by_folder=True)
 

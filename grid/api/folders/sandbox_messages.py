@@ -151,12 +151,12 @@ def if_meant(name: str) -> str:
     return f". If the job should do without it, add --without {shlex.quote(name)}"
 
 
-def may_be_missed(path: str, setup: wire.Setup) -> bool:
-    """Return True if the sandbox hides a path, and the job doesn't know that the user lacks it."""
-    assert setup.sandbox is not None
+def is_suspect(path: str, setup: wire.Setup) -> bool:
+    """Return True if a test for a hidden path, or a failed open, deserves a warning."""
     # `grid submit` has looked into the folders above the project for the names in the job's code.
-    is_above = advice.contains(os.path.dirname(path), setup.workdir) and not exists(path)
-    return hides(path, setup.sandbox) and not (is_above or unsent_list.is_absent(path, setup))
+    folder, name = os.path.split(path)
+    is_above = advice.contains(folder, setup.workdir) and (folder != "/" or "." in name)
+    return not (is_above or unsent_list.is_absent(path, setup))
 
 
 def read_only(path: str, setup: wire.Setup) -> str:
@@ -364,7 +364,7 @@ class Lookups:
         # a wrong answer. `os.makedirs` is exempt, because it looks only in order to create.
         if outside_writes.current.elsewhere(path) and "makedirs" not in helpers:
             outside_writes.current.fail(hidden_path_message(path, self._setup))
-        if not may_be_missed(path, self._setup):
+        if not hides(path, self._sandbox) or unsent_list.is_absent(path, self._setup):
             return
         is_search = any(word in name for name in helpers for word in _SEARCH_FUNCTION_WORDS)
         # The job may be looking in /tmp for files that it has written there itself.
@@ -375,7 +375,7 @@ class Lookups:
             outside_writes.current.fail(hidden_path_message(path, self._setup) + if_meant(path))
         # A test would silently return False. Other calls raise FileNotFoundError, which `note`
         # explains. `helpers[-1]` is the function that the job called.
-        elif helpers and helpers[-1] in _EXISTENCE_TESTS:
+        elif helpers and helpers[-1] in _EXISTENCE_TESTS and is_suspect(path, self._setup):
             outside_writes.current.warn(hidden_path_message(path, self._setup, by_folder=True))
 
     def _helper_functions(self, call: patches.Call) -> list[str] | None:

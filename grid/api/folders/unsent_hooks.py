@@ -411,6 +411,7 @@ class _Unsent:
                     self.warn(each if advice.contains(path, self._setup.workdir) else path)
 
     def warn(self, path: str) -> None:
+        path = self.names.to_name(path)
         if path not in self._told and len(self._told) < TOLD_MAX:
             self._told.add(path)
             # This makes the script's process print the warning, even if this process is a worker.

@@ -36,7 +36,7 @@ def absolute(name: str, setup: wire.Setup) -> str:
 
 
 def is_absent(path: str, setup: wire.Setup) -> bool:
-    """Return True if the user lacks a missing path too, or has said that the job should lack it."""
+    """Return True if the job is meant to lack a missing path, or was sent all such paths."""
     names = marked(setup, patterns.ABSENT)
     return any(patterns.matcher(absolute(name, setup))(path) for name in names)
 
@@ -159,11 +159,10 @@ class Names:
         return [*filter(self.lacked, matches)]
 
     def to_name(self, path: str) -> str:
-        """Return the path that a message should name, so that one option covers its neighbours."""
-        listed = (
-            each for each in self.upwards(path) if each in self.kinds or each in self.unlisted
-        )
-        return next(listed, path)
+        """Return the outermost unsent folder above `path`, so that one option covers all in it."""
+        above = [*self.upwards(path)]
+        unlisted = next(filter(self.unlisted.__contains__, above), path)
+        return next(filter(self.kinds.__contains__, reversed(above)), unlisted)
 
     def mark(self, path: str, mark: Mark) -> None:
         os.makedirs(self._path_of(path, mark), exist_ok=True)

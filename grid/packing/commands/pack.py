@@ -70,7 +70,6 @@ from grid.packing.staging import NOBODY, Recipient
 from grid.packing.submission import TARBALL, Submission, arguments_text, assemble, with_header
 from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes, Words
 from grid.packing.versions import stamps
-from grid.packing.without import Without
 from grid.protocol.job import JobKind
 from grid.protocol.traits import Trait
 from grid.worker.processes.conda import home
@@ -276,7 +275,7 @@ def _write_tarball(
         snapshot,
         [collector.cwd],
         outside_tarball,
-        Without(submission.options),
+        submission.options | {"env": submission.env},
         folders=own_folders,
         logs=command.logs,
         links=links,

@@ -34,8 +34,8 @@ class Row(NamedTuple):
     """The words that the user is told, once. With "", the grid has no warning."""
     out: str = ""
     status: int = 0
-    stops_script: bool = False
-    """True if a script fails in place of the warning."""
+    fails: bool = False
+    """True if the grid makes the job fail."""
     sandbox: bool | None = None
     """True if the row needs a sandbox, and False if it needs a machine without one."""
 
@@ -43,15 +43,10 @@ class Row(NamedTuple):
 HIDDEN = "--share /lab/data "
 TABLE = {
     "glob of a hidden folder": Row(
-        "print(glob.glob('/lab/data/*/*.jpg'))", HIDDEN, "[]\n", stops_script=True, sandbox=True
+        "print(glob.glob('/lab/data/*/*.jpg'))", HIDDEN, fails=True, sandbox=True
     ),
-    "walk of a hidden folder, and then SIGKILL": Row(
-        "print(list(os.walk('/lab/data')), flush=True); os.kill(os.getpid(), 9)",
-        HIDDEN,
-        "[]\n",
-        128 + 9,
-        stops_script=True,
-        sandbox=True,
+    "caught error for a walk of a hidden folder": Row(
+        "try: list(os.walk('/lab/data'))\nexcept Exception: pass", HIDDEN, fails=True, sandbox=True
     ),
     "test of a hidden file, and then os._exit": Row(
         "print(os.path.exists('/lab/data/a.csv'), flush=True); os._exit(3)",
@@ -98,37 +93,31 @@ TABLE = {
     "test of an unsent file": Row(
         "print(Path(name('la+bels.c+sv')).exists())",
         "add --file labels.csv",
-        "False\n",
-        stops_script=True,
+        "True\n",
     ),
     "glob of an unsent folder": Row(
-        "print(glob.glob(name('ima+ges/+*.j+pg')))", "add --file images", "[]\n", stops_script=True
+        "print(glob.glob(name('ima+ges/+*.j+pg')))", "add --file images", fails=True
     ),
     "caught error for an unsent file": Row(
-        "try: open(name('la+bels.c+sv'))\nexcept OSError: print('default')",
+        "try: open(name('la+bels.c+sv'))\nexcept Exception: pass",
         "add --file labels.csv",
-        "default\n",
+        fails=True,
     ),
-    "uncaught error for an unsent file, after a test": Row(
-        "os.path.exists(name('la+bels.c+sv')); open(name('la+bels.c+sv'))",
-        "add --file labels.csv",
-        status=1,
-        stops_script=True,
-    ),
-    "forks that test for an unsent file": Row(
-        "def test(path): return os.path.exists(path)\n"
+    "forks that catch the error for an unsent file": Row(
+        "def read(path):\n"
+        "    try: open(path)\n"
+        "    except Exception: pass\n"
         "with multiprocessing.get_context('fork').Pool(2) as pool:\n"
-        "    print(pool.map(test, [name('la+bels.c+sv')] * 2))",
+        "    pool.map(read, [name('la+bels.c+sv')] * 2)",
         "add --file labels.csv",
-        "[False, False]\n",
-        stops_script=True,
+        fails=True,
     ),
     "file that nobody has": Row("print(os.path.exists('last.ckpt'))", "", "False\n"),
     "variables in .env": Row(
         "def load_dotenv(): print('loaded')\nload_dotenv()",
         "reads variables from .env",
         "loaded\n",
-        stops_script=True,
+        fails=True,
     ),
 }
 
@@ -157,7 +146,7 @@ def test_results_and_warnings_follow_the_table(peer: Peer, case: str, way: str):
     with socket.create_server(("127.0.0.1", 0)) as server:
         code = row.code.replace("PORT", str(server.getsockname()[1]))
         done = peer("submit", *WAYS[way], peer.script(PRELUDE + code))
-    if way == "script" and row.stops_script:
+    if row.fails:
         assert done.status
         assert not done.out
         assert row.told in done.err
@@ -204,14 +193,15 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("options", [[], ["--env", "PYTHONPATH=."]])
-def test_a_guarded_program_sees_what_an_item_of_a_batch_sees(peer: Peer, options: list[str]):
+def test_a_guarded_program_sees_what_an_unguarded_one_sees(peer: Peer, options: list[str]):
     names = ["grid.py", "cli.py", "string.py", "numbers.py", "sitecustomize.py"]
     for name in names:
         peer.script("OWN = 'own'", name)
     files = [word for name in names for word in ("--file", name)]
     words = *files, *options, "--", "python", peer.script(MIRROR)
-    unguarded = peer("submit", "--each-value", "item", *words)
-    guarded = peer("submit", *words, "item")
+    # Python 3.15 reads this variable, for whose sake a program is not guarded.
+    unguarded = peer("submit", "--env", "PYTHON_LAZY_IMPORTS=normal", *words)
+    guarded = peer("submit", *words)
     assert "own own own own" in unguarded.out, unguarded.err
     assert "grid: the sandbox" not in unguarded.err
     assert guarded.status == 5, guarded.err
@@ -238,7 +228,7 @@ for path, mode in ("/lab/data/a.csv", "r"), ("/usr/share/a", "w"), (os.devnull, 
 print(set(sys.modules) - at_start)
 print([name for name in {OWN_NAMES} if not hasattr(__import__(name), "OWN")])
 import glob
-print(glob.glob("ima+ges/+*.j+pg".replace("+", "")), "fnmatch" in sys.modules, glob.__spec__.loader)
+print(glob.glob("ima+ges/+*.p+ng".replace("+", "")), "fnmatch" in sys.modules, glob.__spec__.loader)
 """
 
 
@@ -251,7 +241,6 @@ def test_a_program_gets_its_own_modules_from_a_folder_that_it_adds(peer: Peer, w
     done = peer("submit", "--file", "lib", *WAYS[way], peer.script(OWN_MODULES))
     assert re.fullmatch(r"set\(\)\n\[]\n\[] True <\S+SourceFileLoader .*\n", done.out), done.err
     assert "add --file labels.csv" in done.err
-    assert "add --file images" in done.err
     assert ("--share /lab/data" in done.err) == (not probe().why)
 
 
@@ -262,21 +251,21 @@ def test_a_resumable_module_is_warned(peer: Peer):
     done = peer(
         "submit", "--resumable", "--with", "msgspec", "--file", script, "--", "python", "-m", "job"
     )
-    assert "grid: labels.csv was not sent" in done.err
+    assert "grid: the job looked for labels.csv" in done.err
 
 
 def test_a_later_attempt_does_not_repeat_a_warning(peer: Peer):
     (peer.folder / "labels.csv").touch()
     code = TABLE["test of an unsent file"].code + "\nsys.exit(os.environ['GRID_ATTEMPT'] == '0')"
     done = peer("submit", "--resumable", "--retries", "1", peer.script(PRELUDE + code))
-    assert (done.status, done.out) == (0, "False\nFalse\n")
-    assert done.err.count("grid: labels.csv was not sent") == 1
+    assert (done.status, done.out) == (0, "True\nTrue\n")
+    assert done.err.count("grid: the job looked for labels.csv") == 1
 
 
 WAITING = """\
 import os, time
 def next_batch():
-    os.path.exists("la+bels.c+sv".replace("+", ""))
+    os.path.exists(os.path.expanduser("~/.cache/lib/a.pt"))
     while not os.path.exists(os.environ["GATE"]): time.sleep(0.01)
 next_batch()
 """
@@ -297,11 +286,10 @@ def functions(peer: Peer, job: str) -> list[str]:
 @pytest.mark.parametrize("way", PROGRAM_WAYS)
 def test_a_running_program_gives_its_warning_and_its_lines(peer: Peer, way: str):
     gate = peer.folder / "gate"
-    (peer.folder / "labels.csv").touch()
     job = queue(peer, "--env", f"GATE={gate}", *WAYS[way], peer.script(WAITING))
     log = ["logs", job] if way == "resumable" else ["logs", "--task", "0:0", job]
     try:
-        until(lambda: "--file labels.csv" in repr(peer(*log)), "the warning arrives")
+        until(lambda: probe().why or "with --cache" in repr(peer(*log)), "the warning arrives")
         until(lambda: "next_batch" in functions(peer, job), "the program answers")
         shown = until(lambda: "while" in (text := peer("stack", job).out) and text, "it is shown")
     finally:
@@ -310,7 +298,7 @@ def test_a_running_program_gives_its_warning_and_its_lines(peer: Peer, way: str)
     assert "grid.map" not in shown
     assert "Thread" not in shown
     assert peer("wait", job).status == 0
-    assert peer("logs", job).err.count("--file labels.csv") == 1
+    assert peer("logs", job).err.count("with --cache") == (not probe().why)
 
 
 def test_stack_of_a_resumable_program_that_holds_the_gil(peer: Peer):

@@ -50,11 +50,10 @@ def advised(done):
 def test_commands_destroy_nothing_that_they_may_have_looked_for(peer):
     line = "n=1; echo new >> rows$n; test -f out$n || echo new > out$n; echo old > done$n"
     done = peer("submit", "--each", "*.bam", "--", "sh", "-c", line, "{}")
-    assert (done.status, advised(done)) == (0, ["out1", "rows1"]), done.err
-    assert (peer.folder / "rows1").read_text() == "old\n"
+    assert (done.status, advised(done)) == (0, ["out1"]), done.err
+    assert (peer.folder / "rows1").read_text() == "old\nnew\n"
     kept = {path.name: path.read_text() for path in peer.folder.glob("grid-*/previous/*")}
     assert kept == {"out1": "old\n"}
-    assert [path.read_text() for path in peer.folder.glob("grid-*/rows1")] == ["new\n"]
 
 
 @pytest.mark.parametrize(
@@ -165,7 +164,7 @@ grid.submit(write, "1tuo", "1enog").result()
     assert [(peer.folder / name).read_text() for name in names] == ["new"] * 4
 
 
-def test_a_script_that_appends_to_an_unsent_file_leaves_it_alone(peer):
+def test_a_script_that_appends_to_an_unsent_file_extends_it(peer):
     script = """
 import grid
 def append(name):
@@ -173,18 +172,13 @@ def append(name):
         file.write("new")
 append("1swor")
 grid.submit(append, "1tuo").result()
-try:
-    open("seton"[::-1])
-except FileNotFoundError:
-    pass
 """
     done = peer.job(script)
-    assert done.status == 0, done.err
-    assert all(f"--file {name}" in done.err for name in ("rows1", "out1", "notes")), done.err
-    assert [(peer.folder / name).read_text() for name in ("rows1", "out1")] == ["old\n"] * 2
+    assert (done.status, warnings_in(done)) == (0, []), done.err
+    assert [(peer.folder / name).read_text() for name in ("rows1", "out1")] == ["old\nnew"] * 2
 
 
-def test_a_connected_process_is_told_which_of_its_files_a_task_missed(peer):
+def test_a_connected_process_fails_if_a_task_misses_one_of_its_files(peer):
     text = """
 import glob, os, grid
 grid.connect()
@@ -200,8 +194,8 @@ print(*grid.map(look, [2, 1]))
         env=peer.environment(),
         cwd=peer.folder,
     )
-    told = [line.split()[5] for line in done.stderr.splitlines() if "a task looked for" in line]
-    assert sorted(told) == ["data1/x.csv,", "done1,"], done.stderr
+    assert done.returncode != 0
+    assert "a task looked for data1/x.csv, but grid.connect() doesn't send" in done.stderr
 
 
 @sees_programs

@@ -118,56 +118,6 @@ def test_file_that_is_found_out_too_late_is_named(peer: Peer) -> None:
     assert done.err.count(f"\n{note}\n") == 1
 
 
-LOOKED_FOR = """
-import glob, os, shutil
-from pathlib import Path
-import grid
-
-whole, part, made = (word[::-1] for word in ("elohw", "trap", "edam"))
-questions = {
-    "exists": os.path.exists,
-    "is_dir": lambda name: Path(name).is_dir(),
-    "file": lambda name: os.path.isfile(os.path.join(name, "vsc.b"[::-1])),
-    "walk": lambda name: [*os.walk(name)],
-    "scandir": lambda name: [*os.scandir(name)],
-    "iterdir": lambda name: [*Path(name).iterdir()],
-    "glob": lambda name: glob.glob(f"{name}/*." + "vsc"[::-1]),
-    "rglob": lambda name: [*Path(name).rglob("*." + "vsc"[::-1])],
-}
-def ask(question, name):
-    try:
-        return questions[question](name)
-    except grid.GridError as error:
-        return str(error).partition("add --file ")[2]
-for question in questions:
-    print(question, ask(question, whole), *grid.map(ask, [question], [part]), sep=", ")
-
-print(Path(whole).resolve().name, os.path.exists(whole + "2"), *grid.map(os.path.exists, [made]), glob.glob(part + "/*.x"))
-shutil.rmtree(whole, ignore_errors=True)
-os.makedirs(os.path.join(whole, made))
-print(os.listdir(whole), *grid.map(os.path.isdir, [whole]))
-"""
-ANSWERS = """
-exists, whole, True
-is_dir, whole, True
-file, whole, part/b.csv
-walk, whole, part
-scandir, whole, part
-iterdir, whole, part
-glob, whole, 'part/*.csv'
-rglob, whole, 'part/**/*.csv'
-whole False False []
-['made'] True
-"""
-
-
-def test_question_about_what_was_not_sent_is_an_error(peer: Peer) -> None:
-    for name in ("whole/a.csv", "whole/b.csv", "part/a.csv", "part/b.csv"):
-        (peer.folder / name).parent.mkdir(exist_ok=True)
-        (peer.folder / name).write_text("1")
-    runs(peer("submit", "--file", "part/a.csv", peer.script(LOOKED_FOR)), ANSWERS.lstrip())
-
-
 COMPOSED = """
 import os, grid
 print(*grid.map(lambda year: os.path.isdir(f"logs-{year}") and os.listdir(f"logs-{year}"), [1, 2]))
@@ -211,7 +161,7 @@ def test_what_is_too_large_to_go_along_is_asked_for(peer: Peer) -> None:
         "from pathlib import Path\nfolder = Path('large')\nprint([*(lambda some: some.glob('*'))(folder)])"
     )
     assert (late.status, late.out) == (1, "")
-    assert "large was not sent with the job; if you have it, add --file large" in late.err
+    assert "was not sent with it: add --file large." in late.err
     expected = at_home(peer, script, "x")
     for arguments in ((), ("x",)):
         runs(peer("submit", "--file", "large", script, *arguments), expected)
