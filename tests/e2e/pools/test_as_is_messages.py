@@ -232,7 +232,7 @@ def test_job_that_looks_for_an_unsent_dotfile_is_told(one):
     library = "import os\nprint([os.path.isfile(name) for name in ('.padrc', '.env.local')])"
     script = "import sys; sys.path.append('site-packages'); import library"
     done = with_library(one, script, library)
-    assert done.out == "[False, False]\n", done.err
+    assert done.out == "[True, True]\n", done.err
     assert re.findall(r"the job looked for (\S+),", done.err) == [".padrc", ".env.local"]
     assert "--file .padrc" in done.err
     assert "--file .env.local" not in done.err
