@@ -219,7 +219,8 @@ class Outside:
         if self._journal is not None:
             self._journal.removed(path)
         elif self._leftovers is not None:
-            if self._leftovers.names(name):
+            # The folder may have been scratch space. An unedited program more likely relied on it.
+            if self._leftovers.names(name) and wire.AS_IS in os.environ:
                 self.fail_later(
                     f"what tasks on other machines wrote to {path} is lost: use a relative path"
                 )

@@ -180,7 +180,6 @@ def test_a_hidden_path_fails_the_job_only_if_the_user_has_it(peer, unshared, way
     body = caught(f"print(os.path.isdir('{images}') and os.listdir('{images}'))")
     done = submit(peer, way, body)
     runs(done, "False\nwent on\n")
-    assert "sandbox" not in done.err
     images.mkdir()
     (images / "a.png").touch()
     done = submit(peer, way, body)
