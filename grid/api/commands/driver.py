@@ -17,10 +17,13 @@ items. When another machine takes the job over, its run therefore prints the sam
 
 from __future__ import annotations
 
+import fnmatch
+import glob
 import os
+import re
 import shlex
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
@@ -30,6 +33,7 @@ from grid.api.commands.resumable.output import EarlyOutput
 from grid.api.commands.stage import CommandStage
 from grid.api.errors import TaskTimeout, tell
 from grid.api.folders import folder, outside_writes
+from grid.api.folders.merging.arrivals import Arrivals
 from grid.api.session.current import current
 from grid.api.stages import input_reads
 from grid.ipc.patterns import REMOVED_INPUTS, plain_name, unfinished_folder
@@ -41,6 +45,12 @@ FAILED: Final = 1
 SAMPLE_PATHS: Final = 1_000
 GRID_FAILED: Final = 125
 """The status of a command that the grid could not run to its end, as for lack of memory."""
+STALE: Final = (
+    "it did not see an earlier command's change to {}, because each command has its own copy of "
+    "the folder: add --in-place, or run both commands in one script"
+)
+WORD: Final = re.compile(r"""(>*)\s*["']?([^\s;|&()<>="']+)""")
+"""Matches a word of a shell command, and the `>` or `>>` before it."""
 
 
 def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
@@ -48,7 +58,7 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
 
     A job with a single command ends with that command's status. A job with items ends with `FAILED`
     if any command has failed. A command also fails if its change to a file conflicts with another
-    command's.
+    command's, or if it has missed an earlier command's change under `--jobs 1`.
 
     `revise` takes the plan's lines of commands and returns those to run. A job with dependencies
     uses it to list its items only when it starts (see `grid.packing.commands.late`).
@@ -71,6 +81,9 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
     # `check_miss` warns if a command looked for another's own file. `is_log` recognizes Slurm's
     # output files, which the grid has written and not the command.
     arrivals.check_miss, arrivals.siblings.is_log = own_files.check_miss, own_files.is_log
+    missed: list[str] = []
+    if pace.limit == 1:
+        arrivals.siblings.missed = missed
 
     # 2. Adapt `--reuse`. The `judge` exists only with that option, and decides which results of an
     # earlier job (described by `book`) to keep. It gets two functions: one returns a command's
@@ -115,6 +128,10 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         if status:
             # Give advice if the error output names a file that the command was not given.
             own_files.check_errors(position, err)
+        if pace.limit == 1:
+            missed += _named_changes(plan.read_call(lines[position]), position, arrivals)
+            conflicts += (STALE.format(arrivals.shown(name)) for name in missed[:1])
+            missed.clear()
         # Taking this result has merged its files, so any new conflicts are this command's.
         if conflicts and not status:
             stage.add_failures(1)
@@ -150,6 +167,29 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
     if unfinished and current().stop_order is None:
         tell(f"--fail-fast has stopped or skipped {plural(unfinished, 'command')}")
     return FAILED if failures else status
+
+
+def _named_changes(call: plan.Call, position: int, arrivals: Arrivals) -> Iterator[str]:
+    """Yield the files that a command names, and that an earlier command has changed.
+
+    A result lists neither the reads of the command's own files, nor the files that a program other
+    than Python has sought in vain. Its words are the evidence for those. A shared file that the
+    command has changed too doesn't count, because it is an output such as a log.
+    """
+    words = WORD.findall(" ".join(call.argv))
+    overwritten = {os.path.normpath(word) for arrow, word in words if arrow == ">"}
+    for path in dict.fromkeys([*call.files, *call.argv, *(word for _, word in words)]):
+        name = os.path.relpath(os.path.abspath(path), arrivals.root)
+        names = [name]
+        # A pattern without a letter or digit may be anything, such as a product in `$((a * b))`.
+        if glob.has_magic(path) and any(map(str.isalnum, path)):
+            matches = fnmatch.filter(arrivals.made, name)
+            names += (each for each in matches if each.count("/") == name.count("/"))
+        for each in names:
+            writers = arrivals.siblings.writers(each)
+            is_input = position not in writers or (path in call.files and path not in overwritten)
+            if is_input and min(writers, default=position) < position:
+                yield each
 
 
 def _input_paths(line: str) -> list[str]:

@@ -231,3 +231,22 @@ def test_wrong_options_are_refused_in_one_line_before_anything_is_sent(peer: Pee
 def test_death_of_a_worker_uses_up_no_retry(peer: Peer, tmp_path: Path) -> None:
     script = 'mkdir "$1/died" && kill -9 $PPID && exit; mkdir "$1/failed" && exit 3; echo ran'
     runs(peer("submit", "--retries", "1", "--", "sh", "-c", script, "_", str(tmp_path)), "ran\n")
+
+
+@pytest.mark.slow
+def test_command_that_misses_an_earlier_ones_file_fails_under_jobs_1(peer: Peer) -> None:
+    (peer.folder / "out").mkdir()
+    for name in ("own", "shared", "scratch", "later"):
+        peer.script("old\n", name)
+    peer.script("cat shared\n", "read.sh")
+    right = [
+        "cat later; echo 1 >> log; echo 1 > scratch",
+        "for name in own shared new part-1 out/a later; do echo new > $name; done",
+        "echo 2 >> log; echo 2 > scratch; echo *.sh",
+    ]
+    stale = ["cat own", "sh read.sh", "cat new | wc", "cat part-* | wc", "ls out"]
+    peer.script("\n".join([*right, *stale]), "lines")
+    done = peer("submit", "-j", "1", "--file", "shared", "--commands", "lines")
+    assert (done.status, "5 of 8 commands failed" in done.err) == (1, True), done.err
+    for line, name in zip(stale, ["own", "shared", "new", "part-1", "out/a"], strict=True):
+        assert f"'{line}': it did not see an earlier command's change to {name}," in done.err

@@ -13,6 +13,9 @@ For example, the result of task (5, 0) creates `out/a.csv`. The task is recorded
 places "out/a.csv" and "out/", with a number that is above those of all calls so far, say 7. Any
 other task of the calls 5 and 6 that has listed "out/*" now causes a warning. A task of call 8
 doesn't, because that call was made after the file had arrived.
+
+Tasks that run in parallel race at home too, so they only get a warning. Commands under `--jobs 1`
+don't race, and such a command fails if it has missed an earlier one's change.
 """
 
 from __future__ import annotations
@@ -105,6 +108,14 @@ class Siblings:
         """A function that returns True if the grid itself has written a file for a task, such as a
         command's log. Such a file causes a warning only if a task reads it by name.
         """
+        self.missed: list[str] | None = None
+        """If this is a list, the tasks run one after another, and their results arrive in order. It
+        gets the name of each file whose change a task has missed.
+        """
+
+    def writers(self, name: str) -> list[int]:
+        """Return the indexes of the tasks that have most recently changed a file."""
+        return [use.key[1] for use in self._writers.get(name)]
 
     def read(self, name: str, key: Key) -> None:
         """Record that a task has read a file, or has looked for it in vain."""
@@ -156,9 +167,17 @@ class Siblings:
         before the change arrived. `place` is the key under which both were recorded.
         """
         is_unseen = writer.key != reader.key and writer.key[0] <= reader.key[0] < writer.seen_from
-        if not is_unseen or place in self._warned_places or len(self._warned_places) >= TOLD_MAX:
+        if not is_unseen or (place != writer.name and self.is_log(writer.name, writer.key)):
             return
-        if place != writer.name and self.is_log(writer.name, writer.key):
+        if self.missed is not None:
+            if reader.key < writer.key:
+                return
+            # Programs list their working folder for many reasons, such as a shell's `*.csv`.
+            is_vague = self._shown(reader.name) == "*" or place == ANY_FILE
+            if not is_vague and (place == writer.name or fnmatchcase(writer.name, reader.name)):
+                self.missed.append(writer.name)
+                return
+        if place in self._warned_places or len(self._warned_places) >= TOLD_MAX:
             return
         name = self._shown(writer.name)
         if place == ANY_FILE:
