@@ -10,9 +10,12 @@ script can therefore rely on that form even if its pattern matches only one job.
 
 from __future__ import annotations
 
+import glob
+import shlex
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
+from itertools import dropwhile
 
 from cli import options
 from cli.display.console import console
@@ -189,9 +192,9 @@ class Selection:
         answer = options.look_up(self.client, word)
         # The word is no prefix of the id, so the peer has taken it as a name.
         if not answer.id.startswith(word.lower()):
-            # `_names_for` has already taken the user's own names, so this one is a colleague's.
-            if every:
-                hint = "name a colleague's job by its id"
+            # With `every`, `_names_for` has already taken the user's own names.
+            if every or (self._command == AFTER and not answer.is_own):
+                hint = f"name a colleague's job by its id, such as {short(answer.id)}"
                 raise ControlError("unknown-job", f"you have no job {word!r}", hint)
             self.names[word] = answer.passed_over
         return answer.id
@@ -243,11 +246,33 @@ class Selection:
         if any(_ends_after(rows[job], last.submitted_s) for job in rest):
             self.names[last.name] = rest
 
+    def check_sweeps(self, chosen: Collection[str]) -> None:
+        """Raise UsageError if a plain name in `--after` passes over the rest of a sweep.
+
+        The earlier runs of a pipeline have the same name too. We tell them from a sweep's jobs in
+        that they have failed, or that another job has already been queued after them.
+        """
+        for name, rest in [*self.names.items()]:
+            if not (others := set(rest).difference(chosen)) or self._is_shell(rest[0]):
+                continue
+            if not self.rows:
+                self._list()
+            first_job = rest[0]
+            for job in dropwhile(first_job.__ne__, self.rows):
+                if self.rows[job].state in UNSUCCESSFUL:
+                    others.discard(job)
+                with suppress(ControlError):
+                    earlier_jobs = self.client.ask(Description, "show", job=job).after
+                    others -= {each.id for each in earlier_jobs or ()}
+            if others:
+                raise UsageError(
+                    f"{name} is the name of a sweep of {len(rest) + 1} jobs",
+                    f"to wait for all, write {shlex.quote(glob.escape(name) + '*')} in place of "
+                    f"the name. For the newest alone, write {short(self.resolve(name))}",
+                )
+
     def sweep_warnings(self, chosen: Collection[str]) -> Iterator[str]:
         """Yield a warning for each plain name whose sweep has jobs that are not `chosen`."""
-        import glob
-        import shlex
-
         for name, rest in self.names.items():
             if (count := len(set(rest).difference(chosen))) and not self._is_shell(rest[0]):
                 if self._command == AFTER:
@@ -274,8 +299,6 @@ class Selection:
         owner's other jobs that have the name and are in `states`, and suggests `--all`. `what`
         begins the message, as in "still queued or running".
         """
-        import shlex
-
         chosen = set(self.jobs)
         others = Counter(
             (row.owner, row.name) for row in rows if row.state in states and row.id not in chosen

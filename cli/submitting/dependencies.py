@@ -20,11 +20,10 @@ from typing import Final, NamedTuple
 
 from cli.display.text import one_line, short
 from cli.errors import UsageError
-from cli.options import resolve_job
 from cli.selection import AFTER, UNSUCCESSFUL, Selection
 from cli.submitting import folders
 from grid.ipc.answers.jobs import Description, JobRow
-from grid.ipc.control_client import Client, ControlError, NoPeer
+from grid.ipc.control_client import Client
 from grid.ipc.phrases import plural, warning_note
 from grid.ipc.sweeps import folder_name
 from grid.packing.terms import Notes
@@ -63,30 +62,6 @@ def parse(text: str) -> Iterator[Wanted]:
         # An id may be followed by the index of one run (_3), or by a delay (+10). Both are dropped.
         for job in jobs or [""]:
             yield Wanted(re.sub(r"(?<=[0-9a-f]{7})[_+][0-9*]+$", "", job), kind, "?" in text)
-
-
-def of_script(text: str) -> tuple[list[Wanted], bool]:
-    """Return the jobs of this grid in a `#SBATCH --dependency`, and whether it names no other."""
-    requested = list(parse(text))
-    home = Home.open()
-    try:
-        with Client.open(home.path) as client:
-            existing = [each for each in requested if _exists(home, client, each.job)]
-    except NoPeer:
-        return [], False
-    return existing, existing == requested
-
-
-def _exists(home: Home, client: Client, job: str) -> bool:
-    if not job or SLURM_ID.fullmatch(job):
-        return False
-    try:
-        resolve_job(home, client, job, own=True)
-    except ControlError as error:
-        if error.code != "unknown-job":
-            raise
-        return False
-    return True
 
 
 def resolve(
@@ -135,8 +110,8 @@ def _select(
     """Return a request with the full id for each job, and the ids that patterns have matched."""
     requests = []
     matches: set[str] = set()
+    check_supported(wanted)
     for request in wanted:
-        _check_supported(request)
         if (found := selection.matching(request.job)) is None:
             requests.append(request._replace(job=selection.resolve(request.job)))
             continue
@@ -152,7 +127,9 @@ def _select(
         notes.append(_list_of_matches(request.job, rows, left_out, in_place))
     if matches and selection.warning:
         notes.append(warning_note(selection.warning))
-    notes += map(warning_note, selection.sweep_warnings([each.job for each in requests]))
+    chosen = [each.job for each in requests]
+    selection.check_sweeps(chosen)
+    notes += map(warning_note, selection.sweep_warnings(chosen))
     return requests, matches
 
 
@@ -173,15 +150,21 @@ def _list_of_matches(pattern: str, rows: Sequence[JobRow], left_out: str, in_pla
     return "\n".join(lines)
 
 
-def _check_supported(wanted: Wanted) -> None:
-    if wanted.kind not in MUST_SUCCEED or wanted.is_alternative:
-        what = "a dependency with ?" if wanted.is_alternative else f"the dependency {wanted.kind}"
-        raise UsageError(f"the grid does not support {what}", "write afterok:JOB or afterany:JOB")
-    if not wanted.job or SLURM_ID.fullmatch(wanted.job):
-        raise UsageError(
-            f"{wanted.job!r} names no job to wait for",
-            "give a job's name, or at least 8 characters of its id, as grid jobs lists them",
-        )
+def check_supported(requests: Sequence[Wanted]) -> None:
+    """Raise UsageError for a type of dependency that the grid lacks, or for a cluster's job id."""
+    for wanted in requests:
+        if wanted.kind not in MUST_SUCCEED or wanted.is_alternative:
+            what = (
+                "a dependency with ?" if wanted.is_alternative else f"the dependency {wanted.kind}"
+            )
+            raise UsageError(
+                f"the grid does not support {what}", "write afterok:JOB or afterany:JOB"
+            )
+        if not wanted.job or SLURM_ID.fullmatch(wanted.job):
+            raise UsageError(
+                f"{wanted.job!r} names no job to wait for",
+                "give a job's name, or at least 8 characters of its id, as grid jobs lists them",
+            )
 
 
 def _check_files(earlier: Description, in_place: bool) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 
+from cli.errors import UsageError
 from cli.submitting import dependencies
 from cli.submitting.command_jobs import CommandOrScript
 from cli.submitting.submit_options import SubmitFlags
@@ -40,7 +41,7 @@ def adapt(
     `INDEX_VARIABLE` gets the `SLURM_*` variables too, but not sbatch's log files.
 
     Three arguments are changed in place. The script's needs are added to `options`, messages for
-    the user to `notes`, and the jobs of its `--dependency` to `after`.
+    the user to `notes`, and the jobs of its `--dependency` to `after`. Raises PackError.
     """
     # 1. Search the text for any sign of Slurm. A Python job may have `#SBATCH` lines too, so it is
     # examined as a command.
@@ -72,6 +73,12 @@ def adapt(
         # A command can't reach the grid, so such a script must remain a Python job.
         uses_grid = imports_grid(program) or (isinstance(found, list) and _names_grid(program))
         if uses_grid and not flags.resumable:
+            if "array" in directives.values:
+                directives.refuse(
+                    "array",
+                    "can't repeat a script that uses the grid itself",
+                    "remove that option, and have the script call grid.map",
+                )
             notes.append(
                 f"{directives.script} uses the grid itself, so its #SBATCH lines are ignored: "
                 "give options such as --cpus and --memory to grid submit"
@@ -86,23 +93,24 @@ def adapt(
                     "to name the file of each run, write #SBATCH --output in the script"
                 )
             )
-        # The command line's --dependency overrides the script's. The script may name jobs of a real
-        # cluster, so the job waits only for those that this grid knows.
+        # The command line's --dependency overrides the script's.
         if (dependency := directives.values.get("dependency")) and flags.dependency is None:
-            known_jobs, is_complete = (
-                ([], False) if flags.local else dependencies.of_script(dependency)
-            )
-            after += known_jobs
-            if not is_complete:
-                unknown_jobs = ":".join(
-                    each.job for each in dependencies.parse(dependency) if each not in known_jobs
+            after += dependencies.parse(dependency)
+            try:
+                dependencies.check_supported(after)
+            except UsageError as error:
+                directives.refuse(
+                    "dependency", f"is refused: {error}", f"remove it, or {error.hint}"
                 )
-                directives.ignored.append(
-                    f"--dependency on {unknown_jobs}"
-                    if known_jobs
-                    else f"--dependency={dependency}"
-                )
-        found = as_batch(command, directives, array, options, machines, has_files=is_slurm_script)
+        found = as_batch(
+            command,
+            directives,
+            array,
+            options,
+            machines,
+            has_files=is_slurm_script,
+            waits=bool(after),
+        )
     # 4. Tell the user what won't work as it does in Slurm.
     is_array = array or (command.items is None and "array" in directives.values)
     if has_index and not is_array and INDEX_VARIABLE not in options.get("env", ()):

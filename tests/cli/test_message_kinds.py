@@ -70,7 +70,7 @@ def test_a_departure_is_mentioned_once(reason, is_draining):
 def test_only_warnings_are_printed_with_json(monkeypatch, capsys):
     monkeypatch.setattr(console, "json", True)
     notes = ["warning: draft.txt is sent"]  # The file's name begins with "warning:".
-    Directives("job.sh", "#!/bin/sh\n#SBATCH --time=soon\n", notes)
+    Directives("job.sh", "", notes).warn("", "has no array")
     _report_detached(SimpleNamespace(notes=notes), Accepted("ab" * 32, [], can_close=True), "")
     assert capsys.readouterr().err == f"{notes[1]}\n"
     assert notes[1].startswith("warning: job.sh")

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from cli import options
-from cli.selection import select
+from cli.selection import AFTER, Selection, select
 from grid.ipc.control_client import Client, ControlError
 from grid.ipc.sweeps import folder_name
 
@@ -110,6 +110,14 @@ def test_label_has_the_arguments_on_one_line(peer: ListedPeer) -> None:
 )
 def test_folder_has_a_safe_name(name: str, start: str) -> None:
     assert folder_name(name, "ab" * 32) == f"{start}-abababab"
+
+
+def test_after_takes_a_colleagues_job_only_by_its_id(peer: ListedPeer) -> None:
+    job = peer.add("fit", owner="bob", is_own=False)
+    selection = Selection(AFTER, *options.open_client())
+    assert selection.resolve(job) == job
+    with pytest.raises(ControlError, match="you have no job 'fit'"):
+        selection.resolve("fit")
 
 
 def test_plain_name_warns_of_the_rest_of_its_sweep(

@@ -17,6 +17,7 @@ from grid.api.commands import plan, slurm
 from grid.api.commands.plan import Call
 from grid.ipc.answers.machines import Gpu, Machine, Members, SlotUse
 from grid.ipc.answers.status import Status
+from grid.ipc.errors import PackError
 from grid.packing import tarball
 from grid.packing.commands.pack import calls_of, pack_command
 from grid.packing.submission import TARBALL
@@ -113,6 +114,7 @@ def sent(job: SimpleNamespace) -> tuple[set[str], list[Call], list[str]]:
                 "0:01": 1, "90:30": 91, "1:2:3": 63, "1-2": 1560, "1-2:3": 1563, "1-2:3:4": 1564,
             }.items()
         ),
+        (" --dependency= --job-name=", {}),
         (" --export=ALL,A=b", {"env": {"A": "b"}}),
     ],
 )  # fmt: skip
@@ -134,7 +136,12 @@ def test_lines_become_options(lines, options):
         ("-t 1h", "2:30:00"),
         ("-o", "not valid"),
         ("--signal=USR3@5", "USR1@120"),
-        ("--signal=USR1", "add --time"),
+        ("--gres=gpus:1", "gpu:1 or gpu:a100:2"),
+        ("--nodes=1-x", "1 or 1-2"),
+        ("--export-file=vars", "can't follow"),
+        ("-d afterok:12345", "names no job"),
+        ("-d singleton", "does not support"),
+        ("-D missing", "names no folder"),
         ("-J 'a b", "no closing quotation"),
         ("--nodes=2", "several nodes"),
         ("--gres=gpu:8", "add --gpus 8"),
@@ -143,21 +150,28 @@ def test_lines_become_options(lines, options):
         ("-e .", "names a folder"),
         ("-i missing", "no such file"),
         ("-D /", "submit the script from there"),
-        ("-o /scratch/me/%j.log", "uses %j.log here"),
+        ("-o /scratch/me/%j.log", "#SBATCH --output=%j.log"),
     ],
 )
-def test_line_that_cannot_be_followed_gets_a_warning(line, advice):
-    job = submit(f"#SBATCH {line}\n#SBATCH -c 2\n")
-    (note,) = job.notes
-    assert note.startswith("warning: job.sh, line 1")
-    assert advice in note
-    assert (job.options, len(job.calls)) == ({"cpus": 2}, 1)
+def test_line_that_cannot_be_followed_is_refused(line, advice):
+    with pytest.raises(PackError, match=r"^job\.sh, line 1") as refusal:
+        submit(f"#SBATCH {line}\n#SBATCH -c 2\n")
+    assert advice in f"{refusal.value} {refusal.value.hint}"
+
+
+def test_signal_without_a_time_limit_gets_a_warning():
+    assert "add --time" in submit("#SBATCH --signal=USR1").notes[0]
+
+
+def test_command_line_mends_an_array_and_an_earlier_job_may_write_the_input():
+    assert len(submit("#SBATCH --array=1-$N", array=["1-2"]).calls) == 2
+    job = submit("#SBATCH -d afterok:split -D made -i list")
+    assert (job.batch.directory, job.batch.input, len(job.after)) == ("made", "list", 1)
 
 
 def test_memory_must_be_on_the_machine_that_has_the_gpus():
-    job = submit("#SBATCH --gres=gpu --mem=32G")
-    assert job.options == {"gpus": 1}
-    assert "more than 16.0 GiB" in job.notes[0]
+    with pytest.raises(PackError, match=r"more than 16\.0 GiB"):
+        submit("#SBATCH --gres=gpu --mem=32G")
 
 
 def test_ignored_lines_are_named_in_one_note():
@@ -198,7 +212,9 @@ def test_python_script_is_a_command_unless_it_imports_grid():
     header = "# /// script\n# [tool.grid]\n# cpus = 3\n# ///\n"
     job = submit(f"#SBATCH -a 1-2 -c 2\n{header}", script="job.py")
     assert (len(job.calls), job.options, job.batch.variables["SLURM_CPUS_ON_NODE"]) == (2, {}, "3")
-    job = submit("#SBATCH -a 1-2 -c 2\nimport grid", script="job.py")
+    with pytest.raises(PackError, match="can't repeat a script that uses the grid"):
+        submit("#SBATCH -a 1-2\nimport grid", script="job.py")
+    job = submit("#SBATCH -c 2 --typo\nimport grid", script="job.py")
     assert (job.command, job.options) == (["job.py"], {})
     assert "uses the grid itself, so its #SBATCH lines are ignored" in job.notes[0]
 

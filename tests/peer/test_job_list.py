@@ -56,7 +56,7 @@ async def test_name_means_a_colleagues_job_only_if_one_has_none(jobs: JobList) -
         "you have no job of that name, and 2b (2b77aa00) is bob's. "
         "If you meant another job, look for it with: grid jobs"
     )
-    assert await jobs.resolve("2b") == Resolved("2b77aa00", warning)
+    assert await jobs.resolve("2b") == Resolved("2b77aa00", warning, is_own=False)
 
 
 async def test_machine_that_is_cut_off_doubts_a_name_but_not_an_id(jobs: JobList) -> None:

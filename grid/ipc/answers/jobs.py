@@ -373,6 +373,8 @@ class Resolved(Struct):
     """A sentence for the user if the name may have been meant for another job."""
     passed_over: list[str] = []
     """The ids of the other jobs in the sweep of which a name has selected the newest."""
+    is_own: bool = True
+    """False if a name has selected a colleague's job."""
 
 
 class Retryable(Struct):

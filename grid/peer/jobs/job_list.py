@@ -221,7 +221,7 @@ class JobList:
                 f"too few machines answer to tell whether {job} is the newest job of that name. "
                 "To be sure of the job, give its id"
             )
-        return Resolved(row.id, "; ".join(warnings), rest_of_sweep(row, named))
+        return Resolved(row.id, "; ".join(warnings), rest_of_sweep(row, named), row.owner == owner)
 
     async def _ask_other_peers(
         self, leaders: set[str] | None = None, answered: list[PeerId] | None = None, **question: Any

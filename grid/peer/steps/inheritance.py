@@ -6,8 +6,8 @@ dependencies had run in the user's folders, one after another:
 
 - A dependency's file replaces the sent file of that path, which is probably left from an earlier
   run. The exception is a file that the user has changed since the dependency ended.
-- A later dependency's file replaces an earlier one's. If neither waited for the other, the user is
-  told.
+- A later dependency's file replaces an earlier one's. If neither waited for the other, the two
+  versions are `rivals`, and the job fails if they differ (see `waiting.py`).
 - What a dependency has removed is gone, with the same exception.
 - A symbolic link becomes a copy of its target, as it does when a file is sent.
 
@@ -28,8 +28,10 @@ block, and raise ValueError or OSError.
 
 from __future__ import annotations
 
+import glob
 import json
 import posixpath
+import shlex
 import stat
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -57,6 +59,10 @@ EDITED: Final = (
 CONTESTED: Final = (
     "two earlier jobs wrote {}, and neither waited for the other. The job gets the version of the "
     "one that --after names last: give each job its own files"
+)
+DIFFERENT: Final = (
+    "{} and {} wrote different versions of {}, and neither waited for the other. Give each job its "
+    "own files, or get each one's files in a folder of their own with: --after {}"
 )
 DANGLING: Final = (
     "the job lacks {}, which an earlier job left as a link to something that this job doesn't get: "
@@ -109,8 +115,10 @@ class Inheritance:
         """The folders that the dependencies list in their output, as an ordered set."""
         self._removed: set[str] = set()
         """The paths that the dependencies have removed."""
-        self._writers: dict[str, str] = {}
-        """The id of the dependency that has last written each path. Any other file was sent."""
+        self._writers: dict[str, Description] = {}
+        """The dependency that has last written each path. Any other file was sent."""
+        self._rivals: dict[str, list[tuple[Description, InputFile]]] = {}
+        """The earlier versions of each path whose writers have not waited for each other."""
         self._names_by_warning: dict[str, dict[str, None]] = {}
         """The files that each warning is about, by its template, such as `EDITED`."""
 
@@ -132,9 +140,14 @@ class Inheritance:
             if stat.S_ISDIR(mode):
                 self._folders[path] = None
             elif not self._is_edited(path, ended):
-                if path in self._writers and self._writers[path] not in predecessors:
+                earlier = self._writers.get(path)
+                if earlier is None or earlier.id in predecessors:
+                    self._rivals.pop(path, None)
+                elif path not in self._files or _may_be_replaced(path, earlier, ended.shown):
                     self._add_warning(CONTESTED, path)
-                self._writers[path] = ended.shown.id
+                else:
+                    self._rivals.setdefault(path, []).append((earlier, self._files[path]))
+                self._writers[path] = ended.shown
                 self._links.pop(path, None)
                 if stat.S_ISLNK(mode):
                     self._links[path] = ended.targets[file.name]
@@ -151,7 +164,7 @@ class Inheritance:
         self._removed |= paths
         for path in [*self._files, *self._links, *self._folders]:
             if not paths.isdisjoint(_with_parents(path)) and not self._is_edited(path, ended):
-                for table in (self._files, self._links, self._folders, self._writers):
+                for table in (self._files, self._links, self._folders, self._writers, self._rivals):
                     table.pop(path, None)
 
     def _is_edited(self, path: str, ended: Ended) -> bool:
@@ -165,6 +178,16 @@ class Inheritance:
             # if `layout` removes the folder around it.
             self._files[path] = replace(self._files[path], name=path)
         return is_edited
+
+    def rivals(self) -> Iterator[tuple[str, InputFile, InputFile]]:
+        """Yield two versions of each contested file, after the message for when they differ."""
+        for path, versions in self._rivals.items():
+            name = posixpath.relpath(f"/{path}", f"/{self._spec.cwd}")
+            for writer, file in versions:
+                names = writer.name, self._writers[path].name
+                patterns = dict.fromkeys(shlex.quote(f"{glob.escape(each)}*") for each in names)
+                text = DIFFERENT.format(*names, name, " --after ".join(patterns))
+                yield text, file, self._files[path]
 
     def compare(self, dependency: Step, files: Sequence[File]) -> list[str]:
         """Return those `files` of another run of `dependency` that the job lacks.
@@ -245,6 +268,12 @@ class Inheritance:
             text.format(first_few([*names], SHOWN_MAX))
             for text, names in self._names_by_warning.items()
         ]
+
+
+def _may_be_replaced(path: str, earlier: Description, later: Description) -> bool:
+    """Return True for a log, which no job reads, and for the file of a job that was run again."""
+    is_rerun = earlier.name == later.name and (earlier.ended_s or 0.0) < later.submitted_s
+    return is_rerun or path.endswith(".log")
 
 
 def _in_tarball(spec: JobSpec, tarball: Path) -> Iterator[tuple[str, InputFile]]:

@@ -65,7 +65,7 @@ from grid.replication.state.events import Noted
 from grid.scheduler.resigning import restart_script
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BlobId, StoreFull
-from grid.storage.blobs.manifest import Manifest
+from grid.storage.blobs.manifest import InputFile, Manifest
 from grid.storage.copies import owner_of
 
 if TYPE_CHECKING:
@@ -79,6 +79,8 @@ NOTE: Final = queueing.DEPENDENCIES_NOTE
 """The key of the note in the job's log that holds its `_WaitResult`."""
 AGAIN_S: Final = 2.0
 """The pause before other machines are asked again for a dependency's outcome or its files."""
+COMPARED_BYTES: Final = 1 << 20
+"""Two files are compared in pieces of this size, so that large ones need little memory."""
 LOST_FILES: Final = "the job waits for a machine that has the earlier jobs' files: switch those on"
 
 
@@ -329,6 +331,9 @@ class _Wait:
                 if removed is not None:
                     removed = [*removed, *left.removed]
                 await in_thread(merged.add, Ended(dependency, description, files, targets, removed))
+            for text, first, second in merged.rivals():
+                if await self._differ(first, second):
+                    raise DependencyFailed(text)
             inputs = await self._store(await in_thread(merged.manifest))
             # Read the new manifest back, so that an invalid one fails here with a clear message.
             await in_thread(Manifest.read, await self._path(inputs))
@@ -343,6 +348,20 @@ class _Wait:
         if notice := self._run.log.notice(NOTE, [*merged.warnings(), *warnings]):
             await self._run.log.commit(notice)
         return Inherited(inputs, await self._store(merged.layout()))
+
+    async def _differ(self, first: InputFile, second: InputFile) -> bool:
+        """Return whether two files have different contents."""
+        if first.size != second.size:
+            return True
+        for start in range(0, first.size, COMPARED_BYTES):
+            size = min(COMPARED_BYTES, first.size - start)
+            one, other = [
+                await self._read(Stored(file.pack, file.pack_bytes, file.offset + start, size))
+                for file in (first, second)
+            ]
+            if one != other:
+                return True
+        return False
 
     async def _partial_rerun_warnings(
         self, dependencies: Sequence[_EndedDependency], merged: Inheritance

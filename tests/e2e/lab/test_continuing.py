@@ -44,7 +44,7 @@ def test_reuse_of_a_finished_job_starts_afresh_and_after_continues(grid):
         ("sh", REQUEUE, (), 1),
         ("bash", "python requeue.py", (), 1),
         ("bash", REQUEUE, ("--resumable", "--retries", "1"), 0),
-        ("bash", f"{REQUEUE}; ! command -v scontrol", (), 0),
+        ("bash", f"{REQUEUE}; ! command -v scontrol", (), 1),
         ("bash", f"trap '{REQUEUE}' USR1; scontrol show job 1", (), 0),
         ("sh", f"trap '{REQUEUE}' USR1; scontrol show job 1", (), 1),
         ("sh", f"trap '{REQUEUE}' USR1; false", (), 0),
@@ -57,6 +57,6 @@ def test_script_that_requeues_itself_and_fails_gets_a_hint(one, shell, body, opt
     lines, _, command = f"#SBATCH --output=/dev/null\n{body}".rpartition("\n")
     script = f'#!/bin/{shell}\n{lines}\n{path}; PATH="$TMPDIR/bin"\n{command}\n'
     done = one("submit", *options, one.script(script, "job.sbatch"))
-    assert (done.status == 0) == ("command -v" in body)
-    assert ("counts as finished" in " ".join(done.err.split())) == (done.status == 0)
+    assert done.status != 0
+    assert ("ended with work left" in " ".join(done.err.split())) == ("command -v" in body)
     assert " ".join(done.err.split()).count(HINT) == hints, done.err

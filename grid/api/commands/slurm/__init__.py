@@ -59,8 +59,8 @@ SCONTROL_FAILED: Final = re.compile(
 READ_BYTES_MAX: Final = 64 << 10
 """Such calls are sought in this much of the end of each output."""
 NOT_REQUEUED: Final = (
-    "warning: scontrol requeue has no effect on the grid, and the script has exited with 0, so it "
-    "counts as finished. If it has work left, have it exit with an error"
+    "scontrol requeue has no effect on the grid, so the script has ended with work left: "
+    "submit it with --resumable --retries N"
 )
 REQUEUE_HINT: Final = (
     "the script has called scontrol, which the grid lacks. In place of scontrol requeue, submit it "
@@ -124,15 +124,16 @@ def execute(
         ended = process.execute(
             argv, stdin_path, timeout_s, logs, notice, steps, env, batch.directory, attempt, guards
         )
+        has_requeued = os.path.exists(f"{run_folder}/{REQUEUED}")
+        is_cut_short = has_requeued and not (ended.status or ended.is_unfinished)
+        if is_cut_short:
+            ended = ended._replace(status=1, why=NOT_REQUEUED)
         # `why` is set only if the command didn't exit by itself, as after a timeout.
         if ended.why:
             err.write(os.fsencode(f"grid: {ended.why}\n"))
         has_failed = ended.status and not ended.is_unfinished
         needs_hint = has_failed and not (retries and current().setup.is_resumable)
-        has_requeued = os.path.exists(f"{run_folder}/{REQUEUED}")
-        if has_requeued and not ended.status:
-            outside_writes.current.warn(NOT_REQUEUED)
-        elif needs_hint and (has_requeued or _calls_scontrol(ended)):
+        if needs_hint and not is_cut_short and (has_requeued or _calls_scontrol(ended)):
             # `warn` would queue it only once, and an attempt that is retried loses its notices.
             outside_writes.current.unsent().notices.append(effects.Notice(REQUEUE_HINT))
         return ended

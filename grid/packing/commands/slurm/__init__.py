@@ -1,7 +1,7 @@
 """Turns a script that was written for Slurm's `sbatch` into a batch job.
 
-The meanings are those of sbatch's manual, with one difference: nothing here refuses a script. To a
-shell its `#SBATCH` lines are comments, so a line that can't be followed is ignored with a warning.
+The meanings are those of sbatch's manual. A script is refused if sbatch would refuse it, or if the
+grid can't follow a line that affects the result. Other lines may be ignored, with a note.
 `grid.api.commands.slurm` runs what is prepared here.
 
 - `job.py` applies the lines to the command and to the job's options. Start there.

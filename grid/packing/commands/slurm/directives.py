@@ -13,7 +13,7 @@ import re
 import shlex
 import signal
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from grid.api.commands.process import Notice
 from grid.api.commands.slurm.srun import formats
@@ -51,7 +51,10 @@ def _mebibytes(text: str) -> int:
 
 def _gres(text: str) -> int | None:
     """Return the number of GPUs in a list of generic resources, or None if it names no GPU."""
-    entries = [entry for entry in text.split(",") if re.match(r"(gres[:/])?gpu\b", entry)]
+    # Each cluster has resources of its own, so only near misses of "gpu" count as typing errors.
+    entries = [
+        entry for entry in text.split(",") if re.match(r"(?i)(gres[:/])?gpus?(\b|\d)", entry)
+    ]
     counts = [int(_match(GRES, entry, "gpu:1 or gpu:a100:2")[1] or 1) for entry in entries]
     return sum(counts) if counts else None
 
@@ -78,20 +81,25 @@ def _text(text: str) -> str:
     return _match("[^\0]+", text, "name")[0]
 
 
+def _unsupported(text: str) -> NoReturn:
+    raise PackError("the grid can't follow this option", "remove it")
+
+
 READERS: Final[dict[str, Callable[[str], Any]]] = {
     "array": _array,
     "gres": _gres,
     "signal": _notice,
     "time": lambda text: formats.seconds(_match(formats.TIME, text, "30, 2:30:00 or 1-12")),
-    "nodes": lambda text: _count(text.partition("-")[0]),
+    "nodes": lambda text: _count(_match("([0-9]+)([-,:][0-9]+)*", text, "1 or 1-2")[1]),
     "open-mode": lambda text: _match("[aAtT].*", text, "append or truncate")[0][0] in "aA",
     **dict.fromkeys(("cpus-per-task", "cpus-per-gpu", "ntasks", "ntasks-per-node"), _count),
     **dict.fromkeys(("mem", "mem-per-cpu", "mem-per-gpu"), _mebibytes),
     **dict.fromkeys(("gpus", "gpus-per-node", "gpus-per-task", "gpus-per-socket"), _typed_counts),
     **dict.fromkeys(("job-name", "output", "error", "input", "chdir", "export"), _text),
     "dependency": _text,
+    **dict.fromkeys(("export-file", "test-only", "tres-per-task"), _unsupported),
 }
-"""The options that have a meaning on the grid. Each function raises PackError for a bad value."""
+"""The options that affect the result. Each function raises PackError for a bad value."""
 ALIASES: Final = {
     "-a": "array", "-c": "cpus-per-task", "-D": "chdir", "-d": "dependency", "-e": "error",
     "-G": "gpus", "-i": "input", "-J": "job-name", "-N": "nodes", "-n": "ntasks", "-o": "output",
@@ -103,15 +111,16 @@ OTHERS: Final = """
     -A -B -b -C -F -H -k -L -M -m -O -p -Q -q -S -s -v -W -w -x --account --acctg-freq --batch
     --bb --bbf --begin --cluster --cluster-constraint --clusters --comment --constraint --container
     --container-id --contiguous --core-spec --cores-per-socket --cpu-freq --deadline --delay-boot
-    --distribution --exclude --exclusive --export-file --extra --extra-node-info
+    --distribution --exclude --exclusive --extra --extra-node-info
     --get-user-env --gid --gpu-bind --gpu-freq --gres-flags --hint --hold --ignore-pbs
     --kill-on-invalid-dep --licenses --mail-type --mail-user --mcs-label --mem-bind --mincpus
     --network --nice --no-kill --no-requeue --nodefile --nodelist --ntasks-per-core --ntasks-per-gpu
     --ntasks-per-socket --oom-kill-step --overcommit --oversubscribe --parsable --partition --power
     --prefer --priority --profile --propagate --qos --quiet --reboot --requeue --reservation
-    --segment --sockets-per-node --spread-job --switches --test-only --thread-spec
-    --threads-per-core --time-min --tmp --tres-bind --tres-per-task --uid --use-min-nodes --verbose
-    --wait --wait-all-nodes --wckey --wrap
+    --segment --sockets-per-node --spread-job --switches --thread-spec
+    --threads-per-core --time-min --tmp --tres-bind --uid --use-min-nodes --verbose
+    --wait --wait-all-nodes --wckey --wrap --consolidate-segments --container-type --resources
+    --resv-ports --spread-segments --stepmgr
 """
 """The other options of sbatch. They are listed to tell them from typing errors."""
 NAMES: Final = dict.fromkeys(OTHERS.split(), "") | ALIASES | {f"--{name}": name for name in READERS}
@@ -132,8 +141,10 @@ class Directives:
         """The numbers of the `#SBATCH` lines that follow a command. sbatch doesn't read those."""
         self.exist = False
         """True if the script has a line that sbatch would read."""
+        self.errors: dict[str, PackError] = {}
+        """The first reason to refuse the script for each key of `READERS`, or under ""."""
         self._places: dict[str, str] = {}
-        """The file, line and text of each option in `values`, for warnings."""
+        """The file, line and text of each option in `values`, for messages."""
         has_seen_command = False
         for number, line in enumerate(text.split("\n"), 1):
             has_seen_command |= line.strip()[:1] not in ("", "#")
@@ -147,12 +158,16 @@ class Directives:
         """Add a warning that names the line of the option `name`, and continues with `text`."""
         self.notes.append(warning_note(f"{self._places.get(name, self.script)} {text}"))
 
+    def refuse(self, name: str, problem: str, hint: str) -> NoReturn:
+        """Raise a PackError that names the line of the option `name`."""
+        raise PackError(f"{self._places.get(name, self.script)} {problem}", hint)
+
     def _read(self, line: str, place: str) -> None:
-        """Store the options of one directive, and warn of bad ones. `place` names its line."""
+        """Store the options of one directive, or their errors. `place` names its line."""
         try:
             options = [*_options(shlex.split(line, comments=True))]
         except ValueError as error:
-            self.notes.append(warning_note(f"{place} is ignored: {str(error).lower()}: correct it"))
+            self.errors.setdefault("", PackError(f"{place}: {str(error).lower()}", "correct it"))
             return
         for spelling, value, written in options:
             # A long option may be abbreviated, as long as only one option begins that way.
@@ -160,19 +175,20 @@ class Directives:
             matches = [
                 n for n in NAMES if (n.startswith(spelling) if is_abbreviated else n == spelling)
             ]
+            name = NAMES[matches[0]] if len(matches) == 1 else ""
             try:
                 if len(matches) != 1:
                     raise PackError("sbatch has no such option", "correct or remove it")
-                name = NAMES[matches[0]]
+                # A template may leave a value empty, as in `--dependency=`, which then isn't set.
+                if READERS.get(name) is _text and written == f"{spelling}=":
+                    continue
                 parsed_value = READERS[name](value) if name else None
                 if parsed_value is not None:
                     self.values[name], self._places[name] = parsed_value, f"{place}: {written}"
                 else:
                     self.ignored.append(written)
             except PackError as error:
-                self.notes.append(
-                    warning_note(f"{place}: {written} is ignored: {error}: {error.hint}")
-                )
+                self.errors.setdefault(name, PackError(f"{place}: {written}: {error}", error.hint))
 
 
 def _options(words: Words) -> Iterator[tuple[str, str, str]]:

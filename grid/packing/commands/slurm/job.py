@@ -64,12 +64,14 @@ def as_batch(
     machines: list[Machine],
     *,
     has_files: bool,
+    waits: bool,
 ) -> Command:
     """Return the command that runs the script as Slurm would, and add its needs to `options`.
 
     `array` is the value of `--array` on the command line, and `machines` are those that may run the
     job. If `has_files`, the script gets Slurm's working folder, log files and stdin (`--chdir`,
-    `--output`, `--error` and `--input`). Notes for the user go to `directives.notes`.
+    `--output`, `--error` and `--input`). If the job `waits` for others, those may yet create the
+    folder and the input. Notes for the user go to `directives.notes`. Raises PackError.
 
     1. Turn `#SBATCH --array` into items.
     2. Turn the job's name and resources into options, and build the `SLURM_*` variables.
@@ -79,6 +81,10 @@ def as_batch(
     The single commands don't exist yet. The result's `adjust` is applied to each of them when the
     job is packed.
     """
+    for name, error in directives.errors.items():
+        # A script may leave its array to the command line, as with `--array=1-$N`.
+        if name != "array" or command.items is None:
+            raise error
     # `program.words` are the script and its arguments, and `program.interpreter` precedes them.
     program = command.program
     sbatch_values = directives.values
@@ -119,7 +125,7 @@ def as_batch(
     batch = Batch(variables)
     in_place = "in-place" in options
     if has_files:
-        batch = _with_files(batch, directives, bool(array), in_place)
+        batch = _with_files(batch, directives, bool(array), in_place, waits)
     if "signal" in sbatch_values:
         if not (header | options).get("task-timeout"):
             directives.warn(
@@ -208,8 +214,10 @@ def _array_variables(array: str | None) -> dict[str, int]:
     }
 
 
-def _with_files(batch: Batch, directives: Directives, is_array: bool, in_place: bool) -> Batch:
-    """Return `batch` with the script's folder and files.
+def _with_files(
+    batch: Batch, directives: Directives, is_array: bool, in_place: bool, waits: bool
+) -> Batch:
+    """Return `batch` with the script's folder and files. Raises PackError.
 
     A job normally runs in a copy of the working folder, so they must lie below that folder. With
     `in_place`, it runs on a file system that the machines share, and they may lie anywhere.
@@ -218,10 +226,11 @@ def _with_files(batch: Batch, directives: Directives, is_array: bool, in_place: 
     if in_place and directory.startswith(".."):
         directory = os.path.abspath(directory)
     elif not inputs.is_inside(directory):
-        directives.warn(
-            "chdir", "is ignored, because it leads out of this folder: submit the script from there"
+        directives.refuse(
+            "chdir", "leads out of this folder", "submit the script from there, or remove the line"
         )
-        directory = "."
+    if not (waits or in_place or os.path.isdir(directory)):
+        directives.refuse("chdir", "names no folder", "correct its name, or create the folder")
     # Start from Slurm's defaults, in which %A is the array's id, %a the index and %j the job's id.
     paths = {"output": "slurm-%A_%a.out" if is_array else "slurm-%j.out", "error": "", "input": ""}
     for name in [name for name in paths if name in directives.values]:
@@ -230,19 +239,19 @@ def _with_files(batch: Batch, directives: Directives, is_array: bool, in_place: 
         if pattern.lower() == "none" or pattern.startswith("/dev/"):
             paths[name] = os.devnull
         elif pattern.endswith("/") or os.path.isdir(path):
-            directives.warn(name, "is ignored, because it names a folder: add a file's name")
+            directives.refuse(name, "names a folder", "add a file's name")
+        elif name == "input" and "%" not in pattern and not (waits or os.path.exists(path)):
+            directives.refuse(name, "names no such file", "correct its name")
         elif in_place:
             paths[name] = pattern
-        elif name == "input" and "%" not in pattern and not os.path.exists(path):
-            directives.warn(name, "is ignored, because there is no such file: correct its name")
         elif inputs.is_inside(path):
             paths[name] = os.path.relpath(os.path.realpath(path), directory)
         else:
-            paths[name] = os.path.basename(path)
-            directives.warn(
+            directives.refuse(
                 name,
-                f"lies outside this folder, so the job uses {paths[name]} here: "
-                "write a path in this folder",
+                "lies outside this folder",
+                f"write #SBATCH --{name}={os.path.basename(path)}, "
+                "or add --in-place if the machines share both folders",
             )
     # An empty `error` sends stderr to the same file as stdout.
     error = "" if paths["error"] == paths["output"] else paths["error"]

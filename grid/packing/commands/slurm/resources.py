@@ -1,9 +1,9 @@
 """Works out the cores, memory, GPUs and time that each run of a Slurm script gets.
 
 A *run* is one execution of the script, such as one element of an array. It stays on one machine, so
-its cores are those of all of Slurm's tasks together. A request for GPUs or memory that no machine
-can meet is dropped with a warning, because the job would wait for ever. If the same request is made
-on the command line, the job does wait for a suitable machine.
+its cores are those of all of Slurm's tasks together. As by sbatch, a request for nodes, GPUs or
+memory that no machine can meet is refused, because the job would wait for ever. If the same request
+is made on the command line, the job does wait for a suitable machine.
 
 For example, `--ntasks=2 --cpus-per-task=4 --mem-per-cpu=1G` gives each run 8 cores and 8 GiB, and
 variables such as SLURM_NTASKS=2, SLURM_CPUS_ON_NODE=8 and SLURM_MEM_PER_CPU=1024.
@@ -37,17 +37,18 @@ def request(
 
     `lines` has the script's #SBATCH options, and collects warnings about them. `given` has the
     options of `grid submit`, which win over the script's. `machines` are those that may run the
-    job. If none is known, no request is dropped. The variables lack the prefix "SLURM_", and those
-    that are None are not to be set.
+    job. If none is known, no request is refused. The variables lack the prefix "SLURM_", and those
+    that are None are not to be set. Raises PackError.
     """
     sbatch_values = lines.values
     ntasks = sbatch_values.get("ntasks") or sbatch_values.get("ntasks-per-node")
     tasks = ntasks or 1
     if sbatch_values.get("nodes", 1) > 1 or tasks > sbatch_values.get("ntasks-per-node", tasks):
-        lines.warn(
+        lines.refuse(
             "nodes" if sbatch_values.get("nodes", 1) > 1 else "ntasks",
-            "asks for several nodes, but each run gets one machine: "
-            "to use more machines, divide the work with --array",
+            "asks for several nodes, but each run gets one machine",
+            "write #SBATCH --nodes=1, and give the number of all tasks with --ntasks alone. "
+            "To use more machines, divide the work with --array",
         )
 
     # Add up the GPUs, cores and memory of one run.
@@ -65,28 +66,27 @@ def request(
     memory_factor = {"mem-per-cpu": cpus, "mem-per-gpu": gpus}.get(memory_option, 1)
     mebibytes = int(sbatch_values.get(memory_option, 0) * memory_factor)
 
-    # Drop a request for GPUs or memory that no machine can meet. Too many cores only get a warning.
+    # Too many cores cost only time, so they get a warning. Too many GPUs or bytes are refused.
     if gpu_machines := [machine for machine in machines if len(machine.gpus or ()) >= gpus]:
         machines = gpu_machines
     elif machines and "gpus" not in given:
-        lines.warn(
+        lines.refuse(
             gpu_option,
-            f"is ignored, because no machine offers {plural(gpus, 'GPU')}: the script gets none. "
-            f"To wait for such a machine, add --gpus {gpus}",
+            f"asks for {plural(gpus, 'GPU')}, which no machine offers",
+            f"to wait for such a machine, add --gpus {gpus}. To run without any, add --gpus 0",
         )
-        gpus = 0
     memory_sizes = [machine.memory_bytes for machine in machines if machine.memory_bytes] or [0]
     memory = max(mebibytes * MIB, MEMORY_BYTES_MIN) if mebibytes else 0
     if sbatch_values.get(memory_option) == 0:
         # This asks for all of a node's memory. The smallest machine's lets every machine take part.
         memory = min(memory_sizes)
     elif memory > max(memory_sizes) > 0 and "memory" not in given:
-        lines.warn(
+        lines.refuse(
             memory_option,
-            f"is ignored, because no machine for this job offers more than "
-            f"{format_size(max(memory_sizes))}: add --memory with the size that the script needs",
+            f"asks for more than {format_size(max(memory_sizes))}, the most that a machine for "
+            "this job offers",
+            f"add --memory {max(memory_sizes) // MIB}M, or the size that the script needs",
         )
-        memory = 0
     most_slots = max((machine.slots.total for machine in machines), default=cpus)
     if cpus > most_slots:
         # No single option is to blame, so the warning names only the script.
