@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from cli.errors import UsageError
 from grid.ipc.errors import PackError
-from grid.packing.commands import items
+from grid.packing.commands import items, tables
 from grid.packing.commands.command import Command
 from grid.packing.commands.items import Items
 from grid.packing.commands.programs import Program
@@ -57,20 +57,22 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
         (option, texts_by_option[option].pop(0)) for option in order if texts_by_option.get(option)
     ]
     # 2. Read each source's items, and combine them.
-    lists = [read(option, text, flags) for option, text in sources]
+    lists = [read(option, text, flags, program.words) for option, text in sources]
     combinations = items.product([source_items for _, source_items in lists])
     # As in Slurm, `--array 1-9%2` runs at most two commands at once. 0 is no limit.
     limit = max(items.split_limit(text)[1] if name == "--array" else 0 for name, text in sources)
     # If a list doesn't exist yet, the job gets a stand-in for its items, and keeps the sources.
+    # The stand-in has the values of the other lists, so that the files which they name are sent.
     if any(source_items is UNWRITTEN for _, source_items in lists):
-        return Command(program, UNWRITTEN.rows, limit, sources=lists)
+        values = dict.fromkeys((value,) for _, each in lists for row in each.rows for value in row)
+        return Command(program, [*values], limit, sources=lists)
     # 3. Decide whether {1} and {name} are placeholders. With a single list of files, lines or
     # numbers they are ordinary text, which `headings=None` expresses.
     has_columns = len(sources) > 1 or flags.each_row or flags.each_value
     names = [name for name in combinations.headings if name]
-    uses_heading = any(f"{{{name}" in word for name in names for word in program.words)
-    # If the command uses no heading, the table may have no header, and would lose its first row.
-    if flags.each_row and not flags.no_header and not uses_heading:
+    uses_heading = not tables.used_headings(program.words).isdisjoint(names)
+    # Headings can't be told from a first row of plain words, which would then be lost.
+    if flags.each_row and not (flags.no_header or flags.header or uses_heading):
         notes.append(
             f"the table's first row is read as the header ({', '.join(names)}): "
             "if it is data, add --no-header"
@@ -79,15 +81,19 @@ def with_items(program: Program, flags: SubmitFlags, line: Sequence[str], notes:
     return Command(program, combinations.rows, limit, headings=headings, sources=lists)
 
 
-def read(option: str, text: str, flags: SubmitFlags) -> tuple[Source, Items]:
+def read(
+    option: str, text: str, flags: SubmitFlags, words: Sequence[str] = ()
+) -> tuple[Source, Items]:
     """Return a source with its items, or with `UNWRITTEN`. Raises UsageError or PackError."""
     texts = flags.each if option == "--each" and flags.each else [text]
-    source = Source(option, texts, flags.null, not flags.no_header)
+    source = Source(option, texts, flags.null, not flags.no_header, flags.header)
+    # A job that this one waits for may yet write the files. A dry run needs the items at once.
+    may_change = flags.has_dependencies and not flags.dry_run
     try:
-        return source, source.read()
+        found = source.read(words, may_be_empty=may_change)
+        return source, found if found.rows else UNWRITTEN
     except PackError as error:
-        # A job that this one waits for may yet write the file. A dry run needs the items at once.
-        if flags.has_dependencies and source.file and not flags.dry_run:
+        if may_change and source.file:
             return source, UNWRITTEN
         if isinstance(error.__cause__, OSError):
             raise UsageError(error.message, error.hint) from None

@@ -157,6 +157,9 @@ class SubmitFlags(Flags, frozen=True):
     null: bool = _rare(
         "--null", "-0", help="The lines of --each-line or --commands end in NUL bytes."
     )
+    header: bool = _rare(
+        help="The first row of --each-row has headings, although they look like data."
+    )
     no_header: bool = _rare(help="The first row of --each-row is data, and not headings.")
     local: int | None = _rare(
         metavar="N", min=1, max=64, help="Use a temporary local grid of N peers."
@@ -300,8 +303,10 @@ class SubmitFlags(Flags, frozen=True):
             raise UsageError(
                 "--gpus 0 asks for no GPU, but --gpu-memory needs one", "write --gpus 1"
             )
-        if self.no_header and not self.each_row:
-            raise UsageError("--no-header needs --each-row", "leave it out")
+        if (self.header or self.no_header) and not self.each_row:
+            raise UsageError("--header and --no-header are for a table", "write: --each-row FILE")
+        if self.header and self.no_header:
+            raise UsageError("--header contradicts --no-header", "leave out one of them")
         if self.dry_run and self.json:
             raise UsageError("--dry-run prints commands, and no JSON", "leave out --json")
         inputs = [

@@ -35,6 +35,9 @@ def commands(grid: Grid, line: str, data: str | bytes = TABLE) -> list[str]:
         "id;file;\ns1;in/a, b.fq;\n;;\ns2;in/größe.fq;\n",
         '"id", "file"\n"s1", "in/a, b.fq"\n\ns2, in/größe.fq\n',
         "sep=|\nid|file\ns1|in/a, b.fq\ns2|in/größe.fq\n",
+        "Samples of May\n\n" + TABLE,
+        '"Samples, May",\nBy Ann,\n,\n' + TABLE,
+        "Samples\nid;file\ns1;in/a, b.fq\ns2;in/größe.fq\n",
         "id\tfile\r\ns1\tin/a, b.fq\r\ns2\tin/größe.fq\r\n".encode("utf-16"),
     ],
 )
@@ -66,6 +69,39 @@ def test_bad_table_is_refused_with_its_line(grid, data, text):
 def test_first_row_is_not_dropped_silently(grid):
     assert "if it is data, add --no-header" in dry(grid, "--each-row t x {1}").stderr
     assert commands(grid, "--no-header --each-row t x {1}") == ["x id", "x s1", "x s2"]
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        "1,10\n0.2,20\n",
+        "none,-1e-3\nfast,5\n",
+        "s1,x\ns20,y\n",
+        "ann,a.fq\nbob,b.fq\n",
+        "ann,train\nbob,test\ncy,train\n",
+        "2026-01-31\n2026-02-01\n",
+        "Runs,\n0.1,10\n0.2,20\n",
+        "name\nSmith, John\nDoe, Jane\n",
+    ],
+)
+def test_first_row_that_looks_like_data_is_refused(grid, data):
+    done = dry(grid, "--each-row t x {1}", data)
+    assert (done.returncode, "looks like data" in error_line(done)) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("line", "data"),
+    [
+        ("--each-row t x {1}", "x1,x2\n7,8\n"),
+        ("--each-row t x {1}", "Runs\nrate\tsteps\n7\t8\n"),
+        ("--each-row t x {n}", "n,2020\n7,8\n"),
+        ("--each-row t x {n}", "n,\n7,8\n"),
+        ("--header --each-row t x {1}", "2020,2021\n7,8\n"),
+        ("--no-header --each-row t x {1}", "7,\n"),
+    ],
+)
+def test_header_is_known_by_its_words_its_use_or_an_option(grid, line, data):
+    assert commands(grid, line, data) == ["x 7"]
 
 
 def test_braces_of_other_programs_are_left_alone(grid):
@@ -149,6 +185,11 @@ def test_dry_run_of_a_python_job_runs_nothing(grid):
         ("--pipe x", "split"),
         ("gzip ::: a b", "--each-value a,b,c"),
         ("'gzip {}' :::: t", "--each-line FILE"),
+        ("-- echo ::: a b", "--each-value a,b,c"),
+        ("-- echo :::: t", "--each-line FILE"),
+        ("--array 1 echo 'gpu{%}'", "{#}"),
+        ("--array 1 echo '{= s/a/b/ =}'", "--each-row"),
+        ("--each 'no*' x", "no file matches"),
         ("-a 1-3 t", "--array"),
         ("--time=5 t", "--task-timeout"),
     ],
@@ -161,11 +202,7 @@ def test_mistake_gets_one_line(grid, line, text):
 @pytest.mark.parametrize(
     ("options", "words", "text"),
     [
-        ("", "echo ::: a b", "--each-value a,b,c"),
-        ("", "echo :::: t", "--each-line FILE"),
         ("", "gzip '{}'", "--each-line -"),
-        ("--array 1", "echo '{%}' 1", "{#}"),
-        ("--array 1", "echo '{= s/a/b/ =}' 1", "--each-row"),
         ("--array 1", "echo '{1}' 1", "--each-row"),
         ("--array 1", "grep -E 'a{2}' 1", ""),
         ("", "parallel echo '{}' ::: a", ""),

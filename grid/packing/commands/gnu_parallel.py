@@ -1,7 +1,8 @@
 """Tells users of GNU parallel and sbatch how to spell what they have typed for `grid submit`.
 
-An unknown option is an error anyway, and gets the advice as its hint. Within a command, GNU
-parallel's syntax is ordinary text that a program may well expect, so it only gets a warning.
+An unknown option is an error anyway, and gets the advice as its hint. Within a command, the syntax
+that only GNU parallel has is refused. Text that a program may well expect, such as `{}`, only gets
+a warning.
 """
 
 from __future__ import annotations
@@ -10,12 +11,13 @@ import os
 import re
 from typing import Final
 
+from grid.ipc.errors import PackError
 from grid.ipc.phrases import warning_note
 from grid.packing.commands.command import Command
 from grid.packing.terms import Notes, Words
 
 OPTIONS: Final = {
-    "--colsep -C --header --csv --link": "for a CSV or TSV table, write: --each-row FILE",
+    "--colsep -C --csv --link": "for a CSV or TSV table, write: --each-row FILE",
     "--arg-file": "write: --each-line FILE",
     "-a": "for sbatch's option, write: --array NUMBERS. For parallel's, write: --each-line FILE",
     "--delimiter": "for items that end in NUL, write: -0 --each-line FILE",
@@ -76,22 +78,28 @@ def advice(option: str) -> str:
 def warnings(words: Words, command: Command | None) -> Notes:
     """Return a warning for each piece of GNU parallel's syntax in the words after the options.
 
-    `command` is None for a Python job.
+    Raises PackError for `SOURCES` and `PLACEHOLDERS`. `command` is None for a Python job.
     """
     if not words or not FILLERS.isdisjoint(map(os.path.basename, words)):
         return []
     has_items = command is not None and command.items is not None
-    advice_by_pattern = {f"^{re.escape(word)}$": text for word, text in SOURCES.items()}
+    refused = {f"^{re.escape(word)}$": text for word, text in SOURCES.items()}
+    advice_by_pattern: dict[str, str] = {}
     if has_items:
-        advice_by_pattern |= PLACEHOLDERS
+        refused |= PLACEHOLDERS
     elif command:
         advice_by_pattern |= NO_ITEMS
     if command and has_items and command.headings is None:
         advice_by_pattern |= COLUMNS
     notes = []
-    for pattern, text in advice_by_pattern.items():
+    for pattern, text in (refused | advice_by_pattern).items():
         for word in words:
             if match := re.search(pattern, word):
+                if pattern in refused:
+                    raise PackError(
+                        f"{match[0]} is GNU parallel's syntax",
+                        f"{text}. If you mean plain text, put the command into a script",
+                    )
                 notes.append(warning_note(f"{match[0]} reaches the command as plain text: {text}"))
                 break
     if has_items and " " in words[0] and not os.path.exists(words[0]):

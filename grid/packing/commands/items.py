@@ -2,7 +2,7 @@
 
 A command runs once for each item, which is a row of one or more values.
 
-Each function raises PackError if its option yields no item or is malformed. An item that is a path
+The functions raise PackError if a list is empty or malformed. An item that is a path
 never begins with a dash, because a program would take it for an option.
 """
 
@@ -49,21 +49,20 @@ def matching(pattern: str) -> list[str]:
     As in a shell, wildcards don't match names that begin with a dot. A final `**` matches only
     files, so that no file is an item both by itself and as part of its folder.
     """
-    text = os.path.expanduser(pattern).removeprefix(os.path.join(os.getcwd(), "")) or "."
+    text = from_working_folder(pattern)
     matches = [text] if pattern and os.path.exists(text) else glob.glob(text, recursive=True)
     exists = os.path.isfile if text.endswith("**") else os.path.exists
     is_home = functools.cache(_is_peers_home)
-    paths = [
+    return [
         as_path(path.rstrip("/") or "/")
         for path in sorted(set(matches))
         if pattern and exists(path) and not is_home(os.path.dirname(path))
     ]
-    if not paths:
-        raise PackError(
-            f"no file matches --each {pattern!r}",
-            "check the pattern, which is relative to the folder you are in",
-        )
-    return paths
+
+
+def from_working_folder(pattern: str) -> str:
+    """Expand `~` in a pattern, and make the pattern relative if it lies in the working folder."""
+    return os.path.expanduser(pattern).removeprefix(os.path.join(os.getcwd(), "")) or "."
 
 
 def lines(data: bytes, source: str, *, null: bool = False) -> list[str]:

@@ -9,9 +9,8 @@ The plan is normally written at submission. But with `--after prepare --each-lin
 
 - At submission, `recipe_of` records the program and the options that list the items in a `Recipe`.
   The plan that is written then serves to choose the files to send.
-- When the job starts, `main` runs as its script. It reads the lists, and builds the final plan.
-  Patterns of `--each` keep their matches from the submission, and only cause a warning if those
-  have changed.
+- When the job starts, `main` runs as its script. It reads the lists, matches the patterns of
+  `--each`, and builds the final plan.
 
 After a failover, the new leader must get the same plan. It normally does, because it starts from
 the same files. With `--in-place` the files may have changed, so the first leader saves the plan in
@@ -23,7 +22,6 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -35,10 +33,9 @@ from grid.api.folders import unsent_hooks, unsent_messages
 from grid.api.session.current import current
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import first_few
 from grid.packing.commands import items, programs
 from grid.packing.commands.command import Command
-from grid.packing.commands.items import Items, Row
+from grid.packing.commands.items import Items
 from grid.packing.commands.placeholders import Template
 from grid.packing.commands.programs import Program
 from grid.packing.commands.sources import Source
@@ -56,32 +53,29 @@ class Recipe(NamedTuple):
 
     program: Program
     sources: list[tuple[Source, Items | None]]
-    """Each source has the items from the submission, or None if it is read at the start."""
+    """Each source has the items from the submission, or None if they come from a file."""
     has_columns: bool
     """True if `{1}` and `{name}` select columns of an item, and are not ordinary text."""
-
-    @property
-    def is_needed(self) -> bool:
-        """True if the commands may differ from those of the plan that was submitted."""
-        # `is_unbuilt` means that the program is missing, and an earlier job is to write it.
-        return self.program.is_unbuilt or any(
-            submitted_items is None for _, submitted_items in self.sources
-        )
 
 
 def recipe_of(command: Command) -> Recipe | None:
     """Return the recipe of a job with dependencies, or None if they can't affect its plan."""
-    # `source.file` is the path of a list that an earlier job could write, or else empty.
-    sources = [
-        (source, None if source.file else submitted_items)
-        for source, submitted_items in command.sources
-    ]
+    sources: list[tuple[Source, Items | None]] = []
+    # `is_unbuilt` means that the program is missing, and an earlier job is to write it.
+    is_needed = command.program.is_unbuilt
+    for source, submitted in command.sources:
+        # `source.file` is the path of a list that an earlier job could write, or else empty.
+        if source.file or source.option == "--each":
+            is_needed = True
+            # The job has another home and working folder than the user.
+            portable = source._replace(texts=[*map(items.from_working_folder, source.texts)])
+            sources.append((portable, None if source.file else submitted))
+        else:
+            sources.append((source, submitted))
     # Items have columns (`Recipe.has_columns`) if they come from one of these two options, which
     # are read as tables, or if each item combines values from several sources.
     has_tables = any(each.option in ("--each-row", "--each-value") for each, _ in sources)
-    recipe = Recipe(command.program, sources, has_tables or len(sources) > 1)
-    has_pattern = any(each.option == "--each" for each, _ in sources)
-    return recipe if recipe.is_needed or has_pattern else None
+    return Recipe(command.program, sources, has_tables or len(sources) > 1) if is_needed else None
 
 
 def main() -> int:
@@ -96,11 +90,6 @@ def main() -> int:
 def _plan(lines: list[str]) -> list[str]:
     """Return the lines of the plan that take the place of the submitted `lines`."""
     recipe = msgspec.convert(json.loads(Path(task.fetch(plan.RECIPE)).read_bytes()), Recipe)
-    for source, submitted_items in recipe.sources:
-        if source.option == "--each" and submitted_items is not None:
-            _compare_matches(source, submitted_items)
-    if not recipe.is_needed:
-        return lines
     setup = current().setup
     plan_path = Path(patterns.marker_name(setup.job), patterns.RECORDS, "plan")
     if setup.in_place and plan_path.exists():
@@ -117,20 +106,23 @@ def _plan(lines: list[str]) -> list[str]:
     return lines
 
 
-def _compare_matches(source: Source, submitted: Items) -> None:
-    """Warn if the patterns of `--each` match other files than they did at submission."""
-    matches: set[Row] = set()
-    for text in source.texts:
-        with suppress(PackError):
-            matches.update((path,) for path in items.matching(text))
-    added = matches.difference(submitted.rows)
-    gone = set(submitted.rows) - matches
-    for rows, what in ((added, "it leaves out"), (gone, "it still includes the removed")):
-        if names := sorted(path for (path,) in rows if not os.path.isabs(path)):
-            tell(
-                f"warning: --each lists the files from before the earlier jobs ran, so {what} "
-                f"{first_few(names, 5)}: let an earlier job write a list for --each-line"
-            )
+def _current_items(source: Source, submitted: Items | None, program: Program) -> Items:
+    """Return a source's items as the earlier jobs have left them. Raises PackError."""
+    if source.option != "--each" or submitted is None:
+        return submitted or source.read(program.words)
+    unseen = [row for row in submitted.rows if _is_out_of_sight(*row)]
+    matches = source.read(may_be_empty=bool(unseen))
+    return matches._replace(rows=[*matches.rows, *unseen])
+
+
+def _is_out_of_sight(path: str) -> bool:
+    """Return whether a match is missing here for another reason than an earlier job's removal.
+
+    Dotfiles are not sent without `--file`, and this machine may lack a folder that others share.
+    """
+    if os.path.isabs(path):
+        return not os.path.isdir(os.path.dirname(path))
+    return patterns.is_hidden(path, is_file=True) and not os.path.lexists(path)
 
 
 def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
@@ -145,7 +137,7 @@ def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
         yield sample._replace(argv=[*program.interpreter, *program.words])
         return
     all_items = items.product(
-        [submitted_items or source.read() for source, submitted_items in recipe.sources]
+        [_current_items(source, submitted, program) for source, submitted in recipe.sources]
     )
     command = Command(
         program, all_items.rows, headings=all_items.headings if recipe.has_columns else None

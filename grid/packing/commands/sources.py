@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -29,27 +30,44 @@ class Source(NamedTuple):
     """True if the lines of the list end in NUL bytes (`-0`)."""
     has_headings: bool = True
     """False if a table's first row is data (`--no-header`)."""
+    trusts_headings: bool = False
+    """True if a table's first row has the headings even if it looks like data (`--header`)."""
 
     @property
     def file(self) -> str:
         """The path of the list if an earlier job could write it, and otherwise ""."""
         return replaceable(self.texts[0]) if self.option in IN_FILES else ""
 
-    def read(self) -> Items:
-        """Return the items. Raises PackError."""
+    def read(self, words: Sequence[str] = (), *, may_be_empty: bool = False) -> Items:
+        """Return the items for the command `words`. Raises PackError.
+
+        With `may_be_empty`, a pattern need not match anything.
+        """
         option = self.option
         text = self.texts[0]
         label = f"{option} {text}"
         if option == "--each-row":
-            return tables.table(self._bytes(), label, has_headings=self.has_headings)
+            return tables.table(
+                self._bytes(),
+                label,
+                words,
+                has_headings=self.has_headings,
+                is_sure=self.trusts_headings,
+            )
         if option == "--each-value":
             return tables.values(text)
         if option == "--array":
             values = items.numbers(items.split_limit(text)[0])
         elif option == "--each":
-            values = [
-                *dict.fromkeys(path for pattern in self.texts for path in items.matching(pattern))
-            ]
+            values = []
+            for pattern in self.texts:
+                if not ((paths := items.matching(pattern)) or may_be_empty):
+                    raise PackError(
+                        f"no file matches --each {pattern!r}",
+                        "check the pattern, which is relative to the folder you are in",
+                    )
+                values += paths
+            values = [*dict.fromkeys(values)]
         else:
             values = items.lines(self._bytes(), label, null=self.null)
         # Drop comments. With `-0`, an item may have several lines, and so code after its comment.

@@ -2,6 +2,10 @@
 
 A table is CSV or TSV as spreadsheets save it. Its first row decides between tabs, semicolons and
 commas. Anything that could shift a value into another column is refused, with the line's number.
+
+No row of data may be mistaken for the header, because its command would never run. A first row that
+resembles the others is therefore refused, unless the command uses one of its cells as a heading. A
+*title*, which is a row with only its first cell above the header of a wider table, is skipped.
 """
 
 from __future__ import annotations
@@ -9,13 +13,15 @@ from __future__ import annotations
 import codecs
 import csv
 import io
+import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import plural
 from grid.packing.commands.items import Items, Row, as_argument
+from grid.packing.commands.placeholders import BRACES
 
 SEPARATORS: Final = "\t;,"
 """The separators in the order of preference. The comma is last, since headings may have one."""
@@ -24,12 +30,29 @@ FIRST_ROW: Final = re.compile(r'\s*(?:sep=(.)[\r\n]+)?((?:"[^"]*"|[^\r\n])*)')
 NOT_TEXT: Final = re.compile("[\0\udc80-\udcff]")
 """Matches NUL, and the surrogates that stand for bytes which are not valid UTF-8."""
 NAMED: Final = re.compile(r"(?:([^\W\d][\w-]*)=)?(.*)", re.DOTALL)
+NUMBER: Final = re.compile(r"[-+.]*\d[-+\d.,:/eETZ %]*")
+"""Matches a number, a date or a time."""
+NOT_A_WORD: Final = re.compile(r"[\d./]")
+SAMPLE_ROWS_MAX: Final = 1_000
+"""The first row is compared with this many others, since each comparison may ask the disk."""
 
 
-def table(data: bytes, source: str, *, has_headings: bool) -> Items:
-    """Return the rows of a table that are not blank. Raises PackError, which names `source`."""
+def table(
+    data: bytes, source: str, words: Sequence[str], *, has_headings: bool, is_sure: bool
+) -> Items:
+    """Return the rows of a table that are not blank. Raises PackError, which names `source`.
+
+    `words` are the command. `is_sure` means that the user has vouched for the header.
+    """
+    used = used_headings(words)
+    numbered_rows = [*_rows(data, source, used if has_headings else None)]
+    # Find the header. A table with one column has no title.
+    start = next(
+        (n for n, (_, row) in enumerate(numbered_rows) if any(row[1:]) or row[0].strip() in used), 0
+    )
+    start = start if has_headings else 0
     rows: list[Row] = []
-    for line, row in _rows(data, source):
+    for line, row in numbered_rows[start:]:
         if rows and len(row) != len(rows[0]):
             raise PackError(
                 f"{source}, line {line}: this row has {plural(len(row), 'column')}, "
@@ -55,11 +78,51 @@ def table(data: bytes, source: str, *, has_headings: bool) -> Items:
     while not any(row[-1] for row in rows):
         rows = [row[:-1] for row in rows]
     headings = rows.pop(0) if has_headings else ("",) * len(rows[0])
+    if has_headings and not is_sure and used.isdisjoint(headings):
+        # A title without separators may be the heading of one column whose values lack quotes.
+        needs_proof = len(numbered_rows[0][1]) < len(headings)
+        if _may_be_data(headings, rows, needs_proof):
+            raise PackError(
+                f"{source}, line {numbered_rows[start][0]}: this row looks like data, not headings",
+                "if the table has no header, add --no-header. If this is the header, add --header. "
+                "If an earlier row is, put quotes round each value that has a separator",
+            )
     return Items([tuple(map(as_argument, row)) for row in rows], headings)
 
 
-def _rows(data: bytes, source: str) -> Iterator[tuple[int, Row]]:
-    """Yield each row that has a value, with the number of the line on which it begins."""
+def used_headings(words: Sequence[str]) -> set[str]:
+    """Return the names by which a command selects columns, as "file" for `{file/.}`."""
+    names = {name for text in BRACES.findall(" ".join(words)) for name in (text, text.rstrip("./"))}
+    return {name for name in names if name.strip("./#") and not name.rstrip("./").isdigit()}
+
+
+def _may_be_data(first_row: Row, rows: list[Row], needs_proof: bool) -> bool:
+    """Return whether a cell of the first row is of the same kind as one below it.
+
+    With `needs_proof`, also return True unless some word heads a column of numbers or file names.
+    """
+    for heading, column in zip(first_row, zip(*rows, strict=True), strict=True):
+        if heading and _kind(heading) in map(_kind, column[:SAMPLE_ROWS_MAX]):
+            return True
+        if not NOT_A_WORD.search(heading) and all(map(NOT_A_WORD.search, column)):
+            needs_proof = False
+    return needs_proof
+
+
+def _kind(cell: str) -> str:
+    """Return a text that is equal for similar values, such as 1 and 0.5, or "s1" and "s20"."""
+    if NUMBER.fullmatch(cell):
+        return "0"
+    if "/" in cell or os.path.isfile(cell):
+        return "/"
+    return os.path.splitext(cell)[1] or re.sub(r"\d+", "0", cell)
+
+
+def _rows(data: bytes, source: str, used: set[str] | None) -> Iterator[tuple[int, Row]]:
+    """Yield each row that has a value, with the number of the line on which it begins.
+
+    `used` has the headings that the command uses, or is None if the table has none.
+    """
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         text = data.decode("utf-16", "replace")
     else:
@@ -68,6 +131,11 @@ def _rows(data: bytes, source: str) -> Iterator[tuple[int, Row]]:
     first_row = FIRST_ROW.match(text)
     assert first_row is not None, "the pattern matches any text"
     unquoted = re.sub('"[^"]*"', "", first_row[2])
+    # A title may lack the separator, which the last two rows then have in common.
+    may_be_title = used is not None and first_row[2].strip('" ') not in used
+    if may_be_title and not re.search(f"[{SEPARATORS}]", unquoted):
+        last_rows = re.sub('"[^"]*"', "", text).strip().splitlines()[-2:]
+        unquoted = "".join(each for each in SEPARATORS if all(each in row for row in last_rows))
     default = "\t" if source.lower().endswith(".tsv") else ","
     separator = first_row[1] or next((each for each in SEPARATORS if each in unquoted), default)
     file = io.StringIO(text, newline="")

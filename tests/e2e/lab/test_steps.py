@@ -76,18 +76,38 @@ def test_script_in_another_folder_gets_small_and_large_files(peer: Peer) -> None
 
 
 def test_edit_since_the_step_wins_and_doubtful_files_are_named(peer: Peer) -> None:
-    both = "echo {0} > both.txt; echo made > {0}.txt; ln -s /nowhere {0}.link"
+    both = "echo {0} > both.log; echo same > same.txt; echo made > {0}.txt; ln -s /nowhere {0}.link"
     jobs = [queue(peer, "--", "sh", "-c", both.format(name)) for name in "ab"]
     for job in jobs:
         assert peer("wait", job).status == 0
     (peer.folder / "a.txt").write_text("edited\n")
 
     after = [word for job in jobs for word in ("--after", job)]
-    done = peer("submit", *after, "--", "cat", "a.txt", "b.txt", "both.txt")
+    done = peer("submit", *after, "--", "cat", "a.txt", "b.txt", "both.log")
     runs(done, "edited\nmade\nb\n")
     assert "your version of a.txt" in done.err
-    assert "two earlier jobs wrote both.txt" in done.err
+    assert "two earlier jobs wrote both.log" in done.err
     assert "the job lacks a.link" in done.err
+
+
+def test_job_fails_if_two_steps_have_left_different_versions_of_a_file(peer: Peer) -> None:
+    for name in "left", "right":
+        queue(peer, "--name", name, "--", "sh", "-c", f"echo {name[0]} >> rows.csv")
+    done = peer("submit", "--after", "left", "--after", "right", "--", "cat", "rows.csv")
+    assert (done.status, done.out) == (125, "")
+    assert "different versions of rows.csv" in done.error
+    assert "--after 'left*' --after 'right*'" in done.error
+    mended = "--after", "left*", "--after", "right*"
+    runs(peer("submit", *mended, "--", "sh", "-c", "cat */rows.csv"), "l\nr\n")
+
+
+def test_name_is_refused_for_a_sweep_but_not_for_the_next_run_of_a_pipeline(peer: Peer) -> None:
+    for word in "ab":
+        queue(peer, "--name", "make", "--", "sh", "-c", f"echo {word} > made")
+        runs(peer("submit", "--after", "make", "--", "cat", "made"), f"{word}\n")
+    *_, newest = [queue(peer, "--name", "make", "--", "echo", word) for word in "cd"]
+    done = peer("submit", "--after", "make", "--", "true")
+    assert (done.status, "write 'make*'" in done.error, newest[:8] in done.error) == (2, True, True)
 
 
 def test_what_a_step_has_removed_is_gone_for_the_later_ones(peer: Peer) -> None:
@@ -110,9 +130,8 @@ def test_dependencies_that_can_not_be_followed(peer: Peer, tmp_path: Path) -> No
     def sbatch(dependency: str):
         return peer("submit", peer.script(f"#SBATCH -d {dependency}\necho ran\n", "job.sh"))
 
-    done = sbatch("afterok:12345")
-    runs(done, "ran\n")
-    assert "ignored in the #SBATCH lines of job.sh: --dependency=afterok:12345" in done.err
+    assert "job.sh, line 1: -d afterok:12345 is refused" in sbatch("afterok:12345").error
+    assert "no job 'nothing'" in sbatch("afterok:nothing").error
     assert "no job 'nothing'" in peer("submit", "--after", "nothing", "--", "true").error
     assert "names no job" in peer("submit", "--dependency", "afterok:", "--", "true").error
 
@@ -169,25 +188,34 @@ def test_item_that_names_an_unsent_file_fails_and_a_missing_list_is_named(peer: 
     assert (done.status, "--each-line typo can't be read" in done.err) == (125, True)
 
 
-def test_pattern_warns_only_if_the_step_would_change_its_matches(peer: Peer) -> None:
-    for name in ("a.txt", "a.csv", "other"):
-        peer.script("", name)
-    step = queue(peer, "--", "touch", "b.txt")
-    done = peer("submit", "--after", step, "--each", "*.txt", "--", "echo")
-    runs(done, "a.txt\n")
-    assert "so it leaves out b.txt" in done.err
-    assert "warning" not in peer("submit", "--after", step, "--each", "*.csv", "--", "echo").err
+@pytest.mark.parametrize("place", [[], ["--in-place"]], ids=["sent", "in-place"])
+def test_pattern_is_matched_when_the_job_starts(peer: Peer, place: list[str]) -> None:
+    for name in ("a.txt", "gone.txt", "kept.csv"):
+        peer.script(f"{name}\n", name)
+    make = "rm gone.txt; echo b > b.txt; mkdir -p new/one; echo c > new/one/c"
+    after = [*place, "--after", queue(peer, *place, "--", "sh", "-c", make)]
+    cases = {
+        ("--each", f"{peer.folder}/*.txt", "--", "cat"): "a.txt\nb\n",
+        ("--each", "new/*", "--", "ls"): "c\n",
+        ("--each", "*.csv", "--each", "new/*/*", "--", "cat"): "kept.csv\nc\n",
+        ("--each", "new/*", "--each-value", "n=1,2", "--", "echo", "{1/}{n}"): "one1\none2\n",
+    }
+    jobs = {queue(peer, *after, *words): out for words, out in cases.items()}
+    for job, out in jobs.items():
+        runs(peer("result", job), out)
+    done = peer("submit", *after, "--each", "typo*", "--", "echo")
+    assert (done.status, "no file matches --each 'typo*'" in done.err) == (125, True)
 
 
 def test_step_after_a_partial_namesake_is_told_what_it_lacks(peer: Peer) -> None:
     whole = queue(peer, "--name", "part", "--array", "1-3", "--", "touch", "{}.out")
     assert peer("wait", whole).status == 0
-    queue(peer, "--name", "part", "--array", "2", "--", "touch", "{}.out")
-    done = peer("submit", "--after", "part", "--", "true")
+    part = queue(peer, "--name", "part", "--array", "2", "--", "touch", "{}.out")
+    done = peer("submit", "--after", part, "--", "true")
     assert "this job lacks 1.out, 3.out" in done.err
     assert f"afterany:{whole[:8]}" in done.err
     assert peer("result", whole, "-o", ".").status == 0
-    done = peer("submit", "--after", "part", "--", "sh", "-c", "cat *.out")
+    done = peer("submit", "--after", part, "--", "sh", "-c", "cat *.out")
     assert ("the job gets 1.out, 3.out from your folder" in done.err, "lacks" in done.err) == (
         True,
         False,
