@@ -3,13 +3,14 @@
 For example, a task calls `results.append(x)`, and the script then prints `results`. The script
 would never see that change. The script's process has analysed its own source, and sends with each
 function the variables to watch and how it reads them (`lost_updates.watched`). This module takes a
-baseline of those values and compares with it later. There are four kinds of check:
+baseline of those values and compares with it later. There are five kinds of check:
 
     what has changed                                       compared by           outcome
     plain data that the script is sure to read             `snapshots.py`        error
     plain data that it may read                            `snapshots.py`        warning
     a library's object, such as a model                    `visible_changes.py`  warning
-    a random generator, a gradient or a mapped array       `hidden_state.py`     warning
+    a random generator or a gradient                       `hidden_state.py`     warning
+    a mapped array                                         `hidden_state.py`     error
 
 `Guard` also reseeds the script's random generators for each task (see `seeding`), because all their
 copies would otherwise give the same numbers.
@@ -84,6 +85,8 @@ class _Check(NamedTuple):
     """If the task returns this object, the script receives the change, which is then not lost.
     The default, `...`, stands for no object.
     """
+    fails_job: bool = False
+    """True if a change is a lost write to a file or to shared memory."""
 
 
 @functools.lru_cache(1024)
@@ -111,7 +114,7 @@ class Guard:
 
         Wrappers that `around` has already returned use the new baseline too. A change in a part
         that the script is sure to read is an error. If the read is only possible, or the change
-        is in a library's object or in hidden state, it is a warning.
+        is in a library's object, a generator or a gradient, it is a warning.
         """
         # 1. Unpack the script's instructions. They are plain tuples under several keys.
         #
@@ -301,7 +304,10 @@ class Guard:
         for kind, part in hidden_state.holders_in(value) if self._marks else ():
             # An object has the same mark in the script as its unchanged copy has here.
             if kind.mark(part) in self._marks:
-                yield _Check(kind.watch(part), kind.warning)
+                is_sure = (
+                    kind is hidden_state.MAPPED and hidden_state.sure_mark(part) in self._marks
+                )
+                yield _Check(kind.watch(part), kind.warning, fails_job=is_sure)
 
     def _library_object_checks(self, thing: Any, ways: list[str]) -> Iterator[_Check]:
         """Yield a check of a library's object, if reading it in `ways` could reveal a change."""
@@ -319,12 +325,12 @@ class Guard:
 
         Once the function has had the warning `_MAY_BE_LOST`, checks with that finding are skipped.
         """
-        findings = []
+        failed_checks = []
         with budget.charged(), warning_on_failure():
             # A change to an object that is part of the result does reach the script.
             returned = set(map(id, parts_of(result, libraries=bool(self._library_plan.arguments))))
-            findings = [
-                check.finding
+            failed_checks = [
+                check
                 for check in checks
                 if not (self._has_warned_of_loss and check.finding is _MAY_BE_LOST)
                 if id(check.thing) not in returned and check.changed()
@@ -332,10 +338,12 @@ class Guard:
         # `plain` gives the name as the script spells it. `ARGUMENT` and `OBJECT` are descriptions
         # and not names, so they get no quotes.
         shown = plain(name) if plain(name) in (ARGUMENT, OBJECT) else repr(plain(name))
-        for finding in findings:
+        for _, finding, _, fails_job in failed_checks:
             text = f"{self._name} {finding.format(shown)}. {_TURN_OFF}"
             if finding is _LOST:
                 raise GridError(text)
+            if fails_job:
+                outside_writes.current.fail(text)
             # This sends the warning to the script, which prints it.
             outside_writes.current.warn(text)
             self._has_warned_of_loss |= finding is _MAY_BE_LOST

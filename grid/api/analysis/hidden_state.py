@@ -95,6 +95,14 @@ MAPPED: Final = Kind(
 )
 
 
+def sure_mark(array: Any) -> str:
+    """Return a mark for an array that writes through, which an ordinary array hardly ever shares.
+
+    A view of shared memory is a plain `ndarray`, so its shape must tell it from the others.
+    """
+    return f"{MAPPED.mark(array)} {'file' if hasattr(array, 'filename') else array.shape}"
+
+
 @functools.lru_cache(1024)
 def _kind_of(cls: Any) -> Kind | None:
     """Return the kind of hidden state that the attributes of a class suggest, if any."""
@@ -191,9 +199,9 @@ def marks(
             # The task mentions a method such as `seed`, so we assume that it seeds its generators
             # itself. Those inside a library's object are out of its reach, and stay watched.
             observed_ids -= _generator_ids(holders_in((*held, given), libraries=False))
-    return sorted(
-        {kind.mark(part) for kind, part in candidates if id(part) in observed_ids}, key=str
-    )
+    observed = {kind.mark(part) for kind, part in candidates if id(part) in observed_ids}
+    observed.update(sure_mark(part) for kind, part in candidates if kind is MAPPED)
+    return sorted(observed, key=str)
 
 
 def _generator_ids(holders: _Holders) -> set[int]:

@@ -100,6 +100,7 @@ def report(tmp_path, monkeypatch):
     )
     monkeypatch.setitem(sys.modules, "library", library)
     monkeypatch.setitem(sys.modules, "__main__", main)
+    monkeypatch.setattr(outside_writes, "current", outside_writes.Outside())
     monkeypatch.setattr(outside_writes.current, "warn", warnings.add)
     # The frames of the stand-in and of pytest are not part of the script.
     monkeypatch.setattr(liveness, "is_user_code", lambda name: name == "__main__")
@@ -244,6 +245,14 @@ CORRECT = {
 }
 
 CERTAIN = {
+    "mapped array": """
+        table = np.memmap("t", "i8", "w+", shape=4)
+        grid.map(lambda i: table.fill(1), range(4))""",
+    "rows of a mapped array": """
+        table = np.memmap("t", "i8", "w+", shape=(4, 2))
+        grid.map(lambda row: row.fill(1), (table[i] for i in range(4)))""",
+    "view of a mapped array": """
+        grid.submit(lambda part: part.fill(1), np.asarray(np.memmap("t", "i8", "w+", shape=4))[::2])""",
     "appended list": """
         seen = []
         grid.map(lambda x: seen.append(x), range(2))
@@ -439,6 +448,12 @@ DOUBTFUL = {
         shared = Distribution(1)
         grid.map(lambda _: shared.random(), range(3))""",
     ),
+    "ordinary array of the same type as a mapped one": (
+        "memory-mapped array in 'scratch'",
+        """
+        table, scratch = np.asarray(np.memmap("t", "i8", "w+", shape=4)), np.zeros(2, "i8")
+        grid.map(lambda i: scratch.fill(table[i] + 1), range(4))""",
+    ),
     "gradients": (
         "computes gradients for a copy of 'model'",
         """
@@ -446,17 +461,6 @@ DOUBTFUL = {
         optimiser = Optimiser(model.parameters())
         grid.map(lambda x: model(x).backward(), range(2))
         optimiser.step()""",
-    ),
-    "mapped array": (
-        "memory-mapped array in 'table'",
-        """
-        table = np.memmap("t", "i8", "w+", shape=4)
-        grid.map(lambda i: table.fill(1), range(4))""",
-    ),
-    "view of a mapped array": (
-        "memory-mapped array in its argument",
-        """
-        grid.submit(lambda part: part.fill(1), np.asarray(np.memmap("t", "i8", "w+", shape=4))[::2])""",
     ),
 }
 
@@ -477,7 +481,7 @@ def test_any_other_loss_is_a_warning(report, name):
     assert words in report(script)
 
 
-@pytest.mark.parametrize("script", [CERTAIN["counter"], DOUBTFUL["mapped array"][1]])
+@pytest.mark.parametrize("script", [CERTAIN["counter"], CERTAIN["mapped array"]])
 def test_one_setting_turns_all_checks_off(report, monkeypatch, script):
     monkeypatch.setenv("GRID_CHECK_CHANGES", "0")
     assert report(script) == ""
