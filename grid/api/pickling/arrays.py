@@ -18,12 +18,12 @@ import pickle
 import sys
 import types
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn
 
 from grid.api.call_types import CallOnLoad, Reduced
-from grid.api.errors import warn
+from grid.api.errors import GridError, warn
 from grid.api.pickling import fingerprint, tensor_devices
-from grid.api.pickling.layouts import Layout, View, pack
+from grid.api.pickling.layouts import SLACK_BYTES, Layout, View, pack
 from grid.api.pickling.slices import reduce_slice, without_padding
 
 COMPARED_MAX: Final = 64
@@ -43,9 +43,6 @@ _SCATTERED: Final = (
     "views of one array overlap in the script, but are separate copies in tasks, because their "
     "items lie far apart: pass the whole array and make the views in the task, or pass copies"
 )
-# This is a lambda so that it is pickled with its code, which workers of any release can load.
-_warn_of_backward: Any = lambda _: warn(_DETACHED, about=_DETACHED)  # noqa: E731
-_warn_of_backward.__torch_unserializable__ = True
 
 
 class _Place(NamedTuple):
@@ -101,8 +98,11 @@ class Arrays:
     def _place_of(self, array: Any) -> _Place | None:
         return self._places.get(_layout_of(array)) if self._places and _can_share(array) else None
 
-    def join(self) -> bool:
-        """End the first pass. Return True if arrays overlap, so that a second one is needed."""
+    def join(self, slack_bytes: int = SLACK_BYTES) -> bool:
+        """End the first pass. Return True if arrays overlap, so that a second one is needed.
+
+        `slack_bytes` is the padding that each group's buffer may have in any case.
+        """
         # A numpy array whose `base` is None owns its memory, so such arrays can't overlap.
         # A tensor has no `base`, and always needs the full check.
         if len(self._seen) < 2 or all(getattr(each, "base", 0) is None for each in self._seen):
@@ -120,10 +120,10 @@ class Arrays:
             ]
             groups = [group for group in _groups_by_bounds(other_arrays) if _overlaps(group)]
         for group in groups:
-            self._join(group)
+            self._join(group, slack_bytes)
         return bool(self._places)
 
-    def _join(self, group: list[_Member]) -> None:
+    def _join(self, group: list[_Member], slack_bytes: int) -> None:
         """Pack overlapping arrays into one buffer, or warn if that is impossible.
 
         If all are read-only, no task could notice that they are separate, so nothing is done.
@@ -135,7 +135,7 @@ class Arrays:
                 text = _UNSHAREABLE.format(type(member.array).__name__)
                 warn(text, about=text)
                 return
-        if places := _pack([member.array for member in group]):
+        if places := _pack([member.array for member in group], slack_bytes):
             self._places.update(zip((member.layout for member in group), places, strict=True))
         else:
             warn(_SCATTERED, about=_SCATTERED)
@@ -250,10 +250,10 @@ def _view_of(array: Any) -> View:
     return View(layout, layout.item_bytes)
 
 
-def _pack(arrays: list[Any]) -> list[_Place]:
+def _pack(arrays: list[Any], slack_bytes: int = SLACK_BYTES) -> list[_Place]:
     """Return each array's place in a common buffer, or nothing if they can't be packed."""
-    # The buffer may be the arrays' own memory, and then keeps its `owner` alive.
-    if (packed := pack([*map(_view_of, arrays)], owner=arrays)) is None:
+    # The buffer may be the arrays' own memory, and then keeps the arrays alive.
+    if (packed := pack([*map(_view_of, arrays)], arrays, slack_bytes)) is None:
         return []
     memory, layouts = packed
     buffer = CallOnLoad(bytearray, pickle.PickleBuffer(memory))
@@ -274,13 +274,21 @@ def _reduce_view(array: Any, place: _Place) -> Reduced:
     )
 
 
+def _refuse_backward(gradient: Any) -> NoReturn:
+    raise GridError(_DETACHED)
+
+
+# Without this mark, PyTorch would warn that it leaves the hook out of its own pickles.
+vars(_refuse_backward)["__torch_unserializable__"] = True
+
+
 def reduce_tensor(value: Any, shared_place: _Place | None = None) -> Reduced | None:
     """Reduce a PyTorch tensor to its own items. Return None for other values.
 
     `shared_place` is its place in the buffer of its group, if it overlaps another array.
 
     A graph of operations can't be pickled. The copy of a computed tensor is thus a leaf, on which
-    `backward` succeeds and does nothing. It gets a hook that warns when a gradient reaches it.
+    `backward` would succeed and do nothing. It gets a hook that raises if a gradient reaches it.
     """
     if not _is_tensor(value):
         return None
@@ -310,5 +318,5 @@ def reduce_tensor(value: Any, shared_place: _Place | None = None) -> Reduced | N
         tensor = CallOnLoad(operator.methodcaller("requires_grad_"), tensor)
     if value.grad_fn is None:
         return tensor.reduced
-    # The last item is the state setter, so pickle calls `register_hook(tensor, _warn_of_backward)`.
-    return *tensor.reduced, _warn_of_backward, None, None, type(value).register_hook
+    # The last item is the state setter, so pickle calls `register_hook(tensor, _refuse_backward)`.
+    return *tensor.reduced, _refuse_backward, None, None, type(value).register_hook

@@ -29,6 +29,10 @@ GROWTH_MAX: Final = 4
 """A buffer may be this many times as large as the items of its views, plus `SLACK_BYTES`."""
 SLACK_BYTES: Final = 16 << 10
 """This much padding is always accepted, so that small views can keep sharing their memory."""
+FUNCTION_SLACK_BYTES: Final = 64 << 20
+"""The same for a function's variables. They are sent once for all of its tasks, and their views
+would share memory even in a forked pool.
+"""
 
 
 class Layout(NamedTuple):
@@ -93,7 +97,7 @@ class View(NamedTuple):
     """The structured dtype, if it hides bytes."""
 
 
-def pack(views: list[View], owner: Any) -> tuple[Any, list[Layout]] | None:
+def pack(views: list[View], owner: Any, slack_bytes: int) -> tuple[Any, list[Layout]] | None:
     """Return a buffer with the views' items, and their layouts with addresses from its start.
 
     Return None if the buffer would be far larger than the items, or if packing needs numpy and that
@@ -112,7 +116,7 @@ def pack(views: list[View], owner: Any) -> tuple[Any, list[Layout]] | None:
     packed = _without_gaps(_from_zero(layouts))
     _, size = _bounds(packed)
     visible_bytes = sum(view.layout.as_array().size * view.shown_bytes for view in views)
-    if size > GROWTH_MAX * visible_bytes + SLACK_BYTES:
+    if size > GROWTH_MAX * visible_bytes + slack_bytes:
         return None
     buffer = numpy.zeros(size, "u1")
     for view, place in zip(views, packed, strict=True):

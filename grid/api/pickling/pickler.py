@@ -73,6 +73,7 @@ from grid.api.pickling.cloudpickle_private import (
     module_reduce,
     should_pickle_by_reference,
 )
+from grid.api.pickling.layouts import FUNCTION_SLACK_BYTES
 from grid.api.pickling.module_origin import is_library_function
 
 _NAMELESS = frozenset(
@@ -506,7 +507,7 @@ def cloud_dumps(value: Any, make_pickler: Callable[[Any], CloudPickler] = CloudP
     pickler = make_pickler(out)
     pickler.dump(value)
     # If arrays overlap, pickle again, this time as views of shared buffers (see `arrays.py`).
-    if pickler.arrays.join():
+    if pickler.arrays.join(FUNCTION_SLACK_BYTES):
         out = io.BytesIO()
         joined_arrays = pickler.arrays
         pickler = make_pickler(out)

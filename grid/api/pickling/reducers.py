@@ -219,6 +219,15 @@ def _reduce_context_variable(variable: contextvars.ContextVar[Any]) -> Reduced:
         return contextvars.ContextVar, (variable.name,)
 
 
+def _reduce_weak(container: Any) -> Reduced:
+    """Reduce a weak container to a copy that keeps its entries alive, in an attribute.
+
+    Whatever keeps them alive in this process, such as a list of the script's, may not be sent.
+    """
+    entries = list(container) if type(container) is weakref.WeakSet else dict(container.items())
+    return type(container), (entries,), {"_sent_entries": entries} if entries else None
+
+
 def _load_library(kind: type, name: str | None, functions: dict[str, tuple[Any, Any]]) -> Any:
     """Load a ctypes library from a stored pickle. `foreign.py` makes the new ones."""
     library = kind(name)
@@ -573,8 +582,9 @@ TABLE |= {
     contextvars.ContextVar: _reduce_context_variable,
     os.DirEntry: lambda entry: (DirEntry, (entry.path,)),
     re.Match: _reduce_match,
-    weakref.WeakKeyDictionary: lambda mapping: (type(mapping), (dict(mapping.items()),)),
-    weakref.WeakValueDictionary: lambda mapping: (type(mapping), (dict(mapping.items()),)),
+    weakref.WeakKeyDictionary: _reduce_weak,
+    weakref.WeakValueDictionary: _reduce_weak,
+    weakref.WeakSet: _reduce_weak,
 }
 TABLE[type(os.environ)] = _reduce_environment
 if sys.version_info >= (3, 12):

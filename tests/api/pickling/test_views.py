@@ -91,11 +91,25 @@ def test_lagged_columns_travel_without_their_table(columns: Any) -> None:
     assert np.all(before[1] == 7)
 
 
-def test_a_row_and_a_column_of_a_large_table_come_apart_and_warn(warned: list[str]) -> None:
+def test_a_row_and_a_column_as_arguments_come_apart_and_warn(warned: list[str]) -> None:
     table = hidden((300, 300))
     table[0] = table[:, 0] = 1
-    assert np.all(np.array(sent((table[0], table[:, 0]), 6000)) == 1)
+    of_calls = ClassTable()
+    of_calls.joins_arrays = True
+    data = pickle_value((table[0], table[:, 0]), of_calls)
+    assert isinstance(data, bytes)
+    assert len(data) <= 6000
+    assert np.all(np.array(pickle.loads(data)) == 1)
     assert "separate copies" in warned[0]
+
+
+def test_a_row_and_a_column_among_a_functions_variables_share_memory(warned: list[str]) -> None:
+    table = hidden((300, 300))
+    table[0] = table[:, 0] = 1
+    data = cloud_dumps((table[0], table[:, 0]))
+    row, column = pickle.loads(data)
+    row[0] = 7
+    assert (column[0], HIDDEN in data, warned) == (7, False, [])
 
 
 @pytest.mark.parametrize("kind", [np.ndarray, np.rec.recarray, np.ma.MaskedArray])

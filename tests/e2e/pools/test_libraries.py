@@ -106,10 +106,10 @@ sum(each["loss"] for each in losses).backward()
 """
 
 
-def test_backward_on_a_returned_loss_gets_a_warning(one):
+def test_backward_on_a_returned_loss_is_an_error(one):
     pytest.importorskip("torch")
     done = one._command([sys.executable, one.script(BACKWARD)]).finish()
-    assert done.out == "True\n", done.err
+    assert (done.status, done.out) == (1, "True\n"), done.err
     before, _, after = done.err.partition("before")
     assert ("backward()" in before, after.count("backward() has reached")) == (False, 1)
 
