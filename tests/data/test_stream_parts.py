@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import operator
 import os
@@ -70,7 +71,7 @@ def test_windows_wait_for_a_partition_that_is_behind() -> None:
 
 
 def report_of(opened: OpenWindows, capsys: pytest.CaptureFixture[str]) -> str:
-    stream._report_late(stream._Progress(open=opened), rules(60, 60, 5), ended=True)
+    stream._report_late(stream._Progress(open=opened), rules(60, 60, 5), ended=True, follow=True)
     return capsys.readouterr().err
 
 
@@ -96,6 +97,8 @@ def test_event_that_moved_the_clock_ahead_is_named(
     assert f"an event at {named}" in report
     assert "the window that ends at 1700000040 " in report
     assert ("lateness" in report) == is_plausible
+    with contextlib.nullcontext() if is_plausible else pytest.raises(ValueError, match=str(ahead)):
+        stream._report_late(stream._Progress(open=opened), how, ended=True, follow=False)
 
 
 def test_state_and_results_without_a_lag_still_work(capsys: pytest.CaptureFixture[str]) -> None:

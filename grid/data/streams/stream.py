@@ -207,7 +207,7 @@ def _run(
             # The watermark is the event time up to which all windows are complete. It becomes
             # infinite when the source ends.
             ended = progress.open.watermark_s >= until_s
-            _report_late(progress, rules, ended)
+            _report_late(progress, rules, ended, follow)
             if ended:
                 return
             _advance(progress, rules, read(progress.position), follow)
@@ -268,16 +268,26 @@ def _advance(progress: _Progress, rules: Rules, batch: Batch, follow: bool) -> N
     )
 
 
-def _report_late(progress: _Progress, rules: Rules, ended: bool) -> None:
+def _report_late(progress: _Progress, rules: Rules, ended: bool, follow: bool) -> None:
     """Print the number of late events when a report is due. A report is due after the first late
     event, whenever the number has doubled, and when the stream ends.
+
+    Without `follow`, raises ValueError instead if an event's time is implausible.
     """
     late = progress.open.late
     if late > progress.late_told and (ended or late >= 2 * progress.late_told):
         progress.late_told = late
         so_far = "" if ended else " so far"
         events = plural(late, "event")
-        tell(f"{events} came too late for a window{so_far}{_cause(progress.open.worst_lag, rules)}")
+        lag = progress.open.worst_lag
+        report = f"{events} came too late for a window{so_far}{_cause(lag, rules)}"
+        if not follow and _is_implausible(lag, rules):
+            raise ValueError(report)
+        tell(report)
+
+
+def _is_implausible(lag: Lag, rules: Rules) -> bool:
+    return lag[0] > PLAUSIBLE_LAG_S + rules.size_s + rules.lateness_s
 
 
 def _cause(lag: Lag, rules: Rules) -> str:
@@ -286,7 +296,7 @@ def _cause(lag: Lag, rules: Rules) -> str:
         return ""
     lag_s, clock_s = lag
     advice = "If both times are right, increase the lateness argument"
-    if lag_s > PLAUSIBLE_LAG_S + rules.size_s + rules.lateness_s:
+    if _is_implausible(lag, rules):
         advice = "If either time is wrong, let your parse function correct it or return None"
     return (
         f": an event at {_moment(clock_s)} had moved the stream's clock {lag_s:,.10g} s ahead of "
