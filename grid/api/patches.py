@@ -137,8 +137,13 @@ class _Patch:
     def _observed(self, /, *args: Any, **kwargs: Any) -> Any:
         frame = sys._getframe().f_back
         call = Call(args, kwargs, frame)
-        for hook in self.before:
-            hook(call)
+        try:
+            for hook in self.before:
+                hook(call)
+        except Exception as error:
+            # The hooks' frames would only distract from the caller's line.
+            error.__traceback__ = None
+            raise
         after = [*call.after, *self.after]
         call.after = []
         caller = frame or sys._getframe()

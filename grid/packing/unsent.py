@@ -180,8 +180,8 @@ class Scan:
         # A pattern that was sent whole can be answered even in a folder that is not listed in full.
         if any(name.endswith("/") for name in names):
             names += named_paths.complete_patterns(collector, snapshot.root, self.sent)
-            wanted = (folder / spec for spec, folder in specs if has_magic(spec))
-            names += [ABSENT + os.path.relpath(path, snapshot.root) for path in wanted]
+        wanted = (folder / spec for spec, folder in specs if has_magic(spec))
+        names += [ABSENT + os.path.relpath(path, snapshot.root) for path in wanted]
         if not names:
             return None
         file = staging / "unsent.json"

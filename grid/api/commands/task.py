@@ -136,12 +136,12 @@ def _under_shell_server(argv: list[str]) -> list[str]:
 
 
 def _can_be_guarded(call: plan.Call, program: str) -> bool:
-    """Return True for `python FILE` and a resumable `python -m NAME`, on this worker's Python."""
-    is_module = current().setup.is_resumable and call.argv[1:2] == ["-m"]
+    """Return True if this worker's Python runs a file, a module with -m or a line with -c."""
+    has_no_file = call.argv[1:2] in (["-m"], ["-c"])
     # The guards could not carry out a lazy import while the program runs.
     if "PYTHON_LAZY_IMPORTS" in os.environ:
         return False
-    return (call.argv[0] == plan.JOB_PYTHON or is_module) and which(program) == sys.executable
+    return (call.argv[0] == plan.JOB_PYTHON or has_no_file) and which(program) == sys.executable
 
 
 def _explain(program: str, ended: process.Ended) -> None:

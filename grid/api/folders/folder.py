@@ -862,6 +862,7 @@ def report_end(setup: wire.Setup, beside: str) -> None:
     current.copy.poll()
     opens.complete()
     review_lookups()
+    unsent_hooks.remove_empty_folders()
     entries = unsent_list.marked(setup, LINKED)
     # An entry that goes on with a slash has a longer prefix.
     links = (name for name in entries if not name.startswith("/"))

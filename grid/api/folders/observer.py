@@ -158,7 +158,8 @@ def _publish(
         given = call.argument(0, "path")
         flags = _MODE_FLAGS["x"] | os.O_DIRECTORY
     elif action is Action.CONNECT:
-        given = call.argument(0, "database")
+        database = call.argument(0, "database")
+        given = None if str(database).startswith((":", "file:")) else database
         flags = os.O_RDWR | os.O_CREAT
     else:
         given = call.argument(0, "path", "." if action is Action.LIST else None)

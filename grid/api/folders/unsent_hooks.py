@@ -62,8 +62,8 @@ _IMPORTING_MODULES: Final = (
     *("linecache", "inspect", "site"),
 )
 """The lookups of these modules are steps of an import or of the grid's own work."""
-_CREATING_HELPERS: Final = {"makedirs", "copy", "copy2", "copyfile", "move", "realpath"}
-"""These functions test for a path only in order to write or name it."""
+_CREATING_HELPERS: Final = {"makedirs", "copy", "copy2", "copyfile", "move"}
+"""These functions test for a path only in order to write it."""
 _MATCHING_HELPERS: Final = {"_iterdir", "_select_from", "select_wildcard", "select_recursive_step"}
 """These functions list folders for a pattern, which `_before_matching` has checked."""
 _REMOVING_PROGRAMS: Final = {"rm", "rmdir", "unlink", "mv", "find"}
@@ -107,6 +107,17 @@ def review() -> None:
     """Judge the lookups in `opens.seen`, which could not be judged when they were made."""
     if _unsent is not None:
         _unsent.review()
+
+
+def remove_empty_folders() -> None:
+    """Remove the folders that the job has created only because the user has them."""
+    if _unsent is None:
+        return
+    names = _unsent.names
+    for path in sorted(filter(names.is_inside, names.kinds), reverse=True):
+        if names.kinds[path] is Kind.FOLDER and names.at_home(path) is Kind.FOLDER:
+            with contextlib.suppress(OSError):
+                os.rmdir(path)
 
 
 def end_reviews() -> None:
@@ -187,10 +198,10 @@ class _Unsent:
                 return None
         return _Caller(is_job=False, helpers=helpers)
 
-    def _lacked(self, event: Event, path: str) -> Kind | None:
-        """Return what only the user has at `path`, if that concerns the caller of `event`."""
-        kind = self.names.lacked(path)
-        return kind if kind and self._caller(event) else None
+    def _searches_above(self, caller: _Caller, folder: str) -> bool:
+        """Return True if the job looks into the folder above the project, which is not listed."""
+        is_root = folder == self._setup.code != self._setup.workdir
+        return caller.is_job and is_root and not unsent_list.is_absent(folder, self._setup)
 
     # ---- answers ----
 
@@ -228,13 +239,11 @@ class _Unsent:
         # `Path.resolve` and `os.path.realpath` give the same result without the file.
         if "realpath" in caller.helpers:
             return
-        is_for_job = caller.is_job and caller.helpers.isdisjoint(_CREATING_HELPERS)
+        is_creating = not caller.helpers.isdisjoint(_CREATING_HELPERS)
+        is_for_job = caller.is_job and not is_creating
         if kind is Kind.UNKNOWN:
             # Libraries test for a file before they overwrite it. `review` sees whether they did.
-            may_wait = self.names.is_inside(path) or not caller.helpers.isdisjoint(
-                _CREATING_HELPERS
-            )
-            if is_for_job or not may_wait:
+            if is_for_job or not (is_creating or self.names.is_inside(path)):
                 self._fail(path)
         elif kind:
             status = self._status(path)
@@ -253,11 +262,10 @@ class _Unsent:
         # Many libraries list the import path in search of plugins.
         if not is_for_pattern and (caller.is_job or path not in sys.path):
             opens.record(open_log.LISTED, path, open_log.BY_PYTHON)
-            if names.is_unlisted(path):
+            if names.is_unlisted(path) or self._searches_above(caller, path):
                 self._fail(path)
         self._create(path)
-        children = names.children(path)
-        if children or (path == self._setup.code and exists(f"{path}/{patterns.MARKS}")):
+        if children := names.children(path):
             is_search = caller.is_job and not is_for_pattern
             event.call.after.append(lambda _: self._complete(event, children, is_search))
 
@@ -270,7 +278,6 @@ class _Unsent:
         spell: Callable[[str], Any] = os.fsencode if isinstance(given, bytes) else str
         is_of_names = isinstance(call.result, list)
         found = {each if is_of_names else each.name: each for each in call.result}
-        found.pop(spell(patterns.MARKS), None)
         files = [path for path in children if self.names.lacked(path) is not Kind.FOLDER]
         is_hidden = (patterns.is_hidden(os.path.basename(path), is_file=True) for path in files)
         if is_search and not all(is_hidden):
@@ -295,6 +302,8 @@ class _Unsent:
         folder, rest = patterns.split(pattern)
         if not rest or unsent_list.is_absent(pattern, self._setup):
             return
+        if self._searches_above(caller, folder):
+            self._fail(pattern)
         reached = [folder]
         if "/" in rest or "**" in rest:
             reached += (each for each in names.unlisted if advice.contains(folder, each))
@@ -340,7 +349,7 @@ class _Unsent:
     def _prepare_parent(self, event: Event, path: str) -> None:
         """Make sure that a new file doesn't lack a folder which the user has."""
         parent = os.path.dirname(path)
-        if self._lacked(event, parent):
+        if self.names.lacked(parent) and self._caller(event):
             self._create(parent)
             # `Path.mkdir` expects an error for a missing parent, and then creates that.
             if not exists(parent) and not event.flags & os.O_DIRECTORY:
@@ -351,13 +360,14 @@ class _Unsent:
         with contextlib.suppress(TypeError):
             target = os.path.abspath(os.fsdecode(event.call.argument(1, "dst")))
             self._prepare_parent(event, target)
-        if not (names.at_home(path) or (path and os.path.isdir(path) and names.holds_any(path))):
-            return
-        if self._caller(event):
-            is_whole = os.path.isfile(path) and not names.has_mark(path, Mark.EXTENDED)
-            if not is_whole:
+        if (kind := names.at_home(path)) and self._caller(event):
+            # The job can move only what it has whole.
+            is_partial = kind is Kind.FOLDER or names.has_mark(path, Mark.EXTENDED)
+            if is_partial or not exists(path):
                 self._fail(path)
             names.mark(path, Mark.REMOVED)
+        elif names.children(path) and self._caller(event):
+            self._fail(path)
 
     def _after_removal(self, event: Event) -> None:
         kind = self.names.at_home(event.path)

@@ -135,6 +135,7 @@ def test_a_caught_read_fails_the_job_and_either_printed_option_mends_it(peer, wa
         ("shutil.copytree(n('snur'), 'backup')", "runs"),
         ("glob.glob(n('*/tuo'))", "out"),
         ("os.listdir(n('tuo'))", "out"),
+        ("glob.glob(n('vsc.*/..'))", "'../*.csv'"),
         ("__import__('sqlite3').connect(n('bd.dlo'))", "old.db"),
         ("open(n('swor'), 'a').close(); open(n('swor'))", "rows"),
         ("os.path.exists(n('seton')) and subprocess.run(['cat', n('seton')])", "notes"),
