@@ -139,7 +139,7 @@ def test_a_caught_read_fails_the_job_and_either_printed_option_mends_it(peer, wa
         ("__import__('sqlite3').connect(n('bd.dlo'))", "old.db"),
         ("open(n('swor'), 'a').close(); open(n('swor'))", "rows"),
         ("os.path.exists(n('seton')) and subprocess.run(['cat', n('seton')])", "notes"),
-        ("os.system('rm -rf ' + n('tuo')); os.path.exists(n('a/tuo'))", "out/a"),
+        ("os.system('rm -rf ' + n('tuo')); os.path.exists(n('a/tuo'))", "out"),
         ("os.fork() or (os.path.exists(n('seton')) and open(n('seton'))); os.wait()", "notes"),
     ],
 )
