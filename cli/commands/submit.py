@@ -67,6 +67,7 @@ from grid.ipc.control_client import (
     plain,
     typed,
 )
+from grid.ipc.errors import PackError
 from grid.ipc.phrases import WarningNote
 from grid.packing.commands import gnu_parallel
 from grid.packing.commands.command import Command
@@ -81,18 +82,14 @@ WAKE_S = 0.2
 """The polling interval while waiting for stdin. A Ctrl-C may arrive just before a blocking read.
 Python would not notice it until that read returns, so the wait needs a timeout.
 """
-READS_STDIN = re.compile(
-    r"\bsys\.stdin\b|\bimport\b.*\bstdin\b|(?<![\w.])input\(|\bfileinput\b|/dev/stdin"
-)
-"""Matches the source of a script that reads its stdin."""
-READS_DASH = re.compile(r"\bFileType\b|\bclick\.File\b")
-"""Matches the source of a script that treats the argument "-" as stdin."""
+SILENT_S = 3.0
+"""If stdin stays silent for this long, the user is told that the command is waiting for it."""
 ON_CTRL_C = {
     False: "Ctrl-C stops watching; the job keeps running.",
     True: "Ctrl-C cancels the job.",
 }
 """The explanation of Ctrl-C, keyed by whether the job runs on a local grid."""
-HEADER_STDIN = re.compile(r"^#\s*stdin\s*=", re.MULTILINE)
+HEADER_STDIN = re.compile(rb"^#\s*stdin\s*=", re.MULTILINE)
 """Matches the line of a script's `# /// script` header that names its input."""
 
 
@@ -612,6 +609,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     wrong with the script or its options, and ControlError if the peer has no room for its files.
     """
     console.busy(f"Preparing {job.called}: its files and packages")
+    from grid.ipc import wire
     from grid.packing import locale
     from grid.packing.pack import pack
     from grid.packing.staging import Recipient
@@ -630,13 +628,21 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     options = dict(job.options)
     # 1. Choose the job's stdin. The option "stdin" names a file whose content is sent now.
     # `_send_replaceable` may set "stdin-path" instead, which is read only when the job starts.
-    stdin = "-" if job.stdin is None and _is_given_input(job) else job.stdin
+    stdin = job.stdin
+    if stdin is None and _may_take_stdin(job):
+        if _reads_stdin(job):
+            stdin = "-"
+        elif not command_jobs.is_stdin_exhausted():
+            options["stdin-path"] = wire.UNREAD_STDIN
     if job.after:
         _send_replaceable(job, options)
     if stdin is not None and "stdin-path" not in options:
         options["stdin"] = str(_stdin_file(stdin, staging))
     if job.command:
         options["name"] = job.called
+    # A shell's user sees at once what it lacks.
+    if job.is_shell:
+        options["checks-variables"] = False
     # 2. Pack the job. One that works in place uses the user's own folder instead of a copy.
     if job.in_place:
         from grid.packing.in_place import InPlacePacker
@@ -679,8 +685,6 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     # without encrypting them.
     variables = locale.variables()
     if "as-is" in options:
-        from grid.ipc import wire
-
         submission.needs.append(Trait.AS_IS)
         variables[wire.AS_IS] = "1"
     # Without a peer, the job runs on a local grid, or not at all.
@@ -711,26 +715,38 @@ def _send_replaceable(job: Job, options: OptionValues) -> None:
         options["files"] = [*options.get("files", ()), *filter(os.path.isfile, paths)]
 
 
-def _is_given_input(job: Job) -> bool:
-    """Return whether to send this command's stdin with the job, although `--stdin` is absent.
-
-    The input is sent if stdin is a file or pipe and the script reads it, as in `sort names | grid
-    submit job.py`. It is not sent if the script's header (its `# /// script` comment) names another
-    input.
-    """
+def _may_take_stdin(job: Job) -> bool:
+    """Return whether this command's stdin is a file or a pipe that may be meant for the job."""
     has_items = job.command and job.command.items is not None
     if "dry-run" in job.options or has_items or job.is_shell:
         return False
-    if job.command or (job.module and job.module.tool):
-        return command_jobs.is_given_input(job.notes)
-    if not command_jobs.is_stdin_redirected():
-        return False
+    with contextlib.suppress(OSError, ValueError):
+        if (script := _python_script(job)) and HEADER_STDIN.search(script.read_bytes()):
+            return False
+    return command_jobs.is_stdin_redirected()
+
+
+def _reads_stdin(job: Job) -> bool:
+    """Return whether the job may read its stdin. Only Python code can be seen not to."""
+    from grid.packing import stdin
+
+    script = _python_script(job)
+    arguments = job.command.program.words if job.command else job.arguments
     try:
-        text = job.script.read_text("utf-8", "replace")
-    except (OSError, ValueError):
+        return not script or stdin.is_read(script, job.module, arguments)
+    # Packing reports a broken script. A notebook ends up here too, and has no stdin.
+    except (PackError, OSError, RecursionError):
         return False
-    reads = READS_STDIN.search(text) or ("-" in job.arguments and READS_DASH.search(text))
-    return bool(reads) and not HEADER_STDIN.search(text)
+
+
+def _python_script(job: Job) -> Path | None:
+    """Return the job's Python script, or None unless its process notices a read of stdin."""
+    if not job.command:
+        return job.script
+    # Slurm's `--input` replaces stdin, and a file of requirements may bring conda's Python.
+    is_guarded = not job.command.adjust and "requirements" not in job.options
+    program = job.command.program
+    return Path(program.file) if program.is_python and is_guarded else None
 
 
 def _stdin_file(file_name: str, staging: Path) -> Path:
@@ -745,6 +761,8 @@ def _stdin_file(file_name: str, staging: Path) -> Path:
         return Path(file_name).absolute()
     path = staging / "stdin"
     stdin = sys.stdin.fileno()
+    if not (os.isatty(stdin) or select.select([stdin], [], [], SILENT_S)[0]):
+        console.say("Waiting for stdin, which is the job's input. If it needs none, add </dev/null")
     with path.open("wb") as file:
         while True:
             while not select.select([stdin], [], [], WAKE_S)[0]:

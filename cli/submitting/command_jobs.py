@@ -7,12 +7,14 @@ job.
 
 from __future__ import annotations
 
+import fcntl
 import os
 import select
 import shlex
 import shutil
 import stat
 import sys
+import termios
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -23,16 +25,9 @@ from cli.submitting.submit_options import SubmitFlags
 from grid.ipc.answers.following import Printed
 from grid.ipc.control_client import Client
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import warning_note
 from grid.packing.commands import gnu_parallel
 from grid.packing.commands.command import Command
 from grid.packing.terms import Notes, Words
-
-STDIN_SILENT_S = 3.0
-"""A pipe that stays silent for this long is not taken as a command's input. ssh and many other
-programs give their children a pipe that they never write to or close.
-"""
-
 
 CommandOrScript = Command | Words
 """A batch job, or the words of a Python job: its script and the script's arguments."""
@@ -185,19 +180,10 @@ def is_stdin_redirected() -> bool:
     return stat.S_ISREG(mode) or stat.S_ISFIFO(mode)
 
 
-def is_given_input(notes: Notes) -> bool:
-    """Return whether to send this process's stdin with a command, although `--stdin` is absent."""
-    if not is_stdin_redirected():
-        return False
-    if select.select([sys.stdin], [], [], STDIN_SILENT_S)[0]:
-        return True
-    notes.append(
-        warning_note(
-            f"stdin had no data for {STDIN_SILENT_S:g} s, so the command gets no input: "
-            "to wait for it, add --stdin -"
-        )
-    )
-    return False
+def is_stdin_exhausted() -> bool:
+    """Return whether a redirected stdin is at its end. This neither waits nor consumes anything."""
+    is_ready = bool(select.select([sys.stdin], [], [], 0)[0])
+    return is_ready and not any(fcntl.ioctl(sys.stdin, termios.FIONREAD, bytes(4)))
 
 
 class BatchOutputStream(OutputStream):

@@ -121,6 +121,8 @@ Read = tuple[int, str, int, bool, tuple[str, ...]]
 4. True if the task reads the whole blob.
 5. The hex ids of the peers that store the blob.
 """
+UNREAD_STDIN = "/dev/null"
+"""This `Setup.stdin_path` says that the user's stdin may have had input, which was not sent."""
 AS_IS = "GRID_AS_IS"
 """This variable is in `Setup.env` if the job was submitted with `--as-is`."""
 FEWER_TASKS_FD, STOPPED_TASKS_FD, WAITING_TASKS_FD = 3, 4, 5

@@ -9,6 +9,9 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `notebook.py` packs a connected process, and `commands/` packs a batch job.
 - `in_place/` packs a job that works in a folder which the machines share.
 - `submission.py` defines the result, and `checks.py` warns of what the job will not get.
+- `variables.py` refuses a job that would lack an environment variable which it reads, and
+  `environ_uses.py` finds those reads in Python code.
+- `stdin.py` decides whether a Python job reads its stdin.
 - `imports.py` finds the local modules that a script imports, and the foreign ones.
 - `source_file.py` analyses one Python file, and remembers the result.
 - `cells.py` reads the code of a notebook that is submitted like a script.

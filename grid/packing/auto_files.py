@@ -42,7 +42,7 @@ from grid.ipc import patterns
 from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size, plural
 from grid.packing import inputs
-from grid.packing.path_literals import ANYWHERE, ROOTED, SHELL_VARIABLE, UNKNOWN, WORDS
+from grid.packing.path_literals import ANYWHERE, ROOTED, UNKNOWN, WORDS
 from grid.packing.terms import OrderedSet, Show, Sizes
 from grid.platform.loader import LIBRARY_SUFFIX
 
@@ -127,8 +127,6 @@ class FileCollector:
     """Mentioned paths and patterns that lie outside the base folders. They are not sent."""
     links: OrderedSet = field(default_factory=dict)
     """Symbolic links in mentioned paths that point outside the base folders. None is followed."""
-    variables: OrderedSet = field(default_factory=dict)
-    """The names, or prefixes of names, of environment variables that the job may read."""
     absolute_folders: OrderedSet = field(default_factory=dict)
     """Folders that the source names by an absolute path. The script writes to them or checks that
     they exist.
@@ -249,7 +247,6 @@ class FileCollector:
         if "\0" in text:
             return
         self._note_words(text)
-        self.variables.update(dict.fromkeys(SHELL_VARIABLE.findall(text)))
         for word in [*dict.fromkeys(WORDS.split(OWN_FOLDER_PREFIX.sub(" ", text)))][:WORDS_MAX]:
             self.note_named(word)
             is_name = path.endswith(SETTINGS) or "." in word or "/" in word

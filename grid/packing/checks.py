@@ -1,9 +1,9 @@
 """Tells the user, before a job is sent, what its script expects but will not get.
 
-Each check appends its findings to `notes`, the messages that `grid submit` shows.
+Each check raises PackError, or appends its findings to `notes`, which `grid submit` shows.
 
 Most checks read a `FileCollector`. That has searched the strings in the script's source for the
-names of files and environment variables, and has sorted what it found into lists such as `hidden`
+names of files, and has sorted what it found into lists such as `hidden`
 (files with a leading dot) and `outside` (paths and patterns outside the script's folder). `inputs`
 has the paths of the files that will be sent.
 """
@@ -20,28 +20,11 @@ from pathlib import Path
 
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import warning_note
-from grid.packing import credentials, locale
+from grid.packing import credentials, variables
 from grid.packing.auto_files import SHOWN_MAX, FileCollector
-from grid.packing.terms import JobOptions, Notes, Variables
+from grid.packing.terms import JobOptions, Notes
 from grid.packing.without import Without
-from grid.platform import proxies
 
-GIVEN_VARIABLES = (
-    "PATH",
-    "HOME",
-    "USER",
-    "LOGNAME",
-    "SHELL",
-    "TMPDIR",
-    "PWD",
-    "_",
-    "XDG_CACHE_HOME",
-)
-"""Environment variables that each machine sets for itself, so the user needn't send them."""
-PREFIX_MIN = 3
-"""The minimum length of a prefix of environment variable names. A string in the script, such as
-"APP_", counts as a prefix if it has at least this length and ends with an underscore.
-"""
 PARSERS = re.compile(
     r"\bparse_args"
     r"|\b(?:import|from)\b.*\b(?:click|typer|fire|docopt|getopt|absl|hydra|tyro|cyclopts)\b"
@@ -62,24 +45,24 @@ def _lacking(dotenv: str, options: JobOptions) -> list[str]:
     """Return the names in a `.env` file that are in neither `--env` nor `--without`."""
     # The job couldn't read an unreadable file at home either.
     text = Path(dotenv).read_text("utf-8-sig", "replace") if os.access(dotenv, os.R_OK) else ""
-    return [
-        name
-        for name in DOTENV_ENTRY.findall(text)
-        if name not in options["env"] and not Without(options).has_variable(name)
-    ]
+    return [name for name in DOTENV_ENTRY.findall(text) if not variables.is_settled(name, options)]
 
 
-def check_dotenv(collector: FileCollector, env: Variables, inputs: Container[str]) -> None:
-    """Raise PackError if the script mentions `.env`, but gets neither it nor any variables.
+def check_dotenv(collector: FileCollector, options: JobOptions, inputs: Container[str]) -> None:
+    """Raise PackError if the job mentions a `.env`, but gets neither it nor all its variables.
 
-    The script would otherwise silently run without its settings.
+    The job would otherwise silently run without its settings.
     """
-    paths = [path for path in collector.hidden if path.endswith("/.env")]
-    if paths and not env and not any(path in inputs for path in paths):
-        raise PackError(
-            "the script reads variables from .env, which is not sent: it may contain secrets",
-            "pass the variables that the job needs: add --env NAME=VALUE",
-        )
+    for path in collector.hidden:
+        if not path.endswith("/.env") or path in inputs or Without(options).covers(path):
+            continue
+        if options.get("checks-variables", True) and (names := _lacking(path, options)):
+            shown = shlex.quote(collector.shown(path))
+            raise PackError(
+                f"the job reads variables from {shown}, which is not sent: it may contain secrets",
+                f"export them and add {variables.repeated('--env', names)}. Or add --file {shown}, "
+                f"which all members can then read, or --without {shown}",
+            )
 
 
 def check_outside(collector: FileCollector, inputs: Collection[str], notes: Notes) -> None:
@@ -138,26 +121,3 @@ def check_absolute(collector: FileCollector, notes: Notes) -> None:
             "to get a file back, have the job write it to a relative path. "
             "Files that it writes in its sandbox's /tmp or ~ are returned in grid-outside/"
         )
-
-
-def check_variables(collector: FileCollector, options: JobOptions, notes: Notes) -> None:
-    """Add a note about the environment variables that the script reads but the job won't have."""
-    job_variables = {*options["env"], *locale.variables(), *GIVEN_VARIABLES}
-    if options.get("network"):
-        job_variables |= {*proxies.proxies(os.environ), *proxies.CERTIFICATES}
-    read_variables = [
-        name
-        for word in collector.variables
-        for name in sorted(os.environ)
-        if name == word or _is_prefix_of(word, name)
-    ]
-    if unsent := [name for name in dict.fromkeys(read_variables) if name not in job_variables]:
-        notes.append(
-            "the script reads environment variables that are set here but not for the job: "
-            f"{', '.join(unsent)}; to send them, add {' '.join(f'--env {name}' for name in unsent)}"
-        )
-
-
-def _is_prefix_of(word: str, name: str) -> bool:
-    """Return whether `word` looks like a prefix of variable names, and `name` starts with it."""
-    return word.endswith("_") and len(word) >= PREFIX_MIN and name.startswith(word)

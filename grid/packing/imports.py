@@ -98,6 +98,8 @@ class Imports(ForeignImports):
     """The metadata of the user's own projects, as the text of each file by its relative path."""
     at_home: Mapping[str, str] = field(default_factory=dict)
     """With `--as-is`, the package of each top-level module in the user's environment."""
+    imported: dict[Path, path_literals.References] = field(default_factory=dict)
+    """The script, and the local modules that an import statement leads to, with their analyses."""
     notes: Notes = field(default_factory=list)
     uses_grid: bool = False
     """True if the script or one of the modules that it imports has an import of `grid`."""
@@ -152,6 +154,11 @@ def walk(
         import_path_places.update(
             place for _, place in imports.places if place.parent not in traversal.added
         )
+
+
+def of_script(path: Path, module: Runnable | None = None) -> Imports:
+    """Return the imports of a script whose files are of no interest. Raises PackError."""
+    return walk(parse(path)[1], FileCollector(Path.cwd(), path.absolute()), module=module)
 
 
 class _Walk:
@@ -219,6 +226,8 @@ class _Walk:
         # may pass it to a function such as `import_module`.
         self._optional: dict[str, bool] = {}
         self._reads_metadata = False
+        # The last parts of the names in the optional imports of the required modules.
+        self._tried_names: set[str] = set()
         # The `FileCollector` makes one group of files for each path or pattern in the source. Some
         # of those files may be Python modules. This counts the groups that have already been
         # searched for modules.
@@ -315,6 +324,8 @@ class _Walk:
                 # modules. `_conditional` is None once `run` has moved on from those modules.
                 if strict and is_unconditional and self._conditional is not None:
                     self._found.eager.add(name)
+                if may_fail and strict:
+                    self._tried_names.add(name.rpartition(".")[2])
                 if may_fail or not strict:
                     self._may_import(name)
                 elif is_script or is_unconditional or self._conditional is None:
@@ -466,7 +477,8 @@ class _Walk:
         # This passes the file paths to the collector. It returns the additions to `sys.path`
         # (`search`), and the strings that may name modules (`modules`).
         literals = source.references(self._collector)
-        self._collector.variables.update(literals.variables)
+        if strict or path.stem in self._tried_names:
+            self._found.imported[path] = literals
         for text in literals.search:
             # A leading `ROOTED` only marks a path built from `__file__` or the working folder.
             folder = Path(os.path.normpath(self._collector.cwd / text.lstrip(path_literals.ROOTED)))

@@ -54,6 +54,7 @@ from grid.packing import (
     sent_line,
     tarball,
     unsent,
+    variables,
     versions,
     whole_project,
 )
@@ -121,7 +122,7 @@ def pack(
     is_unseeded = "seed" not in submission.options and "as-is" not in submission.options
     if is_unseeded and script_header.seeds_generator(prepared.text):
         notes.append(script_header.UNSEEDED)
-    checks.check_dotenv(collector, submission.env, input_sizes)
+    checks.check_dotenv(collector, submission.options | {"env": submission.env}, input_sizes)
 
     # `oversized` has the paths that are too large to send at all.
     sent_descriptions: list[str] = []
@@ -149,7 +150,6 @@ def pack(
     links.add_to(tarball_contents, submission)
     checks.check_outside(collector, {*scan.sent, *input_sizes, *links.targets}, notes)
     checks.check_absolute(collector, notes)
-    checks.check_variables(collector, submission.options | {"env": submission.env}, notes)
     submission.unsent = scan.write(staging, collector, specs)
     submission.unsent_stamps = versions.stamps(scan.missing)
     notes += sent_line.describe(sent_descriptions, scan, collector, submission)
@@ -247,7 +247,7 @@ def prepare(
     # A file of requirements may be conda's, which can give variables too.
     if sends_files and not (options.get("requirements") or header.options.get("requirements")):
         named = inputs.find(specs, script_path.parent, []).values() if collector.hidden else ()
-        checks.check_dotenv(collector, merged_options["env"], {*named})
+        checks.check_dotenv(collector, merged_options, {*named})
     source_files = (
         list(script_imports.files) if is_installed else [script_path, *script_imports.files]
     )
@@ -269,6 +269,7 @@ def prepare(
     script_imports.at_home = shipment.at_home
     name = str(merged_options.get("name") or (module or path).name)
     submission = assemble(name, str(script_path), list(args), merged_options, shipment, staging)
+    variables.check(merged_options | {"env": submission.env}, script_imports)
     submission.notes += script_imports.notes
     if not (script_imports.may_call or "as-is" in options):
         submission.queues = bool(merged_options.get("gpus") or merged_options.get("gpu-memory"))

@@ -34,6 +34,7 @@ from itertools import product
 from pathlib import Path
 from typing import Protocol, TypeAlias
 
+from grid.packing.environ_uses import EnvironUses, is_main_block
 from grid.packing.terms import OrderedSet
 
 UNKNOWN, ROOTED = "\0", "\1"
@@ -98,8 +99,6 @@ IMPORTING = frozenset(
         "iter_modules",
     }
 )
-ENVIRONMENT = frozenset({"environ", "environb", "getenv"})
-SHELL_VARIABLE = re.compile(r"\$\{?([A-Za-z_]\w*)")
 DOTENV = frozenset({"load_dotenv", "dotenv_values", "find_dotenv"})
 """Functions that read the file `.env` when they are called without arguments."""
 WORDS = re.compile(r"""[\s'"`;|<>()=,\[\]{}:#]+""")
@@ -154,8 +153,12 @@ class References:
         """
         self.search: OrderedSet = {}
         """The folders that the module adds to `sys.path`."""
-        self.variables: OrderedSet = {}
-        """The names, or prefixes such as "APP_", of environment variables that may be read."""
+        self.reads: list[str] = []
+        """The environment variables that the module reads by name (see `environ_uses.py`)."""
+        self.sets: list[str] = []
+        """The environment variables that it sets without having read them."""
+        self.shell_code: list[str] = []
+        """The texts that it hands to a shell, which expands the variables in them."""
         self.answers: dict[str, bool] = {}
         """The answer to each question, which is its kind, a space and a path."""
 
@@ -232,10 +235,12 @@ class _Reader:
         self._known: dict[ast.expr, _Values] = {}
         # The cached results of `_elements`, by the variable's name.
         self._known_elements: dict[str, Iterable[str]] = {}
-        nodes = [*ast.walk(tree)]
-        for node in nodes:
+        for node in ast.walk(tree):
             self._bind(node)
-        self._report_env_variables(nodes)
+        running = [node for node in tree.body if path == self._script or not is_main_block(node)]
+        uses = EnvironUses(running, self._values)
+        self.references.reads, self.references.sets = uses.reads, uses.sets
+        self.references.shell_code = uses.shell_code
         stack: list[ast.AST] = [tree]
         while stack:
             stack.extend(reversed(self._visit(stack.pop())))
@@ -246,21 +251,6 @@ class _Reader:
         if (key := f"{question} {text}") not in answers:
             answers[key] = _ask(self._finder, key, self._near)
         return answers[key]
-
-    def _report_env_variables(self, nodes: list[ast.AST]) -> None:
-        """Report the environment variables that the module may read.
-
-        Every "$NAME" in a string literal is reported. If the module uses `os.environ` or `getenv`,
-        any word in a string literal could be a variable's name, so all those words are reported.
-        """
-        texts = strings_in(nodes)
-        patterns = [SHELL_VARIABLE]
-        if not ENVIRONMENT.isdisjoint(map(last_name, nodes)):
-            patterns.append(re.compile(r"\w+"))
-        for pattern in patterns:
-            self.references.variables.update(
-                dict.fromkeys(name for text in texts for name in pattern.findall(text))
-            )
 
     # ---- names ----
 

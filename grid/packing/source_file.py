@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 from blake3 import blake3
 
 from grid.ipc.errors import PackError
-from grid.packing import path_literals
+from grid.packing import environ_uses, path_literals
 from grid.packing.hash_cache import HashCache
 from grid.packing.path_literals import Finder, References, last_name
 from grid.packing.tarball import BYTES_MAX
@@ -118,7 +118,8 @@ class SourceFile:
 
 @functools.cache
 def _analysis_id() -> bytes:
-    sources = (Path(file).read_bytes() for file in (__file__, path_literals.__file__))
+    files = __file__, path_literals.__file__, environ_uses.__file__
+    sources = (Path(file).read_bytes() for file in files)
     return blake3(b"".join([sys.version.encode(), *sources])).digest()
 
 

@@ -183,7 +183,7 @@ def test_hidden_files_that_are_named_are_told(home: Path) -> None:
     with pytest.raises(PackError, match=r"reads variables from \.env, which is not sent") as error:
         packed(home, text)
     assert "--env" in error.value.hint
-    assert error.value.hint.endswith("add --env NAME=VALUE")
+    assert error.value.hint.startswith("export them and add --env KEY. Or add --file .env")
     assert ".env" in members(packed(home, text, files=[".env"]))
     assert packed(home, text, env={"KEY": "1"}).env == {"KEY": "1"}
 
@@ -401,43 +401,10 @@ def test_pattern_in_the_folder_above_is_told(desk: Path) -> None:
     assert packed(desk, text, files=["../*.csv"]).notes == []
 
 
-def test_file_outside_and_variables_of_the_shell_are_told(
-    desk: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_outside_is_told(desk: Path) -> None:
     write(desk.parent, "a.csv")
-    for name in ("SITE", "RATE", "PLACE", "TZ"):
-        monkeypatch.setenv(name, "x")
-    reads = 'os.environ["SITE"], os.getenv("RATE"), os.environ.get("PLACE", ""), os.environ["TZ"], os.environ["HOME"]'
-    notes = packed(
-        desk, f'import os\nprint(os.path.exists("../a.csv"), {reads})', env={"PLACE": "y"}
-    ).notes
-    assert notes == [
+    assert packed(desk, 'import os\nprint(os.path.exists("../a.csv"))').notes == [
         "not sent because it lies outside the script's folder: ../a.csv; to send it, add --file ../a.csv",
-        "the script reads environment variables that are set here but not for the job: "
-        "SITE, RATE; to send them, add --env SITE --env RATE",
-    ]
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "{k: v for k, v in os.environ.items() if k.startswith('APP_')}",
-        "[os.getenv(f'APP_{name}') for name in 'AB']",
-        "os.system('tool $APP_A ${APP_B}')",
-        "os.path.expandvars('$APP_A/$APP_B')",
-        "os.system('sh run.sh')",
-    ],
-)
-def test_variables_that_are_read_in_other_ways_are_told(
-    desk: Path, monkeypatch: pytest.MonkeyPatch, text: str
-) -> None:
-    write(desk, "run.sh", "tool $APP_A ${APP_B}")
-    for name in ("APP_A", "APP_B", "OTHER"):
-        monkeypatch.setenv(name, "x")
-    notes = told(packed(desk, f"import os\nprint({text})"))
-    assert [note for note in notes if "sent with the job" not in note] == [
-        "the script reads environment variables that are set here but not for the job: "
-        "APP_A, APP_B; to send them, add --env APP_A --env APP_B"
     ]
 
 

@@ -66,6 +66,7 @@ NEWER_MODULES = frozenset(
         "grid.worker.child.program",
         "grid.worker.child.program.startup",
         "grid.worker.child.shell",
+        "grid.worker.child.unread_stdin",
     }
 )
 

@@ -55,6 +55,7 @@ from grid.packing import (
     sent_line,
     tarball,
     unsent,
+    variables,
 )
 from grid.packing.auto_files import FileCollector
 from grid.packing.commands import placeholders, programs, python_files, shell_lines, shells
@@ -119,11 +120,7 @@ class _SentFiles:
 
 def imports_grid(program: Program) -> bool:
     """Return whether the program is a Python script that imports `grid`. Raises PackError."""
-    path = Path(program.file)
-    return (
-        program.is_python
-        and imports.walk(imports.parse(path)[1], FileCollector(Path.cwd(), path)).uses_grid
-    )
+    return program.is_python and imports.of_script(Path(program.file)).uses_grid
 
 
 def pack_command(
@@ -152,12 +149,12 @@ def pack_command(
     _find_shared_files(command, template, prepared, option_names)
 
     files = _divide_shared_files(command, template, prepared)
-    if command.program.is_python and command.items is None:
-        try:
-            sent_paths = [*files.in_tarball, *files.linked]
-            checks.check_dotenv(prepared.collector, submission.env, sent_paths)
-        except PackError as error:
-            submission.notes.append(warning_note(f"{error.message}; {error.hint}"))
+    # Another program may name a `.env` only to exclude it.
+    if command.program.is_python or _shell_scripts(command.program):
+        sent_paths = [*files.in_tarball, *files.linked, *files.copied]
+        checks.check_dotenv(
+            prepared.collector, submission.options | {"env": submission.env}, sent_paths
+        )
 
     calls = _find_own_files(command, template, files, submission)
     database_copies = _copy_databases(files, calls, staging)
@@ -477,6 +474,11 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
         str(job_options["name"]), SCRIPT, required_programs, job_options, shipment, staging
     )
     submission.notes += [*script_imports.notes, *_about_environment(program, shipment.lock)]
+    # The words of an installed program, such as `env`, may set variables and start scripts.
+    shell_code = [*_shell_scripts(program), "" if program.file else shlex.join(program.words)]
+    if command.lines_file:
+        shell_code += [line for (line,) in command.items or ()]
+    variables.check(job_options | {"env": submission.env}, script_imports, shell_code)
     submission.kind = JobKind.COMMANDS
     source_words = [
         word for source, _ in command.sources for word in (source.option, *source.texts)
@@ -503,7 +505,7 @@ def _collect_mentions(
     A word for which `has_placeholder` is true names own files, and is skipped.
     """
     program = command.program
-    shell_scripts = [*shells.scripts(program.words)]
+    shell_scripts = _shell_scripts(program)
     # The first word is a path only if the program is sent. Otherwise it is an installed program.
     fixed_words = [
         word for word in program.words[0 if program.file else 1 :] if not has_placeholder(word)
@@ -515,8 +517,6 @@ def _collect_mentions(
     for path in command.named:
         if not has_placeholder(path):
             collector.take(path, collector.cwd)
-    if is_shell_script(program) and os.path.getsize(program.file) <= auto_files.TEXT_BYTES_MAX:
-        shell_scripts.append(Path(program.file).read_text("utf-8", "replace").replace("\0", ""))
     for shell_script in shell_scripts:
         # Expansions become wildcards, so `data/$1.csv` mentions all CSV files in `data`.
         text = EXPANSION.sub(UNKNOWN, shell_script)
@@ -529,6 +529,14 @@ def _collect_mentions(
             if "." in word or "/" in word or os.path.isfile(word.replace(UNKNOWN, "*")):
                 collector.take(word, collector.cwd)
     return shell_scripts
+
+
+def _shell_scripts(program: Program) -> list[str]:
+    """Return the texts after `sh -c`, and that of the program if it is a shell script."""
+    texts = [*shells.scripts(program.words)]
+    if is_shell_script(program) and os.path.getsize(program.file) <= auto_files.TEXT_BYTES_MAX:
+        texts.append(Path(program.file).read_text("utf-8", "replace").replace("\0", ""))
+    return texts
 
 
 def _about_conda(shell_code: str, has_conda: bool) -> Notes:

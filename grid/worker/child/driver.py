@@ -38,7 +38,7 @@ from grid.ipc import wire
 from grid.ipc.channel import Channel
 from grid.platform import open_filter
 from grid.platform import shutdown as machine_shutdown
-from grid.worker.child import import_path, stacks
+from grid.worker.child import import_path, stacks, unread_stdin
 from grid.worker.child.prints import errors_of
 from grid.worker.child.seeding import Seeder
 from grid.worker.child.start import start_child
@@ -84,6 +84,7 @@ def main(sock: socket.socket) -> int:
             with open(setup.stdin_path, "rb") as stdin:
                 os.dup2(stdin.fileno(), 0)
             _renew_streams()
+        unread_stdin.guard(setup)
         # This is the module's name if the job was submitted with `-m`.
         if import_path.module:
             sys.argv[0] = "-m"

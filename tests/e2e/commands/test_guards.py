@@ -113,12 +113,6 @@ TABLE = {
         fails=True,
     ),
     "file that nobody has": Row("print(os.path.exists('last.ckpt'))", "", "False\n"),
-    "variables in .env": Row(
-        "def load_dotenv(): print('loaded')\nload_dotenv()",
-        "reads variables from .env",
-        "loaded\n",
-        fails=True,
-    ),
 }
 
 

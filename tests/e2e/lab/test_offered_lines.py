@@ -87,8 +87,9 @@ def reruns(lines: list[str]) -> list[str]:
 
 
 def type_line(peer: Peer, line: str) -> Done:
-    """Type a line in a shell that has exported the variables, and check that it isn't refused."""
-    done = peer(*shlex.split(line)[1:], **VARIABLES)
+    """Type a line in a shell that has exported its variables, and check that it isn't refused."""
+    exported = {name: value for name, value in VARIABLES.items() if name in line}
+    done = peer(*shlex.split(line)[1:], **exported)
     assert done.status in (0, 1), f"{line}: {done.err}"
     assert "error:" not in done.err, f"{line}: {done.err}"
     return done

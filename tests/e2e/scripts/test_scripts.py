@@ -201,6 +201,21 @@ def test_arguments_are_the_scripts_even_where_ours_are_called_alike(peer: Peer) 
     runs(done, f"{['--retries', '5', '-d', '--json', '--help', '--', '-x', 'a b', 'ünï']}\n")
 
 
+@pytest.mark.parametrize("options", [(), ("--resumable",)])
+@pytest.mark.parametrize(
+    "code",
+    [
+        "import sys\ntry: print(getattr(sys, 'std' + 'in').read())\nexcept Exception: pass",
+        "import os\nos.system('cat >/dev/null')",
+    ],
+)
+def test_unforeseen_read_of_a_pipe_fails(peer: Peer, code: str, options: tuple[str, ...]) -> None:
+    done = peer("submit", *options, peer.script(code), stdin="given")
+    assert done.status
+    assert "add --stdin -" in done.err
+    assert peer("submit", *options, peer.script(code), stdin="").status == 0
+
+
 def test_stdin_and_the_environment_of_script_and_tasks(peer: Peer) -> None:
     shows = """
 import os, sys
@@ -208,7 +223,7 @@ def get(_=0): return os.environ.get("COLOUR"), os.environ.get("SECRET")
 print(sys.stdin.read(), *get())
 """
     with_tasks = peer.script(shows + "import grid\nprint(set(grid.map(get, range(9))))")
-    options = "--stdin", "-", "--env", "COLOUR=blue"
+    options = "--stdin", "-", "--env", "COLOUR=blue", "--without", "SECRET"
     runs(
         peer("submit", *options, with_tasks, stdin="given", SECRET="x"),
         "given blue None\n{('blue', None)}\n",

@@ -25,13 +25,12 @@ from typing import Final
 from grid.ipc import advice
 from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size, warning_note
-from grid.packing import checks
-from grid.packing.auto_files import SHOWN_MAX, FileCollector
+from grid.packing.auto_files import SHOWN_MAX
 from grid.packing.commands import python_files
 from grid.packing.commands.placeholders import paths_in, without_outputs
 from grid.packing.commands.programs import Program
 from grid.packing.packages.choose import CONDA_SUFFIXES
-from grid.packing.path_literals import SHELL_VARIABLE, UNKNOWN
+from grid.packing.path_literals import UNKNOWN
 from grid.packing.terms import Notes, OptionValues, OrderedSet, Words
 from grid.worker.processes.conda import home
 from grid.worker.sandbox.visible import STARTUP_FILES
@@ -78,7 +77,7 @@ def find(
     3. Add the modules and data files of the Python scripts among both.
     4. Add the large files and the listed ones to the option "files", so that they are sent whatever
        their size. The summary describes these. Other paths are sent only if they fit.
-    5. Warn about absolute paths and environment variables that the job won't have.
+    5. Warn about absolute paths that the job won't have.
     """
     # `program.words` is the script followed by its arguments, and `program.file` is its path.
     # `text` is shell code only, because step 3 deals with Python.
@@ -89,10 +88,6 @@ def find(
     # Step 1.
     words = [*dict.fromkeys([*words, *program.words[1:], *_words(text, program.words)])]
     paths = [*dict.fromkeys(path for word in words for path in _places(word, directory))]
-    # This collector finds no files. It only carries the names of the environment variables that the
-    # script reads to `check_variables` in step 5.
-    collector = FileCollector(Path.cwd(), Path(program.file))
-    collector.variables = dict.fromkeys(SHELL_VARIABLE.findall(text))
     # Step 2. Any text file that the script names may be a list of inputs, or another shell script.
     possible_lists = [p for p in paths if not p.endswith(".py") and not is_hidden(p, is_file=True)]
     list_texts = "\n".join(map(text_of, possible_lists))
@@ -138,7 +133,6 @@ def find(
                 f"the job can't see {shown}, because only relative paths are sent: {remedy}"
             )
         )
-    checks.check_variables(collector, {"env": {}} | options, notes)
     return [*paths, *(path for path in listed_paths if path not in file_sizes)], summaries
 
 

@@ -120,6 +120,9 @@ def as_batch(
     }
     if exported := formats.exported(sbatch_values.get("export", "")):
         options["env"] = exported | options.get("env", {})
+    # An `--export` without ALL says that the script is meant to lack all other variables.
+    if not formats.has_all(sbatch_values.get("export", "ALL")):
+        options["checks-variables"] = False
 
     # Step 3. The signal warns the script of its time limit.
     batch = Batch(variables)

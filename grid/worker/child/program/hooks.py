@@ -30,7 +30,7 @@ from grid.api.folders import (
 from grid.api.folders.private import Private
 from grid.ipc import wire
 from grid.platform import signals
-from grid.worker.child import network_use, stacks
+from grid.worker.child import network_use, stacks, unread_stdin
 
 LOOK_S: Final = 0.2
 """The interval at which the program checks whether the peer has asked for its stack."""
@@ -69,6 +69,7 @@ def install(encoded_setup: bytes, log: str, stack_fd: int) -> None:
     if setup.foreign_ports is not None:
         network_use.watch(setup, setup.foreign_ports)
     atexit.register(_at_exit, setup, outside)
+    unread_stdin.guard(setup)
 
     stacks.descriptor = stack_fd
     faulthandler.register(stacks.DUMP_SIGNAL, stack_fd)

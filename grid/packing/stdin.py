@@ -1,0 +1,59 @@
+"""Decides whether a Python job reads its stdin, and must therefore be sent a pipe's content.
+
+Taking the pipe from a job that doesn't read it would end a loop such as `while read`, or wait for
+ever. Leaving it is the safer mistake, because a job that then reads it fails (see
+`grid.worker.child.unread_stdin`). Of an imported module, we therefore count only what may run: not
+its block for `__main__`, and no function or class whose name the job's code never uses.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Sequence
+from itertools import filterfalse
+from pathlib import Path
+
+from grid.packing import imports
+from grid.packing.environ_uses import is_main_block
+from grid.packing.own_code.runnable import Runnable
+
+READS = re.compile(
+    r"""(?x) \"{3}[\s\S]*?\"{3} | (
+    \bsys\.(?:stdin|__stdin__)\b(?!\.isatty|\.encoding) | \bfrom[ ]sys[ ]import\b.*\bstdin\b
+    | (?<![\w.])(?<!def[ ])input\( | \bfileinput\b | /dev/stdin | \bget_\w+_stream\(.stdin
+    | (?:(?<![\w.])open|\bos\.fdopen|\bos\.read)\(0[,)] )"""
+)
+"""Matches a docstring, or in group 1 the code that reads stdin."""
+USED_NAME = re.compile(r"(?<!def )(?<!class )\b(?!(?<!\.)main\()\w+")
+"""Matches a name where it isn't defined. A bare `main()` is the caller's own function."""
+READS_DASH = re.compile(r"\bFileType\b|\bclick\.(File|open_file)\b")
+"""Matches code that treats the argument "-" as stdin."""
+
+
+def is_read(script: Path, module: Runnable | None, arguments: Sequence[str]) -> bool:
+    """Return whether the job reads its stdin. Raises PackError or OSError."""
+
+    def reads(code: str) -> bool:
+        return any(READS.findall(code)) or ("-" in arguments and bool(READS_DASH.search(code)))
+
+    if "/dev/stdin" in " ".join(arguments):
+        return True
+    if module and module.is_installed:
+        return "-" in arguments
+    # The script's own path comes first.
+    _, *paths = imports.of_script(script, module).imported
+    texts = [ast.unparse(imports.parse(script)[1])]
+    readers = [""] if reads(texts[0]) else []
+    for path in paths:
+        text = path.read_text("utf-8", "replace")
+        # Few modules mention stdin, and only those are worth parsing.
+        if not reads(text):
+            texts.append(text)
+            continue
+        for statement in filterfalse(is_main_block, imports.parse(path)[1].body):
+            texts.append(ast.unparse(statement))
+            if reads(texts[-1]):
+                readers.append(getattr(statement, "name", ""))
+    # Code outside any function or class has the empty name, and always runs.
+    return not {"", *USED_NAME.findall("\n".join(texts))}.isdisjoint(readers)
