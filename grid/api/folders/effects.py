@@ -77,6 +77,8 @@ class Reading(enum.IntEnum):
     READ_ANY = 5
     """Any file may have been read: a subprocess ran without inotify, or the reads are too many."""
     # The number 6 is taken, because stored results of 0.10.0 have it. It is ignored.
+    LINKED = 9
+    """The task has left a hard link. The text has both names, with "//" between them."""
     LOGGED = 7
     """A logging handler has written a file. The text has the handler's number and the name."""
 

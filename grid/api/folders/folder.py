@@ -49,7 +49,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 from grid.api.channel import requests
-from grid.api.errors import GridError, tell
+from grid.api.errors import GridError
 from grid.api.folders import (
     changes,
     large_files,
@@ -396,6 +396,7 @@ class Folder:
             if is_read_later or kind == open_log.READ_BACK:
                 files.add(path[root_length:])
         reads = [Read(Reading.READ, name) for name in sorted(files)]
+        reads += [Read(Reading.LINKED, "//".join(pair)) for pair in self.copy.links.items()]
         # Add the files that were looked for and not found, and the folders that were listed.
         reads += [Read(kind, path[root_length:]) for kind, path in lookups.in_vain()]
         # Without inotify (`watch.active`), a subprocess may have read any file unseen.
@@ -580,11 +581,15 @@ class Folder:
                 self.copy.watch.follow([name])
 
     def is_written(self, name: str) -> bool:
-        """Return True if a file exists, and differs from the submitted one in its size or time."""
+        """Return True if a submitted file has changed, and was not seen to be replaced."""
         state = changes.state_of(self.copy.path(name))
         submitted_state = self.copy.first.get(name)
         if state is None or submitted_state is None:
             return state is not None
+        # Renaming a file into place ends a link at home too. That is known only of the script's own
+        # writes. `_start_states` has the inode of a private copy.
+        if name not in self.copy.arrivals.made and state.inode != self._start_states[name].inode:
+            return False
         return (state.size, state.changed_ns) != (submitted_state.size, submitted_state.changed_ns)
 
     def enter(self, layers: Layers) -> None:
@@ -790,11 +795,11 @@ def _outdated(layers: list[list[Change]]) -> list[set[str]]:
 
 
 def review_lookups() -> None:
-    """Warn of lookups of files that were not uploaded, and of readers of outdated shared files."""
+    """Report the lookups of files that were not uploaded, and readers of outdated shared files."""
     unsent_hooks.review()
     for kind, path in list(opens.seen):
         if kind == open_log.STALE:
-            large_files.warn_of_stale_reader(path)
+            large_files.report_stale_reader(path)
 
 
 # ---- the folder of this process ----
@@ -840,7 +845,7 @@ def begin(root: str, base_snapshot: str, worker: bool, room_bytes: int) -> None:
     current = Folder(root, base_snapshot, worker, room_bytes)
     # Start recording how Python opens files, such as for appending.
     opens.note_modes()
-    large_files.warn = outside_writes.current.warn
+    large_files.fail_later = outside_writes.current.fail_later
     large_files.on_private = current.made_private
     observer.follow(current.copy.watch)
     if worker:
@@ -849,10 +854,11 @@ def begin(root: str, base_snapshot: str, worker: bool, room_bytes: int) -> None:
     else:
         opens.begin_script(current.copy.since_ns)
         observer.subscribe(Action.TRUNCATE, after=_after_truncate)
+        observer.subscribe(Action.OPEN, after=_after_open)
 
 
 def report_end(setup: wire.Setup, beside: str) -> None:
-    """Warn of the ways in which the script's use of files has differed from a local run.
+    """Fail the job if the script's use of files has differed from a local run.
 
     The script may have looked for files that were not uploaded, or changed files that are links on
     the user's machine. This runs when the script ends. Paths are shown relative to `beside`.
@@ -863,16 +869,23 @@ def report_end(setup: wire.Setup, beside: str) -> None:
     opens.complete()
     review_lookups()
     unsent_hooks.remove_empty_folders()
+    current.copy.check_tasks_links()
     entries = unsent_list.marked(setup, LINKED)
     # An entry that goes on with a slash has a longer prefix.
     links = (name for name in entries if not name.startswith("/"))
     linked = map(current.copy.path, filter(current.is_written, links))
     if names := [os.path.relpath(path, beside) for path in linked]:
-        tell(
+        outside_writes.current.fail_later(
             f"the job changed {first_few(names, SHOWN_MAX)}, which on your machine is "
             "linked to another name. The job had a plain copy, so the change doesn't reach that "
             "name, and the new file replaces a link: give the job only the file's real name"
         )
+
+
+def _after_open(event: observer.Event) -> None:
+    """Note a file that is opened for writing. The watcher reports it only when it is closed."""
+    if current is not None and event.flags & os.O_WRONLY:
+        current.layer_builder.has_new_writer = True
 
 
 def _after_truncate(event: observer.Event) -> None:
@@ -925,6 +938,9 @@ def arrive(effects: TaskEffects, key: changes.Key) -> None:
         for change in effects.files:
             if change.is_stored:
                 requests.current().arrived(change.name, change.data[0])
+    if current is not None:
+        current.copy.follow_links(effects)
+        current.layer_builder.check_reads(effects.reads, key[0])
 
 
 class _Aspect:

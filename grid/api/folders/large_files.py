@@ -89,8 +89,8 @@ like any other process. `fetch_first` in `folder.py` then sets this, and replace
 """
 on_private: Callable[[str, int], None] = lambda path, inode: None  # noqa: E731
 """A callback that gets each path that `make_private` has replaced, and the path's former inode."""
-warn: Callable[[str], None] = lambda text: None  # noqa: E731
-"""A function that makes the script print a warning."""
+fail_later: Callable[[str], None] = lambda text: None  # noqa: E731
+"""A function that makes the job fail at its end."""
 unwatched_root = ""
 """`root` if inotify doesn't watch this process's folder, and otherwise "". Without inotify, an edit
 of a shared file that restores the mtime must be found by a digest (see `reveal_edits`).
@@ -331,7 +331,7 @@ def make_private(path: str, root: str, keeps_content: bool) -> None:
     os.chmod(copy_path, stat.S_IMODE(status.st_mode))
     # A descriptor that is already open stays with the shared file, and will miss the write.
     if any(inode == status.st_ino for _, inode, _ in open_files(path)):
-        warn_of_stale_reader(path)
+        report_stale_reader(path)
     os.rename(copy_path, path)
     on_private(path, status.st_ino)
 
@@ -341,16 +341,8 @@ def placed_at(inode: int) -> str:
     return _shared[inode].placed
 
 
-def warn_of_links(*paths: str) -> None:
-    first, second = sorted(map(os.path.relpath, paths))
-    warn(
-        f"{first!r} and {second!r} are hard links to one file, but other tasks and your folder "
-        "get two separate files: use a symbolic link if a write must reach both"
-    )
-
-
-def warn_of_stale_reader(path: str) -> None:
-    warn(
+def report_stale_reader(path: str) -> None:
+    fail_later(
         f"the large file {os.path.relpath(path)!r} was changed while it was open for reading, and "
         "that reader still sees the old contents: close it first, or open it for writing first"
     )

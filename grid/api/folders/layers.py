@@ -17,9 +17,10 @@ its calls are matched with the recorded ones in order to reuse the results. The 
 a fingerprint of the files that the script itself wrote, so that fingerprint must be the same in
 every run (see `Layers`).
 
-A file that is open in write-only mode is unfinished, so it is left out. A file that is open for
-both reading and writing is assumed to be a database or a memory map. It is sent with the contents
-that it has on disk.
+A file that is open in write-only mode is unfinished, so it is *withheld*. Most such files are logs,
+which would cost a layer for each call, and would differ in each run. A task that reads a withheld
+file fails the job (`check_reads`). A file that is open for both reading and writing is assumed to
+be a database or a memory map. It is sent with the contents that it has on disk.
 
 A script may make a call after writing each of a million files, so the cost of a call must not grow
 with the size of the folder. When there are too many layers, only the newest ones are merged, as in
@@ -33,17 +34,20 @@ Throughout this file, a name is a path relative to the job's folder.
 
 from __future__ import annotations
 
+import fnmatch
 import functools
 import hashlib
+import math
 import operator
 import os
 import stat
 import threading
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from grid.api.channel import requests
-from grid.api.folders import changes, large_files
+from grid.api.folders import changes, large_files, outside_writes
 from grid.api.folders.changes import (
     DEFERRED,
     FOLDER,
@@ -55,8 +59,10 @@ from grid.api.folders.changes import (
     States,
     open_inodes,
 )
+from grid.api.folders.effects import Read, Reading
 from grid.api.folders.large_files import Blob
 from grid.api.folders.local_copy import LocalCopy, removals
+from grid.api.folders.merging import siblings
 from grid.api.pickling import serialize
 from grid.ipc.frames import size_of
 
@@ -137,6 +143,8 @@ class LayerBuilder:
         """
         self._pending_changes: list[Change] = []
         """The changes of the next layer. They stay here until the layer has been stored."""
+        self.has_new_writer = False
+        """True if Python has opened a file for writing since the last search for open files."""
         # `copy.first` has the state of each name in the base snapshot.
         self.begin(copy.first, ())
 
@@ -154,6 +162,12 @@ class LayerBuilder:
         """
         self._layer_facts: list[_LayerFacts] = []
         """One record for each layer that this process has added. Those layers end `_layers`."""
+        self._withheld: dict[str, tuple[State | None, float]] = {}
+        """For each withheld file, the state in which tasks got it instead, and the number of the
+        first call that got it closed. That number is infinite while the file is open.
+        """
+        self._open_names: set[str] = set()
+        """The names of the files that the latest call has withheld."""
         self._pending_facts = _LayerFacts()
         self._eager_bytes = 0
         """The size of the files inside this process's layers, which `EAGER_BYTES_MAX` limits."""
@@ -275,6 +289,7 @@ class LayerBuilder:
             return []
         # 1. Find the changes. Files that are open for reading and writing are examined even without
         # an event. Those that are open only for writing are unfinished, and are left out.
+        self.has_new_writer = False
         self._copy.poll()  # This moves the waiting events into `since_call`.
         # Both map inodes to names. The first has all files that are open for writing, until the
         # second's are taken out of it below.
@@ -284,11 +299,12 @@ class LayerBuilder:
         # `events` has an inotify mask for each name to examine. The mask 0 stands for no event.
         events = {**dict.fromkeys(self._read_write_names, 0), **self._copy.since_call}
         self._copy.since_call = {}
-        if events == {}:
-            return []
         writing_inodes = {
             inode: name for inode, name in writing_inodes.items() if inode not in read_write_inodes
         }
+        self._withhold({*writing_inodes.values()})
+        if events == {}:
+            return []
         # This has the new `State` of each name that differs, or None if the name was removed.
         changed = self._copy.changed(events, self._captured_states)
         changed = {
@@ -354,6 +370,32 @@ class LayerBuilder:
             self._written_fingerprint ^= self._own_fingerprints.get(name, 0) ^ fingerprint
             self._own_fingerprints[name] = fingerprint
         return layer
+
+    def _withhold(self, open_names: set[str]) -> None:
+        """Record the files that the coming call withholds, and those that it no longer does."""
+        for name in open_names - self._open_names:
+            self._withheld[name] = self._captured_states.get(name), math.inf
+        for name in self._open_names - open_names:
+            self._withheld[name] = self._withheld[name][0], next(siblings.calls)
+        self._open_names = open_names
+
+    def check_reads(self, reads: Iterable[Read], call: int) -> None:
+        """Fail the job if a task of this call has used a file whose contents were withheld.
+
+        A listing of a whole folder doesn't count, because it meets any log that lies there.
+        """
+        for kind, text in reads if self._withheld else ():
+            names = [text] if kind in (Reading.READ, Reading.MISSED) else []
+            if kind == Reading.LISTED and os.path.basename(text) != "*":
+                names = fnmatch.filter(self._withheld, text)
+            for name in names:
+                sent_state, closed_from = self._withheld.get(name, (None, 0))
+                if call < closed_from and changes.state_of(self._copy.path(name)) != sent_state:
+                    outside_writes.current.fail(
+                        f"a task used {self._copy.arrivals.shown(name)!r} while the script had it "
+                        "open for writing, and so lacked what was written: "
+                        "close that file before the call"
+                    )
 
     def _update_fingerprint(self, change: Change, is_own: bool) -> None:
         """Replace a name's entry in `_all_fingerprints`, and update the XOR that includes it."""
@@ -434,6 +476,7 @@ class LayerBuilder:
         if (
             self._copy.quiet()
             and self._copy.since_call == {}
+            and not self.has_new_writer
             and not any(map(self._differs, self._read_write_names))
         ):
             return self._layers != layers

@@ -42,8 +42,9 @@ import stat
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
-from grid.api.folders import changes, large_files, observer, opens, watcher
+from grid.api.folders import changes, large_files, observer, opens, outside_writes, watcher
 from grid.api.folders.changes import Change, Changed, State, States
+from grid.api.folders.effects import Reading, TaskEffects
 from grid.api.folders.merging.arrivals import Arrivals
 from grid.api.patches import exists
 from grid.platform import open_log
@@ -225,6 +226,8 @@ class LocalCopy:
         self.since_call = {}
         self._private: set[str] = set()
         """The names of the shared files that got a private copy since the last `settle`."""
+        self.links: dict[str, str] = {}
+        """The other name of each hard link that this process or one of its tasks has made."""
         self.since_ns = changes.now_ns()
         """The time of the last `settle`. Any file that is written afterwards gets at least this
         timestamp.
@@ -363,8 +366,45 @@ class LocalCopy:
                 continue
             if (state := changes.state_of(self.path(name))) != before.get(name):
                 found[name] = state
-            large_files.warn_of_links(self.path(name), self.path(name_by_inode[known_state.inode]))
+            self._note_link(name, name_by_inode[known_state.inode])
         return dict(sorted(found.items()))
+
+    def _note_link(self, name: str, other: str) -> None:
+        first, second = sorted(map(self.arrivals.shown, (name, other)))
+        outside_writes.current.warn(
+            f"{first!r} and {second!r} are hard links to one file, but other tasks and your folder "
+            "get two separate files: use a symbolic link if a write must reach both"
+        )
+        self.links |= {name: other, other: name}
+
+    def follow_links(self, effects: TaskEffects) -> None:
+        """Fail the job if a task has appended to a hard link, and note the links that it has left.
+
+        Any other change may have replaced the file, which ends the link in a plain folder too.
+        """
+        for change in effects.files:
+            if other := self.links.pop(change.name, None):
+                self.links.pop(other, None)
+                if change.kind == changes.APPENDED:
+                    self._report_split(change.name, other)
+        self.links.update(
+            text.partition("//")[::2] for kind, text in effects.reads if kind == Reading.LINKED
+        )
+
+    def check_tasks_links(self) -> None:
+        """Fail the job if this process has written in place to a hard link that a task has left."""
+        for name, other in self.links.items():
+            old, new = self.arrivals.made.get(name), changes.state_of(self.path(name))
+            is_written = old and new and old.inode == new.inode and old.changed_ns != new.changed_ns
+            if is_written and not self._has_links(name):
+                self._report_split(name, other)
+
+    def _report_split(self, name: str, other: str) -> None:
+        if exists(self.path(other)):
+            outside_writes.current.fail_later(
+                f"a write to {self.arrivals.shown(name)!r} did not reach its hard link in all "
+                "processes: use a symbolic link"
+            )
 
     def _has_links(self, name: str) -> bool:
         """Return True for a file with several names that is not shared with other processes.
@@ -378,7 +418,7 @@ class LocalCopy:
         if large_files.is_shared(status.st_ino):
             placed = large_files.placed_at(status.st_ino)
             if placed != self.path(name) and exists(placed):
-                large_files.warn_of_links(self.path(name), placed)
+                self._note_link(name, os.path.relpath(placed, self.root))
             return False
         return stat.S_ISREG(status.st_mode) and status.st_nlink > 1
 

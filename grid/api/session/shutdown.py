@@ -49,16 +49,23 @@ def finish() -> None:
         current.leave(session)
         session.release()
         _keep_modules()
+    if not conclude():
+        fail()
+
+
+def conclude() -> bool:
+    """Return the files in the sandbox's /tmp and home. Return False if the job must fail."""
     try:
         outside_writes.current.deliver_leftovers()
     except GridError as error:
         tell(str(error))
-        fail()
+        return False
     failure = outside_writes.current.failure
     # The traceback of an uncaught error has already said it.
     if failure and failure not in str(getattr(sys, "last_value", "")):
         tell(failure)
-        fail()
+        return False
+    return True
 
 
 def _keep_modules() -> None:

@@ -126,8 +126,6 @@ class MapStage(Stage):
         kind: int,
         return_exceptions: bool,
     ) -> None:
-        self._call = next(siblings.calls)
-        """This map's position among the process's calls. Tasks' files are merged in that order."""
         self._ready: deque[Arrived] = deque()
         self.input_error: BaseException | None = None
         """The error to raise after the last result. It comes from the iterable, from pickling an
@@ -169,6 +167,8 @@ class MapStage(Stage):
         # This sends the function and announces the stage, which gets its `number`. `kind` says how
         # each item holds its call's arguments (see `segment_format`).
         super().__init__(session, function, iterables, name, ordered, options, kind)
+        self._call = next(siblings.calls)
+        """This map's position among the process's calls. Tasks' files are merged in that order."""
         session.stages.maps.add(self)
         self._cuts = session.stages.recorded_cuts.take(name, ordered)
         # A *preview* is a replay's prefetch of the recorded results of a map that had a single

@@ -23,7 +23,7 @@ import types
 from typing import Any
 
 import grid
-from grid.api import as_is, pool_hints
+from grid.api import as_is, patches, pool_hints
 from grid.api.errors import tell
 from grid.api.folders import folder, unsent_messages
 from grid.api.folders.private import Private
@@ -77,6 +77,7 @@ def main(sock: socket.socket) -> int:
     module.__dict__.update(__builtins__=builtins)
     sys.modules["__main__"] = module
     atexit.register(_fail_if_interrupted, os.getpid())
+    patches.observe("os._exit", before=_before_exit)
     # At the end, warn if the script's use of files has differed from that of a local run.
     atexit.register(folder.report_end, setup, os.getcwd())
     try:
@@ -100,6 +101,12 @@ def main(sock: socket.socket) -> int:
             raise
         return report(error, setup)
     return 0
+
+
+def _before_exit(call: patches.Call) -> None:
+    """Lose no files and no failure at `os._exit(0)`, which skips the exit handlers."""
+    if call.argument(0, "status") == 0 and not current.is_forked() and not shutdown.conclude():
+        os._exit(1)
 
 
 def _fail_if_interrupted(driver_pid: int) -> None:

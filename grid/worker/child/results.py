@@ -594,7 +594,7 @@ class Reporter:
             if all_effects.size > FAILED_BYTES_MAX:
                 all_effects.printed = [*map(self._store_text, all_effects.printed)]
             if all_effects.size > FAILED_BYTES_MAX:
-                self._drop_files(index, all_effects)
+                self._drop_files(all_effects)
             body = serialize.dump_exception(error, effects.to_wire(all_effects))
             if 0 < len(body) < FAILED_BYTES_MAX:
                 body += self._file_fingerprint() or b""
@@ -621,18 +621,10 @@ class Reporter:
         data = memoryview(text.encode("utf-8", "surrogateescape") if type(text) is str else text)
         return self._session.requests.put([data], data.nbytes), data.nbytes
 
-    def _drop_files(self, index: int, task_effects: TaskEffects) -> None:
-        """Drop the data of the files that a failed task would send with its error, and say so."""
+    def _drop_files(self, task_effects: TaskEffects) -> None:
+        """Drop the data of the files that a failed task would send, which fails the job."""
         stored = [change for change in task_effects.files if change.is_stored]
-        count = len(task_effects.files) - len(stored) + len(task_effects.leftovers)
-        text = (
-            f"grid: the task failed, and the {count} files that it wrote "
-            "are too large to be sent with its error. "
-            "To get them, catch the exception in the task\n"
-        )
-        self._print_error(index, text.encode())
-        # With `--as-is`, the caller gets a notice of the loss too.
-        if wire.AS_IS in self._session.setup.env:
+        if len(stored) < len(task_effects.files) or task_effects.leftovers:
             task_effects.notices.append(outside_writes.DROPPED)
         # Files that are blobs take no room, and stay. Files outside the job's folder (`temporaries`
         # and `leftovers`) are still named, but lose their data.

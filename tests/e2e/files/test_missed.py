@@ -400,11 +400,11 @@ def test_a_verified_job_is_told_that_reads_of_other_tasks_files_go_unnoticed(pee
 @pytest.mark.parametrize(
     "line", [["job.py"], ["--each", "cur*", "--", "sh", "-c", "echo new >> $0; cat other", "{}"]]
 )
-def test_a_job_that_writes_to_one_of_the_users_links_is_told(peer, line):
+def test_a_job_that_writes_to_one_of_the_users_links_fails(peer, line):
     (peer.folder / "current").symlink_to("notes")
     (peer.folder / "other").symlink_to("done1")
     peer.script("open('current', 'a').write('new\\n'); print(open('other').read(), end='')")
     done = peer("submit", "--file", "other", *line)
-    runs(done, "old\n")
+    assert (done.status != 0, done.out) == (True, "old\n")
     assert "the job changed current, which on your machine is linked" in done.err
     assert (peer.folder / "current").read_text() == "old\nnew\n"

@@ -87,8 +87,8 @@ def receive(reads: Iterable[Read], key: Key, arrivals: Arrivals) -> None:
         with arrivals.lock:
             if kind == Reading.READ_ANY:
                 arrivals.siblings.read(siblings.ANY_FILE, key)
-            elif kind == Reading.LOGGED:
-                # This record is no read. It is a note about a log file, for `log_files.py`.
+            elif kind in (Reading.LOGGED, Reading.LINKED):
+                # This record is no read. It is a note about a log file or a hard link.
                 continue
             elif is_inside and name and not name.startswith("/") and "\0" not in name:
                 record_use = arrivals.siblings.listed if is_pattern else arrivals.siblings.read

@@ -1,7 +1,9 @@
 """Compares what random programs of file operations do on a real grid and in a plain folder.
 
 The rule: A job reads the same files, and leaves the same files in the user's folder, as if its
-tasks had run there one after another. Where the grid can't provide that, it names the file.
+tasks had run there one after another. Where the grid can't provide that, the job fails
+and names the file. A warning is enough only for a race between tasks, and for another program's use
+of a file that the grid can't see.
 
 Sibling tasks don't see each other's changes, so `generator.py` makes programs whose result doesn't
 depend on that. The grid must run those exactly, and without a warning. A few programs also get one
@@ -11,7 +13,7 @@ program then has one of three verdicts (`comparison.py`):
 | Verdict | Meaning                                                                         |
 | ------- | ------------------------------------------------------------------------------- |
 | exact   | The program saw and left the same as in a serial run.                           |
-| told    | The grid named the hazard's file, lost no data, and was exact in all the rest.  |
+| told    | The grid named the hazard's file, lost no data, and failed or kept to the rule. |
 | wrong   | Anything else.                                                                  |
 
 In four of the fourteen styles of job, some steps run while signals arrive (`signals.py`). A signal

@@ -6,8 +6,9 @@ These documented choices are no differences:
 - A message says that several tasks wrote a scratch file, or that their programs created a log.
 - An overwritten file keeps its mode if the job's version has the default mode.
 
-A message excuses something only if it names the file of the program's hazard. It then excuses only
-what that hazard lists. Any other warning is a fault.
+A message excuses something only if it names the file of the program's hazard. It then excuses the
+job's failure, if the hazard allows one. With status 0 it excuses no difference, except those that a
+race or an unseen hazard lists. Any other warning is a fault.
 """
 
 from __future__ import annotations
@@ -70,10 +71,9 @@ def judge(program: Program, serial: Run, job: Run, has_inotify: bool = True) -> 
     telling = [each for each in messages if hazard and _tells(each, hazard)]
     if hazard and hazard.is_unseen:
         telling += [line for line in STAYS.findall(job.stderr) if _tells(line, hazard)]
-    excused = hazard if telling else None
     found = list(_lost_at_home(program, serial, job))
     if job.status:
-        if not (excused and excused.may_fail):
+        if not (hazard and telling and hazard.may_fail):
             found.append(Difference("the job failed", f"status {job.status}\n{job.stderr}"))
         return Judgement(found, bool(telling))
     found += _lost_rows(program, job)
@@ -91,8 +91,9 @@ def judge(program: Program, serial: Run, job: Run, has_inotify: bool = True) -> 
         observed = _observed(program, serial, job, excuse)
         return [*observed, *_left(program, serial, job, excuse), *found]
 
-    differences = with_excuse(excused)
-    return Judgement(differences, bool(telling), bool(differences) and not with_excuse(hazard))
+    excuse = hazard if hazard and (hazard.is_race or hazard.is_unseen) else None
+    differences = with_excuse(excuse if telling else None)
+    return Judgement(differences, bool(telling), bool(differences) and not with_excuse(excuse))
 
 
 def judge_whole_job(programs: Sequence[Program], serial: Run, job: Run) -> list[Difference]:

@@ -79,7 +79,9 @@ class _Planter:
             self._add(FIRST_MAP, 0, "append('{path}', '{row}')", "sed -i 1i{row} {path}")
             step = self._read(FIRST_MAP, 1)
         hazard = Hazard("a task reads a file that a sibling changes", (self._path,), (step,))
-        return replace(hazard, is_unseen=self._is_shell and not self._setup.has_inotify)
+        return replace(
+            hazard, is_race=True, is_unseen=self._is_shell and not self._setup.has_inotify
+        )
 
     def hard_link(self) -> Hazard:
         stage = self._rng.choice([FIRST_MAP - 1, FIRST_MAP]) if self._is_script else FIRST_MAP
@@ -91,7 +93,7 @@ class _Planter:
         self._is_shell = False
         self._append(stage + 1, 0)
         step = self._add(stage + 1, 0, "show('{other}')", "")
-        return replace(hazard, steps=(step,), files_may_differ=True, rows=self._rows[:1])
+        return replace(hazard, steps=(step,), may_fail=True)
 
     def home_file(self) -> Hazard:
         self._program.inputs[self._path] = Input(40, is_sent=False)
@@ -135,7 +137,7 @@ class _Planter:
         else:
             self._add_rows_below_heading()
         name = "siblings' programs write one new file"
-        return Hazard(name, (self._path,), files_may_differ=True, rows=self._rows)
+        return Hazard(name, (self._path,), files_may_differ=True, rows=self._rows, is_race=True)
 
     def shared_file(self) -> Hazard:
         self._program.inputs[self._path] = Input(max(LARGE_SIZES))
@@ -164,4 +166,5 @@ class _Planter:
             "with open('{path}', 'rb', 0) as file: append('{path}', '{row}'); show_rest(file)",
             "(exec 3< {path}; echo {row} >> {path}; cksum <&3)",
         )
-        return Hazard("a reader stays open beyond the budget for copies", (self._path,), (step,))
+        name = "a reader stays open beyond the budget for copies"
+        return Hazard(name, (self._path,), (step,), may_fail=True)

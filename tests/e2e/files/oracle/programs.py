@@ -62,6 +62,8 @@ class Hazard:
     """True if `paths` may then end up different, and the grid may keep versions elsewhere."""
     rows: tuple[str, ...] = ()
     """The lines that must be somewhere below the user's folder, unless the job fails."""
+    is_race: bool = False
+    """True if the result depends on the order of tasks in `multiprocessing` too."""
     may_fail: bool = False
     is_unseen: bool = False
     """True if the machine can't see the hazard, so that a general note has to do."""

@@ -16,7 +16,6 @@ from pathlib import Path
 from tests.e2e.files.oracle import comparison, runs
 from tests.e2e.files.oracle.comparison import Judgement
 from tests.e2e.files.oracle.generator import BLOCK_SEEDS, generate
-from tests.e2e.files.oracle.hazards import SHARED_FILE
 from tests.e2e.files.oracle.programs import Program, seeds_in
 from tests.e2e.files.oracle.setups import Setup
 from tests.e2e.grids import Peer
@@ -47,7 +46,7 @@ class Search:
         for _, block in itertools.groupby(seeds, lambda seed: (seed - 1) // BLOCK_SEEDS):
             ordinary, identity = [], []
             for program in (generate(seed, self._setup) for seed in block):
-                if program.hazard and program.hazard.name == SHARED_FILE:
+                if program.hazard and program.hazard.may_fail and not program.hazard.is_unseen:
                     yield self._alone(program)
                 else:
                     (identity if program.tests_identity else ordinary).append(program)

@@ -19,7 +19,7 @@ APPENDED, ROW = NEW._replace(content=b"old\nrow\n"), NEW._replace(content=b"row\
 BEFORE = {"p7/removed": OLD, "x7/risky": OLD}
 SERIAL = Run({"7.1": "one", "7.2": "two"}, BEFORE, {"p7/out": NEW, "x7/risky": APPENDED})
 EXACT = replace(SERIAL, after=SERIAL.after | {"grid-0123abcd/previous/p7/removed": OLD})
-SIBLING = Hazard("a sibling changes the file", ("x7/risky",), steps=("7.2",))
+SIBLING = Hazard("a sibling changes the file", ("x7/risky",), steps=("7.2",), is_race=True)
 AT_HOME = Hazard(HOME_FILE, ("x7/risky",), files_may_differ=True, rows=("row",), may_fail=True)
 WARNING = "grid: a task read 'x7/risky' while another changed it\n"
 ADVICE = "grid: x7/risky was not sent: add --file x7/risky\n"
@@ -75,6 +75,7 @@ def test_other_observations_failures_and_warnings_are_wrong() -> None:
 def test_warning_excuses_only_its_own_file_and_step() -> None:
     observed = {"7.1": "one", "7.2": "zwei"}
     assert verdict(SIBLING, observed=observed, stderr=WARNING) == "told"
+    assert verdict(replace(SIBLING, is_race=False), observed=observed, stderr=WARNING) == "wrong"
     assert verdict(SIBLING, observed=observed) == "wrong"
     assert verdict(SIBLING, observed=observed, stderr=WARNING.replace("risky", "risky2")) == "wrong"
     assert verdict(SIBLING, observed={"7.1": "eins", "7.2": "two"}, stderr=WARNING) == "wrong"
@@ -83,8 +84,10 @@ def test_warning_excuses_only_its_own_file_and_step() -> None:
 
 def test_no_message_excuses_lost_data() -> None:
     kept = {"x7/risky": OLD, "grid-3f9a12c4/x7/risky": ROW}
-    assert verdict(AT_HOME, kept, stderr=ADVICE) == "told"
-    assert verdict(AT_HOME, kept, stderr=WARNING) == "wrong"
+    unseen = replace(AT_HOME, is_unseen=True)
+    assert verdict(unseen, kept, stderr=ADVICE) == "told"
+    assert verdict(unseen, kept, stderr=WARNING) == "wrong"
+    assert verdict(AT_HOME, kept, stderr=ADVICE) == "wrong"
     assert verdict(AT_HOME, {"x7/risky": OLD}, stderr=ADVICE) == "wrong"
     assert verdict(AT_HOME, {"x7/risky": OLD}, stderr=ADVICE, status=1) == "told"
     assert verdict(AT_HOME, {"x7/risky": ROW}, stderr=ADVICE) == "wrong"
