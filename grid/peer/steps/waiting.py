@@ -371,7 +371,8 @@ class _Wait:
         Slurm users repeat the failed items of a job array as a new job of the same name, and expect
         the files of both runs in one folder. Here a job inherits only from the run that it names.
         For example, "sim" runs 100 items, and a second "sim" repeats 3. A job after the second
-        lacks the files of the other 97.
+        lacks the files of the other 97. If the first has failed, and directly precedes the second,
+        that is surely such a repair, and DependencyFailed is raised.
 
         `merged.compare` returns the names of the missing files. It also adds a warning to `merged`
         if the user has sent files of the first run with this job, because those may be stale.
@@ -396,12 +397,15 @@ class _Wait:
             row = next((each for each in earlier_runs if each.total > total), earlier_runs[0])
             missing = merged.compare(dependency, await self._listed_files(row.id))
             if missing and row.total > total:
-                warnings.append(
+                text = (
                     f"{dependency.label} has run {total:,} of the {row.total:,} items of an "
                     f"earlier job of that name, so this job lacks {first_few(missing, SHOWN_MAX)}. "
                     "To get those too, write: "
                     f"--dependency afterany:{row.id[:8]},afterok:{description.id[:8]}"
                 )
+                if row is earlier_runs[0] and row.state == FAILED:
+                    raise DependencyFailed(f"{text}. To do without, type: grid forget {row.id[:8]}")
+                warnings.append(text)
         return warnings
 
     async def _listed_files(self, job: str) -> list[File]:

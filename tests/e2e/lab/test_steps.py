@@ -190,7 +190,7 @@ def test_item_that_names_an_unsent_file_fails_and_a_missing_list_is_named(peer: 
 
 @pytest.mark.parametrize("place", [[], ["--in-place"]], ids=["sent", "in-place"])
 def test_pattern_is_matched_when_the_job_starts(peer: Peer, place: list[str]) -> None:
-    for name in ("a.txt", "gone.txt", "kept.csv"):
+    for name in ("a.txt", "gone.txt", "kept.csv", "unsent"):
         peer.script(f"{name}\n", name)
     make = "rm gone.txt; echo b > b.txt; mkdir -p new/one; echo c > new/one/c"
     after = [*place, "--after", queue(peer, *place, "--", "sh", "-c", make)]
@@ -220,6 +220,18 @@ def test_step_after_a_partial_namesake_is_told_what_it_lacks(peer: Peer) -> None
         True,
         False,
     )
+
+
+def test_step_after_a_partial_repair_fails_until_it_names_both_runs(peer: Peer) -> None:
+    work = "--", "sh", "-c", '[ $1 != "$BAD" ] && echo $1 > $1.out', "_"
+    whole = queue(peer, "--name", "mend", "--array", "1-2", "--env", "BAD=2", *work)
+    assert peer("wait", whole).status == 1
+    part = queue(peer, "--name", "mend", "--array", "2", *work)
+    merge = "--", "sh", "-c", "cat *.out"
+    both = f"afterany:{whole[:8]},afterok:{part[:8]}"
+    done = peer("submit", "--after", "mend", *merge)
+    assert (done.status, both in done.error) == (125, True)
+    runs(peer("submit", "--dependency", both, *merge), "1\n2\n")
 
 
 def test_forgetting_a_step_fails_the_job_that_still_waits_for_another(
