@@ -77,6 +77,7 @@ from grid.protocol.traits import Trait
 
 if TYPE_CHECKING:
     from grid.packing.own_code.runnable import Runnable
+    from grid.packing.terms import JobOptions
 
 WAKE_S = 0.2
 """The polling interval while waiting for stdin. A Ctrl-C may arrive just before a blocking read.
@@ -360,9 +361,16 @@ def _peers_index(client: Client) -> str:
     return client.ask(PackageIndex, "index").fingerprint
 
 
-def _shared_folders(client: Client) -> list[str]:
-    """Return the folders that any member shares."""
-    return client.ask(Members, "capacities").shares
+def _members(client: Client | None, options: JobOptions) -> Members:
+    """Return what the members show to a job, or without a client, what a local grid would."""
+    if client:
+        needs = {"tags": options.get("tags") or [], "gpus": options.get("gpus") or 0}
+        return client.ask(Members, "capacities", **needs)
+    from grid.peer.policy.shares import parse_shares, shares_in_environment
+    from grid.worker.sandbox.probe import probe
+
+    shares = [share.removesuffix(":rw") for share in parse_shares(shares_in_environment())]
+    return Members([], shares, shares, shows_all=not probe().bwrap)
 
 
 def _stored_packs(client: Client, hashes: Path, size: int) -> bytes:
@@ -616,13 +624,13 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
 
     # Through these callbacks, packing shows its progress, and asks the peer which input files it
     # has already, which package index it uses, and which folders the members share.
-    recipient = Recipient(console.busy)
+    recipient = Recipient(console.busy, members=partial(_members, None))
     if client:
         recipient = Recipient(
             console.busy,
             partial(_stored_packs, client),
             partial(_peers_index, client),
-            partial(_shared_folders, client),
+            partial(_members, client),
         )
     job.originals.folder, job.originals.taken_s = os.getcwd(), time.time()
     options = dict(job.options)

@@ -72,7 +72,7 @@ class SubmitFlags(Flags, frozen=True):
     file: Repeated = _need(
         metavar="PATH",
         help="Send this file, folder or pattern with the job. Open it with grid.files(). "
-        "A dotfile needs its exact name. "
+        "A folder brings its dotfiles, but no pattern matches one. "
         "hf://ORG/MODEL sends a model from Hugging Face. Repeatable.",
     )
     requirement: Repeated = _need(

@@ -60,6 +60,7 @@ from grid.ipc.patterns import (
     PACK_BYTES,
     STDLIB,
     ZARR_METADATA,
+    is_hidden,
     library,
     library_folder,
     manifest_name,
@@ -536,7 +537,9 @@ def _manifest(session: Session) -> Inputs:
 def _listed(session: Session, folder: str, pattern: str) -> Iterator[File]:
     """Yield the files in the job's manifest that match `pattern`."""
     matches = matcher(pattern)
+    root = posixpath.normpath(split(pattern)[0])
     for name, size, blob in _manifest(session):
-        if matches(name) and posixpath.basename(name) not in ZARR_METADATA:
+        # As on a disk, a dotfile counts only if the pattern spells it out.
+        if matches(name) and not is_hidden(f"{name}/".removeprefix(f"{root}/"), is_file=False):
             path = _from_working_folder(name, folder)
             yield File(path, size, blob, "" if path == name else manifest_name(name))

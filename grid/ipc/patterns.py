@@ -183,14 +183,23 @@ Skipped: TypeAlias = Callable[[str, str], None]
 """A callback that receives the relative path of each entry that `walk` skips, and the reason."""
 
 
+def _is_ordinary(name: str, entry: os.DirEntry[str]) -> bool:
+    is_dotted = entry.name.startswith(".") and is_hidden(entry.name, os.path.isfile(entry))
+    return not is_dotted and entry.name != "__pycache__"
+
+
 def walk(
-    folder: str, skipped: Skipped | None = None, without: Container[str] = ()
+    folder: str,
+    skipped: Skipped | None = None,
+    without: Container[str] = (),
+    admits: Callable[[str, os.DirEntry[str]], bool] = _is_ordinary,
 ) -> Iterator[tuple[str, os.DirEntry[str]]]:
     """Yield the relative path and the directory entry of each regular file below `folder`.
 
-    Symbolic links are followed, unless they lead back to a parent folder. Hidden files (see
-    `is_hidden`), `__pycache__` and the names in `without` are left out silently. Anything else that
-    is left out is reported to `skipped`.
+    Symbolic links are followed, unless they lead back to a parent folder. The names in `without`
+    are left out silently, as are the entries that `admits` rejects, given their relative paths. By
+    default, those are hidden files (see `is_hidden`) and `__pycache__`. Anything else that is left
+    out is reported to `skipped`.
     """
     skip = skipped or (lambda path, reason: None)
     # Each entry has a folder's path, its relative path, and the inodes of it and its ancestors.
@@ -207,9 +216,7 @@ def walk(
             skip(prefix or path, "it is a peer's home folder, which holds a secret key")
             continue
         for entry in entries:
-            if entry.name == "__pycache__" or entry.name in without:
-                continue
-            if entry.name.startswith(".") and is_hidden(entry.name, os.path.isfile(entry)):
+            if entry.name in without or not admits(prefix + entry.name, entry):
                 continue
             try:
                 if entry.is_dir():

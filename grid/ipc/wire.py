@@ -383,8 +383,6 @@ class Setup(ToChild, tag=1, frozen=True):
     """The job's time between SIGTERM and SIGKILL, which `grid submit --grace` may lengthen."""
     is_shell: bool = False
     """True in a shell job, whose command runs under `grid.worker.child.shell`."""
-    unshared: tuple[str, ...] = ()
-    """The folders into which the job's links lead, and that this machine doesn't share."""
 
 
 class Function(ToChild, tag=2, frozen=True):

@@ -21,6 +21,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `auto_files.py` turns those strings into the files to send.
 - `whole_project.py` adds the rest of the project for `--as-is`.
 - `dotfiles.py` chooses the project's settings, and `credentials.py` recognises files with secrets.
+- `named_folders.py` adds the dotfiles of the folders that the user has named.
 - `libraries.py` finds the shared libraries that compiled files need.
 - `downloads.py` remembers which files are earlier jobs' results.
 - `inputs.py` finds the files that the user named with `--file`.

@@ -65,10 +65,7 @@ MANIFESTS = ("/pyproject.toml", "/setup.cfg", "/tox.ini")
 TEXT_BYTES_MAX = 1 << 18
 """The size of the largest text file that is searched for the names of further files."""
 SYSTEMS = ("/dev", "/proc", "/sys")
-"""Folders of the operating system that store no data. If a script writes to a folder by its
-absolute path, the user is normally told that each machine has its own such folder. That note is
-omitted for these folders.
-"""
+"""Folders of the operating system that store no data."""
 OWN_FOLDER_PREFIX = re.compile(r"\$(?:\w+|\{[^{}/]*\}|\([^()]*\))/")
 """Matches a prefix such as `$DIR/` or `$(dirname $0)/`, with which shell scripts and makefiles
 refer to their own folder.
@@ -127,10 +124,6 @@ class FileCollector:
     """Mentioned paths and patterns that lie outside the base folders. They are not sent."""
     links: OrderedSet = field(default_factory=dict)
     """Symbolic links in mentioned paths that point outside the base folders. None is followed."""
-    absolute_folders: OrderedSet = field(default_factory=dict)
-    """Folders that the source names by an absolute path. The script writes to them or checks that
-    they exist.
-    """
     explained: set[str] = field(default_factory=set)
     """The paths of the dotfiles that the line of `--as-is` has named already."""
     named: OrderedSet = field(default_factory=dict)
@@ -259,14 +252,6 @@ class FileCollector:
         Return True if the folder exists on this machine and may be sent.
         """
         self.note_named(text)
-        path = os.path.expanduser(fixed_prefix(text))
-        if (
-            text.startswith(("/", "~"))
-            and not path.startswith(SYSTEMS)
-            and path != "/"
-            and os.access(path, os.W_OK)
-        ):
-            self.absolute_folders[fixed_prefix(text)] = None
         return self._take_folder(text, near)
 
     def take_removed(self, text: str, near: Path) -> bool:

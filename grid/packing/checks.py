@@ -2,10 +2,8 @@
 
 Each check raises PackError, or appends its findings to `notes`, which `grid submit` shows.
 
-Most checks read a `FileCollector`. That has searched the strings in the script's source for the
-names of files, and has sorted what it found into lists such as `hidden`
-(files with a leading dot) and `outside` (paths and patterns outside the script's folder). `inputs`
-has the paths of the files that will be sent.
+A `FileCollector` has searched the strings in the script's source for the names of files. Its list
+`hidden` has those with a leading dot. `inputs` has the paths of the files that will be sent.
 """
 
 from __future__ import annotations
@@ -13,15 +11,13 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Collection, Container, Iterable
-from fnmatch import fnmatch
-from itertools import islice
+from collections.abc import Container, Iterable
 from pathlib import Path
 
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import warning_note
-from grid.packing import credentials, variables
-from grid.packing.auto_files import SHOWN_MAX, FileCollector
+from grid.packing import variables
+from grid.packing.auto_files import FileCollector
 from grid.packing.terms import JobOptions, Notes
 from grid.packing.without import Without
 
@@ -65,33 +61,6 @@ def check_dotenv(collector: FileCollector, options: JobOptions, inputs: Containe
             )
 
 
-def check_outside(collector: FileCollector, inputs: Collection[str], notes: Notes) -> None:
-    """Add notes about paths that the script mentions but that lie outside its folder.
-
-    Such files are not sent. Without a note, a script that searches for them would silently find
-    none. Links that the job keeps must be among `inputs`.
-    """
-
-    def note(path: str, reason: str) -> None:
-        name = collector.shown(path)
-        remedy = credentials.objection(path) or f"to send it, add --file {shlex.quote(name)}"
-        notes.append(f"not sent because it {reason} the script's folder: {name}; {remedy}")
-
-    for outside_path in collector.outside:
-        if not any(
-            Path(sent).is_relative_to(outside_path) or fnmatch(sent, outside_path)
-            for sent in inputs
-        ):
-            note(outside_path, "lies outside")
-    links = (
-        link
-        for link in collector.links
-        if link not in inputs and not any(sent.startswith(f"{link}/") for sent in inputs)
-    )
-    for link in islice(links, SHOWN_MAX):
-        note(link, "is a link out of")
-
-
 def check_misplaced(options: list[str], modules: Iterable[Path], notes: Notes) -> None:
     """Warn about options of `grid submit` that the user typed after the script's name.
 
@@ -111,13 +80,3 @@ def check_misplaced(options: list[str], modules: Iterable[Path], notes: Notes) -
                     "put the grid's options before the script's name"
                 )
             )
-
-
-def check_absolute(collector: FileCollector, notes: Notes) -> None:
-    """Add a note if the script mentions absolute folders, which the machines don't share."""
-    if collector.absolute_folders:
-        notes.append(
-            f"each machine has its own {', '.join(collector.absolute_folders)}: "
-            "to get a file back, have the job write it to a relative path. "
-            "Files that it writes in its sandbox's /tmp or ~ are returned in grid-outside/"
-        )

@@ -2,15 +2,16 @@
 
 The header is a block of comments in the script that holds the job's settings.
 
-Symbolic links are followed. A dotfile is included only if it is named exactly, or if it is Zarr's
-metadata. Anything that is not a regular file is skipped with a note for the user.
+Symbolic links are followed. No pattern matches a dotfile, except Zarr's metadata. A folder has its
+dotfiles if the caller passes the `walk` of `named_folders.py`. Anything that is not a regular file
+is skipped with a note for the user.
 `grid.ipc.patterns.manifest_name` defines the form of the names. `staging.py` then copies the files.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 
 from grid.ipc import patterns
@@ -27,21 +28,25 @@ NOTES_MAX = 5
 """The number of skipped files that are reported by name."""
 MODEL_SCHEME = "hf://"
 """The beginning of a model's URL. The package `models` handles such inputs."""
+Walk = Callable[[str, patterns.Skipped | None], Iterable[tuple[str, os.DirEntry[str]]]]
+"""Lists the files of a folder, as `patterns.walk` does."""
 
 
-def find(specs: Collection[FileSpec], script_folder: Path, notes: Notes) -> InputPaths:
+def find(
+    specs: Collection[FileSpec], script_folder: Path, notes: Notes, walk: Walk = patterns.walk
+) -> InputPaths:
     """Return a map from manifest name to absolute path for all files that `specs` match.
 
     Each spec pairs a path, folder or pattern with the folder that it is relative to. The names are
     relative to `script_folder`. Models' URLs are skipped. Raises PackError if a spec matches no
     file, or if there are too many files.
     """
-    check(specs)
+    check(specs, walk)
     path_by_name: InputPaths = {}
     for spec, base in specs:
         if spec.startswith(MODEL_SCHEME):
             continue
-        for path in expand(spec, base, notes):
+        for path in expand(spec, base, notes, walk):
             path_by_name[patterns.manifest_name(_plain_name(path, spec, script_folder))] = path
             if len(path_by_name) > FILES_MAX:
                 raise PackError(
@@ -50,10 +55,10 @@ def find(specs: Collection[FileSpec], script_folder: Path, notes: Notes) -> Inpu
     return path_by_name
 
 
-def check(specs: Iterable[FileSpec]) -> None:
+def check(specs: Iterable[FileSpec], walk: Walk) -> None:
     """Raise PackError if a spec matches no file. This reads no further than the first match."""
     for spec, base in specs:
-        if not spec.startswith(MODEL_SCHEME) and not any(expand(spec, base, [])):
+        if not spec.startswith(MODEL_SCHEME) and not any(expand(spec, base, [], walk)):
             raise PackError(
                 f"no file matches --file {spec}",
                 "check the pattern or path: it is relative to the folder you are in, "
@@ -126,7 +131,7 @@ def _plain_name(path: str, spec: str, script_folder: Path) -> str:
     return relative
 
 
-def expand(spec: str, base: Path, notes: Notes) -> Iterator[str]:
+def expand(spec: str, base: Path, notes: Notes, walk: Walk = patterns.walk) -> Iterator[str]:
     """Yield the absolute paths of the regular files that a path, folder or pattern names."""
     if spec == patterns.STDLIB or spec.startswith(patterns.STDLIB + "/"):
         yield from (entry.path for _, entry in patterns.library(spec))
@@ -134,7 +139,7 @@ def expand(spec: str, base: Path, notes: Notes) -> Iterator[str]:
     spec = os.path.expanduser(spec)
     target = os.path.normpath(os.path.join(base.absolute(), spec))
     if os.path.isdir(target):
-        yield from (entry.path for _, entry in patterns.walk(target, _skip_reporter(notes, target)))
+        yield from (entry.path for _, entry in walk(target, _skip_reporter(notes, target)))
     elif os.path.isfile(target):
         if patterns.is_peer_home(os.path.dirname(os.path.realpath(target))):
             raise PackError(

@@ -59,6 +59,7 @@ from grid.packing import (
     whole_project,
 )
 from grid.packing.auto_files import FileCollector, Group
+from grid.packing.named_folders import NamedFolders
 from grid.packing.own_code.runnable import Runnable
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
@@ -104,6 +105,7 @@ def pack(
     notes = submission.notes
     for word in submission.argv:
         collector.take_argument(word)
+    prepared.folders.complete(collector, collector.argument_paths)
     words = dict.fromkeys(word.partition("=")[0] for word in submission.argv)
     # Warn of an option of `grid submit` among the arguments. The check reads the script to see
     # whether the option is its own, so it is skipped for an installed tool or module.
@@ -115,7 +117,7 @@ def pack(
     # 2. Expand the `--file` options, and divide all files between the tarball and the packs.
     # `input_files` maps names in the manifest to paths. `input_sizes` covers only those that have a
     # place relative to the script, unlike /data/a.csv, since only they can go into the tarball.
-    input_files = inputs.find(specs, script_path.parent, notes)
+    input_files = inputs.find(specs, script_path.parent, notes, prepared.folders.walk)
     input_sizes = inputs.placed(input_files)
     # Warn if the script seeds a random generator although the job has no `--seed`. With `--as-is`,
     # a pool's calls inherit the seed as they do at home.
@@ -138,7 +140,7 @@ def pack(
     # 4. List the files that stay behind. The job uses the list to notice that it misses one, and
     # the user gets a summary. The WALs of step 3 (`superseded`) count as sent.
     # `collector.bases` are the working folder, the script's, and those of the user's other code.
-    links = SharedLinks(collector.bases, recipient.shares)
+    links = SharedLinks(collector, submission, recipient.members)
     scan = unsent.Scan(
         tarball_contents,
         collector.bases,
@@ -147,11 +149,10 @@ def pack(
         oversized=oversized,
         links=links,
     )
-    links.add_to(tarball_contents, submission)
-    checks.check_outside(collector, {*scan.sent, *input_sizes, *links.targets}, notes)
-    checks.check_absolute(collector, notes)
+    links.add_to(tarball_contents)
     submission.unsent = scan.write(staging, collector, specs)
     submission.unsent_stamps = versions.stamps(scan.missing)
+    notes += prepared.folders.notes(collector, scan)
     notes += sent_line.describe(sent_descriptions, scan, collector, submission)
     # 5. Complete and write the tarball. It gets files that recreate the user's import path. URLs in
     # the script's header are blanked, because all members could read a password in them.
@@ -194,6 +195,7 @@ class Prepared(NamedTuple):
     """The submission so far. In a Python job, its `script` is still an absolute path."""
     has_conda: bool
     """True if the job's packages include a conda environment."""
+    folders: NamedFolders
     launcher: Path | None = None
     """If the job runs an installed Python tool, this is its script, such as .venv/bin/pylint."""
 
@@ -243,7 +245,8 @@ def prepare(
         credentials.withhold(collector)
     script_imports = imports.walk(tree, collector, declared_by(header, options), module)
     recipient.show("Choosing the job's packages")
-    inputs.check(specs)
+    folders = NamedFolders(merged_options)
+    inputs.check(specs, folders.walk)
     # A file of requirements may be conda's, which can give variables too.
     if sends_files and not (options.get("requirements") or header.options.get("requirements")):
         named = inputs.find(specs, script_path.parent, []).values() if collector.hidden else ()
@@ -272,7 +275,8 @@ def prepare(
     variables.check(merged_options | {"env": submission.env}, script_imports)
     submission.notes += script_imports.notes
     if not (script_imports.may_call or "as-is" in options):
-        submission.queues = bool(merged_options.get("gpus") or merged_options.get("gpu-memory"))
+        submission.makes_no_calls = True
+        submission.queues = any(map(merged_options.get, ("gpus", "gpu-memory", "tags")))
     return Prepared(
         text,
         collector,
@@ -281,6 +285,7 @@ def prepare(
         specs,
         submission,
         shipment.has_conda,
+        folders,
         launcher,
     )
 

@@ -1,4 +1,4 @@
-"""Asks Git about the files of the user's project, for `--as-is`."""
+"""Asks Git about the files of the user's project, to learn which may be sent."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def git(folder: Path, words: list[str], given: bytes = b"") -> list[str]:
         done = subprocess.run(command, cwd=folder, input=given, capture_output=True, check=True)
     except (OSError, subprocess.CalledProcessError):
         raise PackError(
-            f"--as-is needs Git to list the files in {folder}, but Git is missing or failed",
+            f"choosing the files to send from {folder} needs Git, but Git is missing or failed",
             "to see why, type in that folder: git ls-files",
         ) from None
     return os.fsdecode(done.stdout).split("\0")[:-1]
@@ -46,6 +46,21 @@ def filters(repository: Path | None, paths: list[Path]) -> dict[Path, str]:
     values = git(repository, ["check-attr", "--stdin", "filter"], names)[2::3]
     pairs = zip(paths, values, strict=True)
     return {path: value for path, value in pairs if value not in ("unspecified", "unset")}
+
+
+def ignored_or_filtered(repository: Path) -> set[Path]:
+    """Return the files and folders that Git ignores, and the tracked files that have a filter.
+
+    Raises PackError if Git fails in a repository that has rules of either kind.
+    """
+    ignored = ["ls-files", "--others", "--ignored", "--exclude-standard", "--directory"]
+    try:
+        names = git(repository, ignored) + git(repository, ["ls-files", WITH_FILTER])
+    except PackError:
+        if any(repository.glob(".git[ia]*")):
+            raise
+        return set()
+    return {repository / name for name in names}
 
 
 class Encryption:

@@ -162,7 +162,7 @@ def _ranked(scan: unsent.Scan, collector: FileCollector) -> Iterator[tuple[str, 
     """Yield each unsent path, the path by which the line would name it, and its rank.
 
     If nothing in data/ is sent, data/a.csv is named as data, since `--file data/` sends it all. A
-    dotfile is always named itself, because that option would leave it out. Outside the working
+    dotfile is always named itself, because that option may withhold it. Outside the working
     folder and the script's, only companions and mentioned dotfiles count.
     """
     script = collector.script

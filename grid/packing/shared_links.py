@@ -1,52 +1,80 @@
-"""Finds the symbolic links that a job keeps, because a member of the grid shares their targets.
+"""Finds the shared folders that a job needs, because it has links into them or reads them.
 
 Workstations often have a data set under one path, and a project refers to it with a link such as
 `data -> /shared/set`. The job gets the same link, even if the submitter lacks the target. It works
-on the machines that show the folder to jobs with `--share`, which the job therefore prefers.
+on the machines that show the folder to jobs with `--share`, so the job runs only on those.
+
+A link that the job doesn't mention must not hold it up. It is kept only if such a machine is
+connected and fits the job, and otherwise counts as not sent.
 """
 
 from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from grid.ipc.advice import contains
+from grid.ipc.answers.machines import Members
 from grid.packing.submission import Submission
 from grid.packing.tarball import FolderSnapshot
+from grid.packing.terms import JobOptions
+from grid.packing.without import Without
 from grid.protocol.job import LINKED_FOLDERS_MAX
+
+if TYPE_CHECKING:
+    from grid.packing.auto_files import FileCollector
 
 
 class SharedLinks:
-    """Decides on each link. `shares` returns the members' shared folders, and is called once."""
+    """Decides on each link and absolute path. `members` asks the peer, and is called once."""
 
-    def __init__(self, bases: Sequence[Path], shares: Callable[[], Iterable[str]]) -> None:
-        self._bases = bases
-        self._shares = functools.cache(lambda: sorted(shares(), key=len, reverse=True))
+    def __init__(
+        self,
+        collector: FileCollector,
+        submission: Submission,
+        members: Callable[[JobOptions], Members],
+    ) -> None:
+        self._collector = collector
+        self._linked = submission.linked
+        self._without = Without(submission.options)
+        self._members = functools.cache(lambda: members(submission.options))
         self.targets: dict[str, str] = {}
         """The target of each link that is kept. Both paths are absolute."""
-        self._folders: set[str] = set()
 
     def keep(self, link: str) -> bool:
         """Keep a link and return True, if it leads out of the project into a shared folder."""
         real_path = os.path.realpath(link)
-        if any(map(Path(real_path).is_relative_to, self._bases)):
+        is_inside = any(map(Path(real_path).is_relative_to, self._collector.bases))
+        if is_inside or any(map(self._without.covers, (link, real_path))):
             return False
+        members = self._members()
+        is_mentioned = os.path.basename(link) in self._collector.words
         # The shared path may itself be a link on this machine, so the link's own text comes first.
         written_path = os.path.normpath(os.path.join(os.path.dirname(link), os.readlink(link)))
         for target in written_path, real_path:
-            for share in self._shares():
-                has_room = len(self._folders | {share}) <= LINKED_FOLDERS_MAX
-                if f"{target}/".startswith(f"{share}/") and has_room:
-                    self._folders.add(share)
-                    self.targets[link] = target
-                    return True
+            if self._need(target, members.shares if is_mentioned else members.ready_shares):
+                self.targets[link] = target
+                return True
         return False
 
-    def add_to(self, snapshot: FolderSnapshot, submission: Submission) -> None:
-        """Put the kept links into the tarball, and their shared folders into `submission`."""
-        if not self.targets:
-            return
+    def is_visible(self, path: str) -> bool:
+        """Return whether some machine shows an absolute path to the job, which then needs that."""
+        members = self._members()
+        spellings = path, os.path.realpath(path)
+        return members.shows_all or any(self._need(each, members.shares) for each in spellings)
+
+    def _need(self, path: str, shares: list[str]) -> bool:
+        """Make the job need the innermost of `shares` that holds `path`. Return False if none."""
+        share = max((each for each in shares if contains(each, path)), key=len, default="")
+        if share and share not in self._linked and len(self._linked) < LINKED_FOLDERS_MAX:
+            self._linked.append(share)
+        return share in self._linked
+
+    def add_to(self, snapshot: FolderSnapshot) -> None:
+        """Put the kept links into the tarball."""
         snapshot.links = self.targets
         # A folder that was to be created empty gives way to the link.
         snapshot.folders = {
@@ -54,4 +82,3 @@ class SharedLinks:
             for folder in snapshot.folders
             if self.targets.keys().isdisjoint(map(str, (folder, *folder.parents)))
         }
-        submission.linked = sorted(self._folders)

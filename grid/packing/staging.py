@@ -30,6 +30,7 @@ from typing import Final, NamedTuple
 import msgspec
 from blake3 import blake3
 
+from grid.ipc.answers.machines import Members
 from grid.ipc.errors import PackError
 from grid.ipc.patterns import MODELS, PACK_BYTES
 from grid.ipc.phrases import format_size
@@ -37,7 +38,7 @@ from grid.packing import borders, databases
 from grid.packing.hash_cache import FileState, HashCache
 from grid.packing.submission import Submission
 from grid.packing.tarball import refuse_key
-from grid.packing.terms import InputPaths, PeersIndex, Show
+from grid.packing.terms import InputPaths, JobOptions, PeersIndex, Show
 from grid.packing.versions import Version
 from grid.platform.files import copy_some
 from grid.storage.blobs.blob import BLOB_ID_BYTES
@@ -67,8 +68,8 @@ class Recipient:
     """Returns the fingerprint of the peer's default package index. Only the packing of packages
     uses it.
     """
-    shares: Callable[[], list[str]] = list
-    """Returns the paths of the folders that the grid's members share with jobs."""
+    members: Callable[[JobOptions], Members] = lambda options: Members([], shows_all=True)
+    """Returns what the grid's members show to a job with these options."""
 
 
 NOBODY: Final = Recipient()

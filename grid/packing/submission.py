@@ -78,11 +78,13 @@ class Submission:
     arguments: str = ""
     """The job's arguments as lists of jobs show them (see `arguments_text`)."""
     queues: bool = False
-    """True for a script that asks for GPUs and can make no calls. The GPUs are then meant for the
-    script itself, which therefore queues for them even if its user watches it.
+    """True for a script that asks for GPUs or tags and can make no calls. They are then meant for
+    the script itself, which therefore queues for them even if its user watches it.
     """
+    makes_no_calls: bool = False
+    """True for a script that can make no calls. It is refused if no member has its resources."""
     linked: list[str] = field(default_factory=list)
-    """The shared folders into which the tarball's links lead."""
+    """The shared folders that the job needs (see `shared_links.py`)."""
     versions: Versions = field(default_factory=dict)
     """The versions of the user's files that are sent. The peer gets neither these nor the next."""
     unsent_stamps: Versions = field(default_factory=dict)

@@ -264,7 +264,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     idle_s: Annotated[float, msgspec.Meta(ge=0, le=IDLE_S_MAX)] = 0.0
     """A shell job ends after it has been idle for this long, unless this is 0."""
     linked: Annotated[tuple[str, ...], msgspec.Meta(max_length=LINKED_FOLDERS_MAX)] = ()
-    """The shared folders into which links in `code` lead. See `grid.packing.shared_links`."""
+    """The shared folders that the job reads, or has links into. See `grid.packing.shared_links`."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

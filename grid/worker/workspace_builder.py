@@ -394,7 +394,6 @@ class _Builder:
             counts_work=has_plain_tasks(spec),
             grace_s=grace_of(spec),
             is_shell=Trait.SHELLS in spec.needs,
-            unshared=tuple(unshared(spec.linked, [share.text for share in services.shares])),
         )
 
     def _copy_bytes(self) -> int:
@@ -535,7 +534,7 @@ def has_plain_tasks(spec: JobSpec) -> bool:
 async def check_runnable(
     job: JobId, spec: JobSpec, services: Services, caller: Caller | None = None
 ) -> None:
-    """Raise RefusedError if this peer refuses the job, or can't load its compiled code.
+    """Raise RefusedError if this peer refuses the job, or lacks its platform or shared folders.
 
     Raise FolderError if it can't use the folder of a job with `--in-place`.
     """
@@ -545,6 +544,12 @@ async def check_runnable(
     mismatches = [executables.why_foreign(each, "the job's code") for each in spec.platforms]
     if mismatches and all(mismatches):
         raise RefusedError(mismatches[0])
+    for folder in unshared(spec.linked, [share.text for share in services.shares]):
+        if services.sandbox or not await trio.Path(folder).exists():
+            raise RefusedError(
+                f"the job needs the shared folder {folder}: type there grid set --share {folder}, "
+                f"or submit with --without {folder}"
+            )
     if marker := services.marker(job, spec):
         await marker.holders()
 

@@ -270,7 +270,6 @@ def test_inputs_are_found_through_variables_lists_and_python():
     assert files == {*needed, "list", "fit.py", "job.sh"}
     assert [[*call.files] for call in calls] == [["run_1/in"], ["run_2/in"]]
     assert "warning: the job can't see /scratch/me/*" in " ".join(notes)
-    assert "add --file ../above" in " ".join(notes)
 
 
 @pytest.mark.parametrize(("file", "warns"), [("environment.yml", False), ("pins.txt", True)])

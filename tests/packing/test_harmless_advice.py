@@ -47,11 +47,6 @@ def test_large_folder_with_a_key_is_not_offered(desk, monkeypatch):
     assert "don't send data: data/id_rsa may hold secrets" in packed(desk, "print('data')").notes[0]
 
 
-def test_absolute_secret_of_a_command_is_not_to_be_shared(desk):
-    fill(desk, ".netrc")
-    assert "--share" not in str(of_command(read("cat", str(desk / ".netrc"))).notes)
-
-
 def test_results_builds_and_other_scripts_are_offered_only_if_mentioned(desk, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(desk.parent / "cache"))
     fill(desk, "results.csv", "run1/model.pt", "build/lib/a.txt", "dist/a.whl", "b.sbatch", "c.R")

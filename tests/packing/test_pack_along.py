@@ -229,15 +229,6 @@ def test_links_that_lead_out_are_not_uploaded(home: Path) -> None:
     ]
 
 
-@pytest.mark.parametrize(
-    "text", ["open('data/far/a.csv')", "import glob; glob.glob('data/*/*.csv')"]
-)
-def test_link_that_is_not_uploaded_is_told_of(home: Path, text: str) -> None:
-    (home / "data/far").symlink_to(write(home.parent, "lab/a.csv").parent)
-    assert "add --file data/far" in str(packed(home, text).notes)
-    assert "data/far" not in str(packed(home, text, files=["data/far"]).notes)
-
-
 def test_peers_home_never_goes_along(home: Path) -> None:
     for name in ("identity", "machine.json", "membership"):
         write(home, f"state/{name}", "secret")
@@ -291,7 +282,7 @@ def test_inputs_lie_at_their_places(home: Path, monkeypatch: pytest.MonkeyPatch)
         done = packed(home, text, files=["data"])
         assert (done.lay_out, members(done)) == (
             lay_out,
-            ["data/a.csv", "data/b.csv", "data/deep/c.csv", "job.py"],
+            ["data/.hidden.csv", "data/a.csv", "data/b.csv", "data/deep/c.csv", "job.py"],
         ), text
         assert told(done) == []
 
@@ -374,52 +365,6 @@ def test_archive_keeps_names_that_are_not_utf8(desk: Path) -> None:
     name = os.fsdecode(b"caf\xe9")
     write(desk, f"data/{name}.txt")
     assert sent(desk, "import os\nos.listdir('data')") == [f"data/{name}.txt"]
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        'glob.glob("../data/*.csv")',
-        '(Path(__file__).parent.parent / "data").glob("*")',
-        'os.listdir("../data")',
-    ],
-)
-def test_folder_outside_that_the_script_reads_is_told(desk: Path, text: str) -> None:
-    write(desk.parent, "data/a.csv")
-    notes = packed(desk, f"import glob, os\nfrom pathlib import Path\nprint({text})").notes
-    assert notes == [
-        "not sent because it lies outside the script's folder: ../data; to send it, add --file ../data"
-    ]
-
-
-def test_pattern_in_the_folder_above_is_told(desk: Path) -> None:
-    write(desk.parent, "a.csv")
-    text = 'import glob\nprint(glob.glob("../*.csv"), glob.glob("../*.none"))'
-    assert packed(desk, text).notes == [
-        "not sent because it lies outside the script's folder: ../*.csv; to send it, add --file '../*.csv'"
-    ]
-    assert packed(desk, text, files=["../*.csv"]).notes == []
-
-
-def test_file_outside_is_told(desk: Path) -> None:
-    write(desk.parent, "a.csv")
-    assert packed(desk, 'import os\nprint(os.path.exists("../a.csv"))').notes == [
-        "not sent because it lies outside the script's folder: ../a.csv; to send it, add --file ../a.csv",
-    ]
-
-
-@pytest.mark.parametrize(
-    "write_to", ["open('{}/a.txt', 'w')", "plt.savefig(f'{}/{{1 + 1}}.png')", "os.makedirs('{}')"]
-)
-def test_folders_elsewhere_that_are_written_to_are_told(desk: Path, write_to: str) -> None:
-    notes = packed(desk, "import os\n" + write_to.format(desk.parent)).notes
-    assert [note.partition(":")[0] for note in notes] == [f"each machine has its own {desk.parent}"]
-    assert (
-        packed(
-            desk, "open('/dev/null', 'w'); open('/tmp/no such folder/a', 'w'); print('/', '/tmp/x')"
-        ).notes
-        == []
-    )
 
 
 def test_script_that_seeds_what_its_tasks_draw_from_is_told_how_they_are_seeded(desk: Path) -> None:

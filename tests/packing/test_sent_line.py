@@ -143,8 +143,9 @@ def test_file_that_is_too_large_is_counted_but_named_only_once(
 def test_dotfile_that_stays_is_named_only_here(desk: Path) -> None:
     fill(desk, "data/a", "data/.secret", ".Rprofile", ".aws/config", ".ssh/key")
     submission = packed(desk, "open('.aws/config')", files=["data", "*"])
+    assert submission.notes.pop(0).endswith("ignored by Git: data/.secret")
     assert offered(submission)[1] == [".Rprofile"]
-    assert "may hold secrets: data/.secret, .aws/config" in submission.notes[0]
+    assert "may hold secrets: .aws/config" in submission.notes[0]
     assert (sorted(members(submission)), submission.unsent) == (["data/a", "job.py"], None)
 
 

@@ -25,6 +25,8 @@ __all__ = ["desk"]
 
 STORE = {f"sea.zarr/{name}" for name in (".zgroup", ".zmetadata", "t/.zarray", "t/.zattrs", "t/0")}
 HIDDEN = "sea.zarr/.key", "sea.zarr/.zarray.old", "sea.zarr/.git/.zgroup", "sea.zarr/.zattrs/key"
+WHOLE = {*STORE, "sea.zarr/.zarray.old", "sea.zarr/.zattrs/key"}
+"""The files that are sent if the user names the store itself."""
 
 
 @pytest.fixture(autouse=True)
@@ -51,12 +53,13 @@ def store(desk: Path) -> None:
 def test_script_gets_the_metadata(
     desk: Path, text: str, arguments: tuple[str, ...], specs: list[str]
 ) -> None:
-    assert set(members(packed(desk, text, arguments, files=specs))) == {"job.py", *STORE}
+    expected = WHOLE if "sea.zarr" in (*arguments, *specs) else STORE
+    assert set(members(packed(desk, text, arguments, files=specs))) == {"job.py", *expected}
 
 
 def test_metadata_of_a_large_store_goes_into_packs(desk: Path) -> None:
     write(desk, "sea.zarr/t/0", "x" * 2 * PACK_BYTES)
-    assert set(manifest(packed(desk, "", files=["sea.zarr"]))) == STORE
+    assert set(manifest(packed(desk, "", files=["sea.zarr"]))) == WHOLE
 
 
 def test_store_in_a_local_package_is_whole(desk: Path) -> None:
@@ -68,9 +71,9 @@ def test_store_in_a_local_package_is_whole(desk: Path) -> None:
 
 def test_commands_get_the_metadata() -> None:
     (call,), _, _ = test_commands.packed(test_commands.read("ls", "{}", each="*.zarr"))
-    assert set(call.files) == STORE
+    assert set(call.files) == WHOLE
     _, shared, _ = test_commands.packed(test_commands.read("ls", "sea.zarr"))
-    assert set(filter(os.path.isfile, shared)) == STORE
+    assert set(filter(os.path.isfile, shared)) == WHOLE
 
 
 def test_folder_with_the_name_of_metadata_is_no_item() -> None:
@@ -92,4 +95,5 @@ def test_metadata_is_no_data_for_tasks_or_queries(
     rows = [(name, 2, "blob") for name in (*ZARR_METADATA, ".aws/config")]
     monkeypatch.setattr(files, "_manifest", lambda session: rows)
     session: Any = SimpleNamespace()
-    assert [*map(str, files._listed(session, str(desk), "**"))] == [".aws/config"]
+    assert not [*files._listed(session, str(desk), "**")]
+    assert [*map(str, files._listed(session, str(desk), ".aws"))] == [".aws/config"]

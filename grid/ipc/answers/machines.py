@@ -195,7 +195,11 @@ class Members(Struct):
 
     machines: list[Machine]
     shares: list[str] = []
-    """The paths of the folders that any of them shares with jobs."""
+    """The paths of the folders that those machines share which have the requested tags and GPUs."""
+    ready_shares: list[str] = []
+    """Those of the `shares` that a connected machine has."""
+    shows_all: bool = False
+    """True if one of those machines has no sandbox, or if there is no such machine to judge by."""
 
 
 class Cleaned(Struct):

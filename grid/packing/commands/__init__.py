@@ -13,6 +13,8 @@
 - `python_files.py` finds the files of the Python programs that a shell starts.
 - `placeholders.py` puts an item into a command's words.
 - `shells.py` finds the words of a command that a shell would run as code.
+- `shell_reads.py` finds the paths that a command and its shell code read.
+- `hidden_paths.py` refuses a command that would miss one of those.
 - `gnu_parallel.py` has advice for users who type the syntax of that program or of sbatch.
 - `slurm/` applies the `#SBATCH` lines of a script.
 """

@@ -13,7 +13,8 @@ Files travel in two ways. The *tarball* has a size limit, and every machine unpa
 blobs that hold any amount of data, and the job's *manifest* says which file is where in them. Code
 and small shared files go into the tarball, and everything else into packs.
 
-As for a script, absolute paths are never sent, and a dotfile needs `--file`.
+As for a script, absolute paths are never sent. A dotfile needs `--file`, unless it lies in a folder
+that the command names (see `named_folders.py`).
 
 For example, `--each 'in/*.fq' -- ./align.sh ref.fa {}` with a large ref.fa gives:
 
@@ -58,10 +59,19 @@ from grid.packing import (
     variables,
 )
 from grid.packing.auto_files import FileCollector
-from grid.packing.commands import placeholders, programs, python_files, shell_lines, shells
+from grid.packing.commands import (
+    hidden_paths,
+    placeholders,
+    programs,
+    python_files,
+    shell_lines,
+    shell_reads,
+    shells,
+)
 from grid.packing.commands.command import Command
 from grid.packing.commands.placeholders import Template
-from grid.packing.commands.programs import Program
+from grid.packing.commands.programs import Program, is_shell_script
+from grid.packing.named_folders import NamedFolders
 from grid.packing.pack import Prepared, add_inputs, add_libraries, add_project, how_to_send
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
@@ -69,8 +79,9 @@ from grid.packing.path_literals import UNKNOWN
 from grid.packing.shared_links import SharedLinks
 from grid.packing.staging import NOBODY, Recipient
 from grid.packing.submission import TARBALL, Submission, arguments_text, assemble, with_header
-from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes, Words
+from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes
 from grid.packing.versions import stamps
+from grid.packing.without import Without
 from grid.protocol.job import JobKind
 from grid.protocol.traits import Trait
 from grid.worker.processes.conda import home
@@ -161,10 +172,13 @@ def pack_command(
     if (stdin := submission.options.get("stdin")) and (size := os.path.getsize(stdin)):
         files.labels.append(f"stdin ({format_size(size)})")
     plan_files = write_plan(command, calls, submission, staging)
-    submission.notes += _about_absolute(files.own.absolute, command.program.words[1:])
 
-    links = SharedLinks([prepared.collector.cwd], recipient.shares)
-    snapshot = _write_tarball(command, prepared, files, database_copies, plan_files, links, staging)
+    links = SharedLinks(prepared.collector, submission, recipient.members)
+    snapshot, scan = _write_tarball(
+        command, prepared, files, database_copies, plan_files, links, staging
+    )
+    if not command.program.is_python:
+        hidden_paths.check(calls, prepared, links, scan.lacks)
 
     input_paths = _pack_contents(files, plan_files, snapshot)
     submission.cwd = snapshot.name(prepared.collector.cwd)
@@ -184,6 +198,7 @@ def _find_shared_files(
     # Without items, `{}` is ordinary text.
     has_placeholder = template.varies if command.items is not None else lambda word: False
     shell_scripts = _collect_mentions(command, prepared.collector, has_placeholder)
+    _complete_folders(command.program, prepared)
     if command.lines_file:
         # With `--commands`, each item is itself a line of shell code.
         shell_scripts += [row[0] for row in command.items or ()]
@@ -191,6 +206,26 @@ def _find_shared_files(
     if prepared.code:
         misplaced = [word for word in command.program.words if word in option_names]
         checks.check_misplaced(misplaced, prepared.code, notes)
+
+
+def _complete_folders(program: Program, prepared: Prepared) -> None:
+    """Add the dotfiles of the folders that the command's fixed words or its shell code name.
+
+    Shell code may name a folder by a bare word, as in `tar cf site.tar site`. The program would
+    take it for empty if it were too large to send, so it counts as listed.
+    """
+    collector = prepared.collector
+    submission = prepared.submission
+    folders = [*collector.argument_paths]
+    reads = shell_reads.read_by([([*program.interpreter, *program.words], ".")], submission.env)
+    for path in filter(os.path.isdir, reads):
+        folder = os.path.abspath(path)
+        if not Without(submission.options).covers(folder) and not os.path.isabs(path):
+            collector.take(path, collector.cwd)
+            if group := collector.groups.get(folder):
+                group.is_listed = True
+                folders.append(Path(folder))
+    prepared.folders.complete(collector, folders)
 
 
 def _divide_shared_files(command: Command, template: Template, prepared: Prepared) -> _SentFiles:
@@ -207,9 +242,8 @@ def _divide_shared_files(command: Command, template: Template, prepared: Prepare
     in_tarball = [path for path in sizes if path not in bulky]
     # With `--as-is`, the rest of the user's project is sent too.
     in_tarball += add_project(collector, in_tarball, in_packs, prepared.submission)
-    return _SentFiles(
-        in_tarball, linked, copied, labels, own=_OwnFiles({*in_tarball, *linked}, collector.hidden)
-    )
+    own = _OwnFiles({*in_tarball, *linked}, collector.hidden, prepared.folders.walk)
+    return _SentFiles(in_tarball, linked, copied, labels, own)
 
 
 def _find_own_files(
@@ -253,10 +287,11 @@ def _write_tarball(
     plan_files: InputPaths,
     links: SharedLinks,
     staging: Path,
-) -> tarball.FolderSnapshot:
+) -> tuple[tarball.FolderSnapshot, unsent.Scan]:
     """Write the tarball and the list of the files that stay here, and tell the user what is sent.
 
-    Return the tarball's contents. A database whose copy is too large for it moves to the packs.
+    Return the tarball's contents and the scan for unsent files. A database whose copy is too large
+    for the tarball moves to the packs.
     """
     program = command.program
     collector = prepared.collector
@@ -281,11 +316,11 @@ def _write_tarball(
     # folders, so the tarball must create them.
     if plan.RECIPE in plan_files:
         snapshot.folders.update(Path(os.path.abspath(path)) for path in files.own.folders)
-    links.add_to(snapshot, submission)
-    checks.check_outside(collector, {*scan.sent, *links.targets}, submission.notes)
+    links.add_to(snapshot)
     submission.unsent = scan.write(staging, collector, prepared.specs)
     submission.unsent_stamps = stamps(scan.missing)
     item_source_files = {os.path.abspath(source.file) for source, _ in command.sources}
+    submission.notes += prepared.folders.notes(collector, scan)
     submission.notes += sent_line.describe(
         files.labels, scan, collector, submission, item_source_files
     )
@@ -300,7 +335,7 @@ def _write_tarball(
         # URLs in the script's header may hold passwords, and every member can read the tarball.
         snapshot.hide_header_urls(collector.script, staging)
     submission.versions = snapshot.write(staging / TARBALL) | database_copies.versions
-    return snapshot
+    return snapshot, scan
 
 
 def _pack_contents(
@@ -452,7 +487,8 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
             "was interrupted",
             "leave out one of the two",
         )
-    inputs.check(specs)
+    folders = NamedFolders(job_options)
+    inputs.check(specs, folders.walk)
     recipient.show("Choosing the job's packages")
     package_request = Wanted(Path(os.path.relpath(script)), header, options, script_imports)
     if program.is_python:
@@ -489,7 +525,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
         submission.needs.append(Trait.RESUMABLE)
     code_files = [script, *script_imports.files] if program.file else []
     return Prepared(
-        text, collector, script_imports, code_files, specs, submission, shipment.has_conda
+        text, collector, script_imports, code_files, specs, submission, shipment.has_conda, folders
     )
 
 
@@ -570,21 +606,6 @@ def _about_environment(program: Program, lock: str | None) -> Notes:
     return [warning_note(text)]
 
 
-def _about_absolute(paths: list[str], arguments: Words) -> Notes:
-    """Return a note about the first of the absolute `paths`, or of those among the `arguments`."""
-    absolute_arguments = [
-        word
-        for word in arguments
-        if word.startswith("/") and not word.startswith(auto_files.SYSTEMS)
-        if word.strip("/") and os.path.exists(word)
-    ]
-    remedy = "use a relative path, unless each machine shares it (grid set --share)"
-    return [
-        f"not sent because its path is absolute: {path}: {credentials.objection(path) or remedy}"
-        for path in [*paths, *absolute_arguments][:1]
-    ]
-
-
 def _split_by_size(
     prepared: Prepared, sent_labels: list[str], item_path_templates: list[str]
 ) -> tuple[Sizes, list[str]]:
@@ -597,7 +618,8 @@ def _split_by_size(
     """
     collector = prepared.collector
     notes = prepared.submission.notes
-    explicit_files = inputs.find(prepared.specs, collector.cwd, notes)
+    walk = prepared.folders.walk
+    explicit_files = inputs.find(prepared.specs, collector.cwd, notes, walk)
     relative_files = inputs.placed(explicit_files)
     if absolute := [path for path in explicit_files.values() if path not in relative_files]:
         raise PackError(
@@ -618,7 +640,7 @@ def _split_by_size(
     for group in omitted_groups:
         # An argument of the command is certainly needed, so it goes into packs.
         if Path(group.path) in collector.argument_paths:
-            too_large |= dict.fromkeys(inputs.expand(group.path, collector.cwd, notes))
+            too_large |= dict.fromkeys(inputs.expand(group.path, collector.cwd, notes, walk))
             sent_groups.append(group)
         # A folder that the command lists would silently look empty. That is an error, unless the
         # user has chosen the files with `--file`.
@@ -670,10 +692,6 @@ def _is_empty(folder: Path) -> bool:
         return False
 
 
-def is_shell_script(program: Program) -> bool:
-    return any(programs.SHELL.fullmatch(os.path.basename(word)) for word in program.interpreter)
-
-
 def runnable_copy(program: Program, staging: Path) -> Path | None:
     """Return a copy of the program that will run, or None if the program runs as it is."""
     copy = staging / "program"
@@ -692,7 +710,7 @@ def runnable_copy(program: Program, staging: Path) -> Path | None:
 class _OwnFiles:
     """Finds each command's own files. Paths are relative to the working folder."""
 
-    def __init__(self, shared: set[str], hidden: OrderedSet) -> None:
+    def __init__(self, shared: set[str], hidden: OrderedSet, walk: inputs.Walk) -> None:
         """`hidden` gets the absolute paths of the dotfiles that the commands name."""
         self.files: dict[str, str] = {}
         """Maps the own files of all commands to their absolute paths."""
@@ -700,12 +718,11 @@ class _OwnFiles:
         """The folders that are created for single commands, such as `out` for `out/{}.txt`."""
         self.shared = shared
         """The absolute paths of the files that every command sees."""
-        self.absolute: list[str] = []
-        """The first absolute path that a command names, if there is one."""
         self._cwd = os.getcwd()
         self._count = 0
         """The number of own files so far. A file counts each time that a command names it."""
         self._hidden = hidden
+        self._walk = walk
 
     def add_to(self, call: plan.Call, words: Iterable[str], paths: Iterable[str] = ()) -> plan.Call:
         """Return `call` with the files and folders that `words` name, and add them to `self.files`
@@ -723,8 +740,6 @@ class _OwnFiles:
         for word in filter(None, words):
             path = os.path.normpath(word)
             if os.path.isabs(path):
-                if not self.absolute and os.path.exists(path):
-                    self.absolute.append(path)
                 continue
             if patterns.is_hidden(path, os.path.isfile(path)):
                 if os.path.exists(path):
@@ -738,7 +753,7 @@ class _OwnFiles:
             if os.path.isfile(path):
                 self._add(path, files)
             elif folder in folders and is_folder and not word.endswith("/."):
-                for name, _ in patterns.walk(path):
+                for name, _ in self._walk(path, None):
                     self._add(os.path.join(path, name), files)
         self.folders.update(folders)
         return call._replace(files=files, folders=[*folders])

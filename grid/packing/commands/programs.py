@@ -67,6 +67,10 @@ def is_python_script(path: str) -> bool:
     return not line.startswith(COMPILED) and not path.endswith(SHELL_SUFFIXES)
 
 
+def is_shell_script(program: Program) -> bool:
+    return any(SHELL.fullmatch(os.path.basename(word)) for word in program.interpreter)
+
+
 def is_marked(path: str) -> bool:
     """Return whether a file's name or first line says that it is a program or a script."""
     return path.endswith((*PYTHON_SUFFIXES, *SHELL_SUFFIXES)) or first_line(path).startswith(

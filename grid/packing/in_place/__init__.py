@@ -22,10 +22,13 @@ from grid.api.commands import plan
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import first_few
 from grid.packing import inputs, job_path
+from grid.packing.commands import hidden_paths
 from grid.packing.commands import pack as commands
 from grid.packing.commands.command import Command
+from grid.packing.commands.programs import is_shell_script
 from grid.packing.own_code.runnable import Runnable
 from grid.packing.pack import Prepared, add_inputs, add_launcher, prepare
+from grid.packing.shared_links import SharedLinks
 from grid.packing.staging import Recipient
 from grid.packing.submission import TARBALL, Submission
 from grid.packing.tarball import FolderSnapshot
@@ -69,10 +72,13 @@ class InPlacePacker:
         prepared = commands.prepare(command, self.options, staging, self.recipient)
         submission = prepared.submission
         calls = [*commands.calls_of(command)]
+        links = SharedLinks(prepared.collector, submission, self.recipient.members)
+        if not program.is_python:
+            hidden_paths.check(calls, prepared, links)
         files = {}
         # Only a Slurm script has `adjust`, which applies its settings to each command. Send a copy
         # of such a script, and make each command run that copy.
-        if command.adjust and commands.is_shell_script(program):
+        if command.adjust and is_shell_script(program):
             runnable = commands.runnable_copy(program, staging)
             name = plan.SCRIPTS + os.path.basename(program.file)
             files[name] = str(runnable or program.file)

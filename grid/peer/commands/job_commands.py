@@ -55,7 +55,7 @@ from grid.peer.control import Call, job_in
 from grid.peer.jobs import snapshots
 from grid.peer.jobs.job_answers import STOPPING
 from grid.peer.jobs.queries import HAS_ENDED
-from grid.peer.jobs.submission import queues_if_watched, script_on
+from grid.peer.jobs.submission import script_on
 from grid.peer.kept.reach import add_reach
 from grid.peer.params import bad_request
 from grid.peer.queue.report import placement_notes, report
@@ -160,7 +160,7 @@ class Commands:
             self.detaching.later(job)
         await call.event("accepted", Accepted(job.hex()))
         notes = self.submissions.notes(spec, submission)
-        if queues_if_watched(submission) and (hosted_job := self.hosted.jobs.hosted_job(job)):
+        if submission.get("queues") and (hosted_job := self.hosted.jobs.hosted_job(job)):
             placer = self.detaching.queue.starts.placer
             notes += placement_notes(placer, hosted_job, script_on(submission))
         for note in notes:

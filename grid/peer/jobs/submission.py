@@ -53,8 +53,10 @@ from grid.protocol.job import (
     sign_spec,
 )
 from grid.protocol.policy import ALLOW_NETWORK, Refusal
+from grid.protocol.queueing import needs_of
 from grid.protocol.traits import Trait, traits_in
 from grid.replication.raft.limits import MEMBERS_MAX
+from grid.scheduler.obstacles import in_words
 from grid.storage.blobs.blob import BlobId, BlobMissing, StoreFull
 from grid.storage.blobs.manifest import names_in
 from grid.storage.blobs.store import BlobStore
@@ -111,8 +113,8 @@ class Submissions:
     """A function that makes the spec of `grid retry` (see `grid.peer.reuse.retries`)."""
     place_detached: Callable[[JobSpec, str], Awaitable[JobSpec]] | None = None
     """A function that says where a detached job may start (see `grid.peer.queue.placement`)."""
-    has_better_host: Callable[[JobSpec], Awaitable[bool]] | None = None
-    """A function that says whether a watched job should move too, for the sake of its links."""
+    has_better_host: Callable[[JobSpec], bool] | None = None
+    """A function that says whether a watched job should move too, for its shared folders."""
     _unflushed: dict[BlobId, None] = field(default_factory=dict)
     """The packs that may not be on the disk yet. The store's quota bounds their number."""
     _adopted: trio.Event = field(default_factory=trio.Event)
@@ -230,15 +232,24 @@ class Submissions:
             # machine stays tied to it.
             stays = spec.placement is not None and spec.placement.on == self.mesh.id
             spec = replace(spec, placement=None, is_unreserved=False)
-            queues = is_detached or queues_if_watched(submission)
+            queues = is_detached or bool(submission.get("queues"))
             if self.has_better_host and script_on(submission) != "here":
-                queues |= await self.has_better_host(spec)
+                queues |= self.has_better_host(spec)
             if self.place_detached is not None and queues:
                 spec = await self.place_detached(spec, "here" if stays else script_on(submission))
                 # A watched script that may go nowhere else starts here, with this machine's GPUs if
-                # it has any. Otherwise it is like any other that is watched.
+                # it has any.
                 if spec.is_unreserved and not is_detached:
-                    spec = replace(await self.place_detached(spec, "here"), is_unreserved=False)
+                    spec = await self.place_detached(replace(spec, is_unreserved=False), "here")
+                # If a script makes calls, its resources are for the tasks, which wait for them.
+                if spec.is_unreserved and submission.get("makes_no_calls"):
+                    raise ControlError(
+                        "usage",
+                        f"no machine that may run the script has {in_words(needs_of(spec))}",
+                        "see what the machines offer with grid status. If another one has it, add "
+                        "--script-on any. To run without it, leave out --gpus, --memory or --tag",
+                    )
+                spec = replace(spec, is_unreserved=spec.is_unreserved and is_detached)
         except (ControlError, trio.Cancelled):
             self.store.unpin(pin_owner)
             raise
@@ -422,11 +433,6 @@ class Submissions:
 def script_on(submission: dict[str, Any]) -> str:
     """Return the submission's value of `--script-on`, or "" if it has none."""
     return str((submission.get("options") or {}).get("script-on") or "")
-
-
-def queues_if_watched(submission: dict[str, Any]) -> bool:
-    """Return True if a watched script is to queue for GPUs of its own, like a detached one."""
-    return bool(submission.get("queues")) and script_on(submission) != "here"
 
 
 def _wheels(submission: dict[str, Any]) -> list[Path]:

@@ -10,7 +10,7 @@ that is up.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -26,6 +26,7 @@ from grid.peer.queue.offers import machine_row, total_offer
 from grid.protocol import codec, policy, queueing
 from grid.protocol.job import JobSpec
 from grid.protocol.messages import Capacity, Offer, encode
+from grid.protocol.resources import Resources
 from grid.replication import aside, placement
 from grid.storage.disk import write_file
 
@@ -143,6 +144,7 @@ class Capacities:
             peer: member
             for peer, member in self._current()
             if member.capacity.offer.total.covers(needs)
+            and not self.missing_targets(peer, spec)
             and policy.refusal(member.certificate, placement.policy(member.info), spec) is None
         }
 
@@ -154,31 +156,43 @@ class Capacities:
         return [*dict.fromkeys([*missing, *self.missing_targets(peer, spec)])]
 
     def missing_targets(self, peer: PeerId, spec: JobSpec) -> list[str]:
-        """Return the folders that a job's links lead into, and that a machine lacks.
+        """Return the shared folders that a job needs, and that a machine lacks.
 
-        They count only while a connected machine fits the job and has them all, because a job never
-        waits for a link alone. A machine that doesn't fit the job lacks them all.
+        The machine itself refuses the job then. This only spares it the attempt, so an unknown
+        machine lacks nothing, and neither does any if no member has all the folders.
         """
         if not spec.linked:
             return []
-        offers = {
-            other: member.capacity.offer
-            for other, member in self.fitting(spec).items()
-            if self._mesh.hello(other)
-        }
-        if (own := self.own()).total.covers(queueing.needs_of(spec)):
-            offers[self._mesh.id] = own
+        offers = {other: member.capacity.offer for other, member in self._current()}
+        offers[self._mesh.id] = self.own()
         missing = {
             other: queueing.unshared(spec.linked, offer.shares) for other, offer in offers.items()
         }
-        return [] if all(missing.values()) else missing.get(peer, [*spec.linked])
+        return [] if all(missing.values()) else missing.get(peer, [])
 
     async def capacities(self, call: Call) -> Members:
-        """Return the resources of this machine and of all members that have slots."""
-        offers = {peer: member.capacity.offer for peer, member in self._current()}
-        offers[self._mesh.id] = self.own()
-        shares = {share.removesuffix(":rw") for offer in offers.values() for share in offer.shares}
-        return Members([machine_row(*each) for each in offers.items()], sorted(shares))
+        """Return the resources of this machine and of all members that have slots.
+
+        The answer's other fields are about those that have the request's "tags" and "gpus".
+        """
+        me = self._mesh.id
+        members = dict(self._current())
+        offers = {peer: member.capacity.offer for peer, member in members.items()}
+        offers[me] = self.own()
+        policies = {peer: placement.policy(member.info) for peer, member in members.items()}
+        policies[me] = self._profile.trust.policy
+        needs = Resources(1, 0, call.params.get("gpus", 0), frozenset(call.params.get("tags", ())))
+        able = [peer for peer, offer in offers.items() if offer.slots and offer.total.covers(needs)]
+
+        def shares_of(peers: Iterable[PeerId]) -> list[str]:
+            return [share.removesuffix(":rw") for peer in peers for share in offers[peer].shares]
+
+        return Members(
+            [machine_row(*each) for each in offers.items()],
+            shares_of(able),
+            shares_of(peer for peer in able if peer == me or self._mesh.hello(peer)),
+            shows_all=not able or not all(policies[peer].sandbox for peer in able),
+        )
 
 
 def _decode(data: bytes) -> list[tuple[PeerId, Member]]:

@@ -51,10 +51,6 @@ if TYPE_CHECKING:
     from grid.peer.takeover.successors import Candidates
     from grid.worker.workspace import Services
 
-FREE_HOST_S: Final = 2.0
-"""The time for which a submission waits for a free machine that has the targets of its links. The
-user's previous job may have ended only a moment ago.
-"""
 UNABLE_S: Final = 30.0
 """A machine that can't start a job is passed over for this long, for all jobs like that one."""
 NO_NOTES: Final[Notes] = {}
@@ -108,18 +104,13 @@ class Placer:
             await self.offers.survey()
         if self._could_hold(spec_with_placement):
             return spec_with_placement
-        return replace(spec, is_unreserved=bool(in_words(queueing.needs_of(spec))))
+        # A local grid offers its GPUs only once the job has started.
+        lacks_resources = in_words(queueing.needs_of(spec)) and not self.services.is_local_grid
+        return replace(spec, is_unreserved=bool(lacks_resources))
 
-    async def has_better_host(self, spec: JobSpec) -> bool:
-        """Return True if a job's links lead nowhere here, but do on a machine with a free slot."""
-        if not self.capacities.missing_targets(self.services.me, spec):
-            return False
-
-        def has_free_host() -> bool:
-            free = (peer for peer, offer in self.offers.latest.items() if offer.free_slots)
-            return not all(self.capacities.missing_targets(peer, spec) for peer in free)
-
-        return await self.offers.await_offers(has_free_host, FREE_HOST_S)
+    def has_better_host(self, spec: JobSpec) -> bool:
+        """Return True if another member has shared folders that the job needs and lacks here."""
+        return bool(self.capacities.missing_targets(self.services.me, spec))
 
     def _could_hold(self, spec: JobSpec) -> bool:
         """Return True if some machine could reserve the job's resources, now or later."""
@@ -233,6 +224,7 @@ class Placer:
             allowed = [peer for peer in offers if self.candidates.may_run(peer, spec)]
         else:
             allowed = self._script_hosts(spec, spec.placement, notes)
+        allowed = [peer for peer in allowed if not self.capacities.missing_targets(peer, spec)]
         return [peer for peer in allowed if offers[peer].slots and offers[peer].total.covers(needs)]
 
     def _script_hosts(self, spec: JobSpec, placement: Placement, notes: Notes) -> list[PeerId]:
@@ -253,8 +245,6 @@ class Placer:
             # The job must outlive its submitter, so any machine may take it over. If it fails there
             # for lack of a folder, it comes back (see `shared_folders.py`).
             hosts = list(offers)
-        if queueing.RETURNED_NOTE in notes:
-            hosts = [peer for peer in hosts if not self.capacities.missing_targets(peer, spec)]
         return [peer for peer in hosts if self.candidates.may_run(peer, spec)]
 
     def preferred(self, peers: Iterable[PeerId], held: HostedJob) -> tuple[PeerId, ...]:
@@ -272,7 +262,6 @@ class Placer:
             is_avoided = peer == submitter if spec.placement else peer != self.services.me
             # The criteria are in order of importance, and False or a lower number is better.
             return (
-                bool(self.capacities.missing_targets(peer, spec)),
                 avoids_rests and self.neighbours.tenure(peer) != Tenure.STEADY,
                 is_avoided,
                 self.neighbours.reluctance(peer, spec),

@@ -4,8 +4,8 @@ When the submitter is away, a script may start on a machine that lacks the submi
 folders. Most scripts don't use them, and must not wait for a closed laptop. Nobody knows beforehand
 which ones do, so we try. A script that succeeds is done. One that fails goes back to the queue
 once, and then waits for a member that has the folders. Commands get the same chance one by one,
-from the job's leader (see `grid.scheduler.helpers.retries`). The folders into which a job's links
-lead count too, but only while a machine that has them is connected.
+from the job's leader (see `grid.scheduler.helpers.retries`). A job that is known to need a folder
+never runs without it (see `grid.packing.shared_links`).
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ def trial_key(spec: JobSpec) -> Hashable:
     software = spec.python, spec.lock, spec.wheels, spec.needs, spec.platforms
     # The `argv` of a batch job lists the programs of its commands.
     program = spec.argv if spec.is_batch else (spec.code, spec.inputs)
-    sandbox = spec.options.network, spec.options.tags, spec.in_place
+    sandbox = spec.options.network, spec.options.tags, spec.in_place, spec.linked
     return spec.submitter, software, program, sandbox
 
 

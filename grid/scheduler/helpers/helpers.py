@@ -341,7 +341,7 @@ class Helpers:
             if thief not in self._placement.asked:
                 self._policy.on_blocked(thief, self.reasons[thief])
             return Nothing()
-        if self._is_passed_over(thief):
+        if self.facts.lacks_targets(thief):
             return Nothing()
         self.resting.pop(thief, None)
         # This enters the request into `_placement.asked`.
@@ -383,20 +383,6 @@ class Helpers:
             fence=self.epoch,
             pause_ms=self._idle.pause_ms,
             away_ms=1000 * helper_count // limits.THIEVES_PER_S_MAX,
-        )
-
-    def _is_passed_over(self, thief: PeerId) -> bool:
-        """Return True if the job's links lead nowhere on a peer, and the job can do without it.
-
-        That is so while this machine has the links' targets, works, and fits all stages.
-        """
-        scheduler, runner = self.scheduler, self.scheduler.runner
-        return (
-            self.facts.lacks_targets(thief)
-            and not self.facts.lacks_targets(scheduler.me)
-            and scheduler.gate.allows_referrals
-            and not runner.slots.draining
-            and all(map(runner.offer.covers, runner.store.needs))
         )
 
     @property

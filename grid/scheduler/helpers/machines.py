@@ -39,4 +39,4 @@ class MachineFacts:
     idle: Callable[[], list[PeerId]] = list
     """Returns those machines in `offers` that work, but have all their slots free."""
     lacks_targets: PeerPredicate = lambda peer: False
-    """Returns True if the job's links lead nowhere on a machine, but do on another one."""
+    """Returns True if a machine lacks shared folders that the job needs, and another has them."""

@@ -129,13 +129,6 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     unsent_hooks.guard(setup)
     for warning in setup.sandbox.warnings if setup.sandbox else ():
         outside_writes.current.warn_about_machine(setup.name, warning)
-    for path in setup.unshared:
-        if setup.sandbox or not os.path.exists(path):
-            outside_writes.current.warn_about_machine(
-                setup.name,
-                f"{path} is not shared, so the job's links into it lead nowhere. "
-                f"If that machine has the folder, add it there with grid set --share",
-            )
     # `foreign_ports` has the ports of this machine's own servers. It is given only if the process
     # must warn when the job uses the network. In a batch job, only a guarded program does that.
     if setup.foreign_ports is not None and setup.kind is not wire.JobKind.COMMANDS:

@@ -55,18 +55,28 @@ def test_a_job_with_a_link_goes_to_the_machine_that_shares_its_target(grid, shar
 
 
 @pytest.mark.clocks("failures")
-def test_a_job_is_told_and_does_not_wait_while_the_sharing_machine_is_off(grid, shared):
+def test_a_job_never_runs_without_the_folder_that_it_needs(grid, shared):
     laptop = grid.found()
     station = grid.join(laptop, "--share", str(shared))
     (laptop.folder / "data").symlink_to(shared / "set")
     looks = "import os\nprint(os.path.islink('data'), os.path.exists('data'))"
     until(lambda: laptop.job(looks).out == "True True\n", "the share is known")
+    counts = "sh", "-c", f"ls {shared}/set | wc -l"
+    runs(laptop("submit", "--array", "1-4", "--", *counts, "{}"), "1\n" * 4)
     station.stop()
-    for options in [], ["--resumable"]:
-        done = laptop.job(looks, *options)
-        runs(done, "True False\n")
-        assert f"{shared} is not shared, so the job's links into it lead nowhere" in done.err
-    assert laptop.job("open('data/a.txt')", "--resumable").status == 1
+    until(
+        lambda: [each["state"] for each in laptop.status()["peers"]].count("alive") == 1,
+        "it is off",
+    )
+    runs(laptop.job("print('no link is used')"), "no link is used\n")
+    runs(laptop.job("print('data')", "--without", "data"), "data\n")
+    script = laptop.job(looks, "-d")
+    command = laptop("submit", "-d", "--", *counts)
+    assert "waits for" in script.err
+    assert "waits for" in command.err
+    station.start()
+    runs(laptop("result", script.out.strip()), "True True\n")
+    runs(laptop("result", command.out.strip()), "1\n")
 
 
 def test_adding_a_share_stops_no_program(grid, shared, tmp_path):

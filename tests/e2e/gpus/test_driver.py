@@ -120,7 +120,7 @@ def test_job_is_told_once_if_it_holds_a_card_in_vain(grid: Grid, sandbox):
         assert peer("wait", job).status == 0
         assert peer("logs", job).err.count("warning: the program held a GPU without") == 1
     assert "the program held a GPU without" in peer("submit", "--gpus", "1", idle).err
-    assert "submit it with -d" in peer("submit", "--gpus", "1", "--script-on", "here", idle).err
+    assert "held a GPU" in peer("submit", "--gpus", "1", "--script-on", "here", idle).err
     failing = peer("submit", "--gpus", "1", "--", "sh", "-c", "sleep 1.5; exit 3")
     assert (failing.status, "held a GPU" in failing.err) == (3, False)
 

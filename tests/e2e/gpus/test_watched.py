@@ -37,10 +37,10 @@ def test_script_moves_to_the_card_and_is_followed(grid: Grid, sandbox: str) -> N
     runs(desk.job(SEES, "--gpus", "1"), "0\n")
     calls = "grid = __import__('gr' + 'id')\nprint(grid.submit(os.getenv, 'CUDA_VISIBLE_DEVICES')"
     runs(laptop.job(SEES + calls + ".result())", "--gpus", "1"), "0\n0\n")
-    for first_line, words in [("import grid\n", []), ("", ["--script-on", "here"])]:
-        done = laptop.job(first_line + SEES, "--gpus", "1", *words)
-        runs(done, "cpu\n")
-        assert NOT_RESERVED in done.err
+    done = laptop.job("import grid\n" + SEES, "--gpus", "1")
+    runs(done, "cpu\n")
+    assert NOT_RESERVED in done.err
+    assert "has 1 GPU" in laptop.job(SEES, "--gpus", "1", "--script-on", "here").err
     assert laptop.job("import grid", "--gpus", "1", "--script-on", "any").status == 2
 
 
@@ -66,12 +66,18 @@ def test_script_queues_and_outlives_its_watcher(grid: Grid, tmp_path: Path) -> N
 def test_script_without_a_card_is_told_while_it_runs(grid: Grid, tmp_path: Path) -> None:
     gate = tmp_path / "gate"
     peer = grid.home().start()
-    scripts = peer.script(SEES + WAITS, "a.py"), peer.script(f"import grid\n{SEES}{WAITS}", "b.py")
-    commands = [peer.begin("submit", "--gpus", "1", script, str(gate)) for script in scripts]
-    for command in commands:
-        command.lines_until("stderr", NOT_RESERVED)
+    script = peer.script(f"import grid\n{SEES}{WAITS}")
+    command = peer.begin("submit", "--gpus", "1", script, str(gate))
+    command.lines_until("stderr", NOT_RESERVED)
     gate.touch()
-    for command in commands:
-        done = command.finish()
-        runs(done, "cpu\n")
-        assert NOT_RESERVED not in done.err
+    done = command.finish()
+    runs(done, "cpu\n")
+    assert NOT_RESERVED not in done.err
+
+
+def test_script_without_calls_is_refused_if_no_machine_fits_it(grid: Grid) -> None:
+    peer = grid.home().start("--memory", "1G")
+    for words in ["--gpus", "1"], ["--tag", "big"], ["-d", "--memory", "2G"], ["-d", "--gpus", "1"]:
+        done = peer.job(SEES, *words)
+        assert (done.status, done.out) == (2, "")
+        assert "no machine that may run the script has" in done.err

@@ -82,7 +82,7 @@ def test_command_names_the_machine_that_has_left_while_it_ran(grid):
 
 
 @pytest.mark.parametrize("how", ["revoke", "forget"])
-def test_script_does_not_wait_for_a_machine_that_is_out_for_good(grid, tmp_path, how):
+def test_script_does_not_wait_for_a_machine_that_is_out_for_good(grid, how):
     desk, gpu = gpu_lab(grid)
     if how == "revoke":
         gpu.stop()
@@ -94,11 +94,9 @@ def test_script_does_not_wait_for_a_machine_that_is_out_for_good(grid, tmp_path,
         return {each["state"] for each in desk("status", "--json").json["peers"][1:]}
 
     until(lambda: states() <= {"gone"}, "the desk is alone")
-    sweep = Sweep(tmp_path)
-    job, _ = sweep.submit(desk, 0, "--gpus", "1", "--script-on", "any")
-    sweep.started(1)
-    assert "without 1 GPU" in desk("jobs").out + desk("status", job).out
-    sweep.release()
+    options = "--gpus", "1", "--script-on", "any"
+    assert "no machine that may run the script has 1 GPU" in desk.job("", "-d", *options).err
+    job = queue(desk, *options, desk.script("import grid"))
     assert "without 1 GPU" in " ".join(desk("result", job).err.split())
 
 

@@ -135,9 +135,8 @@ def test_script_from_a_machine_without_a_sandbox_moves_only_if_asked(grid, sweep
     grid.wrapper = ["env", "GRID_SANDBOX=off"]
     laptop = join_laptop(grid, desks)
     sweep.release()
-    job, said = sweep.submit(laptop, 0, "--gpus", "1")
-    assert "--script-on any" in said
-    assert laptop("result", job).out in ("0 None\n", "0 ''\n")
+    refused = laptop.job("", "-d", "--gpus", "1")
+    assert (refused.status, "--script-on any" in " ".join(refused.err.split())) == (2, True)
     job, said = sweep.submit(laptop, 1, "--gpus", "1", "--script-on", "any")
     assert "--script-on" not in said
     runs(laptop("result", job), "1 '0'\n")

@@ -1,0 +1,135 @@
+"""Refuses a command that reads one of its user's paths which it would not find in the job.
+
+The grid can't see that a shell or another program has missed a file. A loop over a hidden folder
+runs zero times, and succeeds. So we decide at the submission, from the paths of `shell_reads.py`:
+
+- An absolute path must be shared by a machine that could run the job, or such a machine must have
+  no sandbox. The job then runs only where the path is shared.
+- A relative path that leaves the working folder, also through a link, must be sent.
+
+A path counts only if there are files at it here. The system's folders, the shell's startup files,
+and /tmp with the files directly in it don't count. Nor does a Python program, whose own lookups
+are checked while it runs.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+import shlex
+from collections.abc import Callable
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Final
+
+from grid.api.commands.plan import Call
+from grid.api.commands.slurm import Batch
+from grid.ipc import patterns
+from grid.ipc.advice import contains
+from grid.ipc.errors import PackError
+from grid.packing import credentials
+from grid.packing.auto_files import SHOWN_MAX, fixed_prefix
+from grid.packing.commands import shell_reads
+from grid.packing.shared_links import SharedLinks
+from grid.packing.terms import Variables
+from grid.packing.without import Without
+from grid.worker.processes.conda import home
+from grid.worker.sandbox import visible
+
+if TYPE_CHECKING:
+    from grid.packing.pack import Prepared
+
+UNCOUNTED: Final = re.compile(
+    r"(/var)?/(tmp)?\Z|/(dev|proc|sys|etc|run|var/run|boot|snap|opt/(cuda|rocm)[^/]*)(/|\Z)"
+    r"|~/\.(cache|profile|bash\w*|z(sh\w*|profile|login)|t?cshrc|kshrc)(/|\Z)"
+)
+"""Matches the paths that every machine has for itself, besides those that a sandbox shows."""
+MAY_LEAVE: Final = re.compile(r"(?<![\w.}])/|~|\.\.|\$")
+"""Matches the arguments that may name a path outside the job's folder."""
+MATCHES_MAX: Final = 100
+"""This many of a pattern's matches are examined."""
+
+
+def _reads(calls: list[Call], env: Variables) -> list[str]:
+    """Return what the first call reads, and those of the others that may read something else."""
+    leaving = (call for call in calls[1:] if any(map(MAY_LEAVE.search, call.argv[1:])))
+    commands = (
+        (call.argv, Batch(*call.slurm).directory if call.slurm else ".")
+        for call in chain(calls[:1], leaving)
+    )
+    return shell_reads.read_by(commands, env)
+
+
+def check(
+    calls: list[Call], prepared: Prepared, links: SharedLinks, lacks: Callable[[str], bool] = bool
+) -> None:
+    """Raise PackError if the job would miss a path that the `calls` read.
+
+    `lacks` says whether the job gets nothing at an absolute path, if it names that relatively. The
+    shared folders that the job reads are added to `links`.
+    """
+    cwd = os.getcwd()
+    options = prepared.submission.options
+    without = Without(options)
+    installed = [*visible.SYSTEM, *visible.on_path(), *([cwd] if "in-place" in options else [])]
+    missed: list[str] = []
+    for pattern in _reads(calls, prepared.submission.env):
+        path = os.path.abspath(pattern)
+        if os.path.isabs(pattern) or "in-place" in options:
+            is_provided = any(contains(folder, path) for folder in installed)
+            if not is_provided and _counts(path, prepared.has_conda):
+                found = _found(path, without)
+                missed += [path] if found and not links.is_visible(found[0]) else []
+        # The earlier jobs of `--after` may bring the files.
+        elif "after" not in options:
+            is_outside = not contains(cwd, os.path.realpath(fixed_prefix(path)))
+            # A folder of the project may hold links that lead out of it.
+            inner_links = [link for link in prepared.collector.links if contains(path, link)]
+            for each in [path] if is_outside else inner_links if path != cwd else []:
+                found = _found(each, without)
+                missed += [os.path.relpath(each)] if found and all(map(lacks, found)) else []
+    if missed:
+        raise _refusal(missed)
+
+
+def _counts(path: str, has_conda: bool) -> bool:
+    """Return whether an absolute path or pattern belongs to the user, and not to the machine."""
+    short = path.replace(os.path.expanduser("~/"), "~/", 1)
+    is_scratch = os.path.dirname(path) in visible.TEMPORARY and not os.path.isdir(path)
+    is_conda = has_conda and home.PROVIDED.match(short)
+    return not (is_scratch or is_conda or UNCOUNTED.match(fixed_prefix(short)))
+
+
+def _found(pattern: str, without: Without) -> list[str]:
+    """Return the first matches of an absolute pattern that are files or hold some."""
+    matches = [pattern] if os.path.exists(pattern) else glob.iglob(pattern)
+    return [
+        path
+        for path in islice(matches, MATCHES_MAX)
+        if not without.covers(path) and (os.path.isfile(path) or any(patterns.walk(path)))
+    ]
+
+
+def _refusal(missed: list[str]) -> PackError:
+    """Return the error, whose options mend all the `missed` paths and patterns at once."""
+    if len(missed) > SHOWN_MAX:
+        missed = [os.path.join(os.path.dirname(path), "*") for path in missed]
+    paths = [*dict.fromkeys(missed)]
+    remedies = []
+    for path in paths:
+        folder = fixed_prefix(path)
+        if objection := credentials.objection(os.path.abspath(path)):
+            remedies.append(f"{path}: {objection}")
+        elif os.path.isabs(path):
+            remedies.append(
+                f"type on a machine that has it: grid set --share {shlex.quote(folder)} (without a "
+                f"grid, set GRID_SHARE), or read it as {os.path.relpath(path)} and add "
+                f"--file {shlex.quote(os.path.relpath(path))}"
+            )
+        else:
+            remedies.append(f"add --file {shlex.quote(path)}")
+    options = " ".join(f"--without {shlex.quote(path)}" for path in paths)
+    return PackError(
+        f"the command reads {', '.join(paths)}, which the job would not see on any machine",
+        f"{'; '.join(remedies)}. If the job doesn't need what is there, add {options}",
+    )
