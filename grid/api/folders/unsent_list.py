@@ -87,7 +87,7 @@ class Names:
             if not entry.startswith(patterns.LINKED):
                 self._add(entry)
         for entry in marked(setup, patterns.OUTSIDE):
-            if not self._is_visible(absolute(entry, setup)):
+            if not (entry.startswith(("/", "~")) and self._is_visible(absolute(entry, setup))):
                 self._add(entry)
         for folder in self.kinds.keys() & {*self._children, *self.unlisted}:
             self.kinds[folder] = Kind.FOLDER
@@ -104,8 +104,13 @@ class Names:
             self._children.setdefault(os.path.dirname(path), []).append(path)
 
     def _is_visible(self, path: str) -> bool:
-        """Return True if the job sees this machine's own file or folder at `path`."""
-        return exists(path) and not outside_writes.current.is_private(path)
+        """Return True if the job sees the user's own `path`, and so whether it still exists."""
+        sandbox = self._setup.sandbox
+        if sandbox is None:
+            return exists(path) or not self._setup.is_remote
+        nearest = next(filter(exists, self.upwards(path)), "/")
+        is_hidden = nearest != path and nearest in sandbox.facades
+        return not (is_hidden or outside_writes.current.is_private(path))
 
     def is_inside(self, path: str) -> bool:
         return f"{path}/".startswith(f"{self._setup.code}/")
