@@ -1,8 +1,9 @@
 """Compares what random scripts with modules of their own print on a grid and in a serial run.
 
 The rule: A task sees the script's modules as a plain call at that point of the script would. Where
-the grid can't provide that, it names the variable. A task never fails for a value that it doesn't
-use, and the grid loads nothing that the program would have left unloaded.
+the grid can't provide that, it fails the call or the job, and names the variable. A task never
+fails for a value that it doesn't use, and the grid loads nothing that the program would have left
+unloaded.
 
 A seed belongs to one of two generators (`seeds.py`):
 
@@ -19,12 +20,11 @@ as a job whose calls alternate between two peers (`runs.py`). Each run on a grid
 | --------- | ------------------------------------------------------------------------------- |
 | right     | The program printed the same as in the serial run, and the grid said nothing.   |
 | warned    | It printed the same, but the grid said something. At most 3 % may be so.        |
-| told      | For each result that differs, a message or an error names a variable behind it. |
+| told      | For each result that differs, the call or the job fails, and names a variable.  |
 | regressed | It was told, but an earlier release (`--earlier`) gets it right.                |
 | wrong     | Anything else.                                                                  |
 
-A value that is drawn at import and a cache of `functools` may differ. A program with a message that
-names one is told, whether or not a result differs, and whatever an earlier release prints.
+A result that differs in a job with status 0 is wrong, whatever the warnings say.
 
 Several programs share one job, and only the suspicious ones run again alone (`search.py`).
 

@@ -33,8 +33,6 @@ class Difference:
     """The kind of table or of call that shows the symptom."""
     text: str
     is_told: bool = False
-    is_listed: bool = False
-    """True if the manual lists it. An earlier release can then be right only by chance."""
 
     def __str__(self) -> str:
         return f"{'told' if self.is_told else 'untold'} {self.symptom} ({self.kind}): {self.text}"
@@ -46,21 +44,12 @@ class Judgement:
 
     differences: tuple[Difference, ...]
     messages: tuple[str, ...]
-    due_messages: tuple[str, ...] = ()
-    """The messages that name a listed difference. They are due even if no result differs."""
 
     @property
     def verdict(self) -> str:
         if self.differences:
             return "told" if all(each.is_told for each in self.differences) else "wrong"
-        if any(text not in self.due_messages for text in self.messages):
-            return "warned"
-        return "told" if self.messages else "right"
-
-    @property
-    def may_be_a_regression(self) -> bool:
-        """True if a result differs that an earlier release may get right."""
-        return not all(each.is_listed for each in self.differences)
+        return "warned" if self.messages else "right"
 
     @property
     def worst(self) -> Difference:
@@ -78,21 +67,25 @@ def judge(program: Program, serial: Run, run: Run) -> Judgement:
         difference
         for step in program.steps
         if step.columns
-        for difference in _compare(step, expected, found, messages)
+        for difference in _compare(step, expected, found, messages, has_failed=bool(run.status))
     ]
     if needless := sorted(run.loads(program) - serial.loads(program)):
         text = f"{len(needless)} loads that the program never asks for, such as {needless[0]}"
         differences.append(Difference("needless load", needless[0].split()[1], text))
-    if run.status and not differences:
+    # The grid names one failure at the job's end, which may be that of another program.
+    failure = "".join(run.messages[-1:])
+    if run.status and not differences and _may_concern(failure, program):
         text = f"status {run.status}: {run.err[-500:]}"
         differences.append(Difference("failed job", "any", text))
-    listed = [column for step in program.steps for column in step.columns if column.is_listed]
-    due = (text for text in messages if any(_names([text], each.variables) for each in listed))
-    return Judgement(tuple(differences), messages, tuple(due))
+    return Judgement(tuple(differences), messages)
 
 
 def _compare(
-    step: Step, expected: dict[str, str], found: dict[str, str], messages: tuple[str, ...]
+    step: Step,
+    expected: dict[str, str],
+    found: dict[str, str],
+    messages: tuple[str, ...],
+    has_failed: bool,
 ) -> Iterator[Difference]:
     if f"{step.label}.0" not in found:
         error = found.get(step.label, "has no result")
@@ -107,8 +100,9 @@ def _compare(
         if found.get(key) != expected[key]:
             kind = column.kind if step.kind in ("read", "direct", "task import") else step.kind
             text = f"{key} is {found.get(key)}, and serially {expected[key]}"
-            is_told = _names(messages, column.variables)
-            yield Difference("result", kind, text, is_told, column.is_listed)
+            # Nobody reads the warnings of a job that has succeeded.
+            is_told = has_failed and _names(messages, column.variables)
+            yield Difference("result", kind, text, is_told)
 
 
 def _names(texts: Iterable[str], variables: frozenset[str]) -> bool:

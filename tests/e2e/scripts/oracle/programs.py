@@ -38,8 +38,6 @@ class Column:
     """The kind of table that the value comes from, for reports."""
     variables: frozenset[str]
     """The variables behind the value. If it differs, the grid must name one of them."""
-    is_listed: bool = False
-    """True if the manual lists the difference, so that naming a variable is the right outcome."""
 
 
 @dataclass(frozen=True)

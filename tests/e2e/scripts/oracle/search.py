@@ -105,7 +105,7 @@ class Search:
 
     def _with_earlier(self, result: Result) -> Result:
         programs = result.company or (result.program,)
-        for installation in self.earlier if result.judgement.may_be_a_regression else ():
+        for installation in self.earlier if result.judgement.differences else ():
             results = Search(installation, self.mode)._run(programs)
             if not results[programs.index(result.program)].judgement.differences:
                 return replace(result, right_on=str(installation.bin))

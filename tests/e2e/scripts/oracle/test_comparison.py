@@ -30,8 +30,8 @@ LOST_UPDATE = "grid: f changes 'TOLL', and the script would not see the change"
         (RIGHT, DOUBT.replace("p7", "p70"), "right"),
         (RIGHT, f"{LOADED} p7_data shard 2\n{DOUBT}", "wrong"),
         (DIFFERENT, "", "wrong"),
-        (DIFFERENT, DOUBT, "told"),
-        (DIFFERENT, "job.py:3: UserWarning: p7_data.TOLL can't be sent", "told"),
+        (DIFFERENT, DOUBT, "wrong"),
+        (DIFFERENT, "job.py:3: UserWarning: p7_data.TOLL can't be sent", "wrong"),
         (DIFFERENT, DOUBT.replace("TOLL", "TOLLS"), "wrong"),
         (DIFFERENT, LOST_UPDATE, "wrong"),
         (DIFFERENT, "Traceback (most recent call last):\n    return TOLL[a]", "wrong"),
@@ -49,6 +49,10 @@ def test_job_that_fails_after_the_right_output_is_wrong() -> None:
     assert judge(PROGRAM, SERIAL, Run(1, RIGHT, "")).verdict == "wrong"
 
 
-def test_warning_is_no_excuse_where_an_earlier_release_is_right() -> None:
-    judgement = judge(PROGRAM, SERIAL, Run(0, DIFFERENT, DOUBT))
+def test_result_that_differs_is_told_only_by_a_failed_job() -> None:
+    assert judge(PROGRAM, SERIAL, Run(1, DIFFERENT, DOUBT)).verdict == "told"
+
+
+def test_failure_is_no_excuse_where_an_earlier_release_is_right() -> None:
+    judgement = judge(PROGRAM, SERIAL, Run(1, DIFFERENT, DOUBT))
     assert Result(PROGRAM, "python", judgement, right_on="0.11.0").verdict == "regressed"

@@ -5,8 +5,7 @@ have few and plain nodes, so that a release which gets those wrong can still get
 has one to three tables from `library_types.py` or `references.py` in the `PLACES`. It may also have
 a table that a function imports, in a package `p7_package` or in a module with a standard name.
 
-A few programs meet one of two differences that the manual lists: a value that is drawn at import,
-and a cache of `functools`. A message that names the variable or function is right for those.
+A few programs use a value that is drawn at import, or a cache of `functools`.
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ FAMILIES = (
 """The groups of kinds, with their weights. Importing pandas costs as much as several programs."""
 IMPORTED_SHARE = 0.15
 """The share of programs with a table that a function imports."""
-LISTED_SHARE = 0.03
-"""The share of programs that meet a listed difference."""
+DRAWN_OR_CACHED_SHARE = 0.03
+"""The share of programs with a drawn value or a cache."""
 
 PLACES = {
     "module": ("<N> = <value>", "<N>"),
@@ -122,7 +121,7 @@ class WideGenerator(Generator):
                 if number == only_change or (only_change is None and self.chance(0.8)):
                     self.steps.append(Step(*self.change_table(table)))
             self.read_tables(f"{self.seed}-{number}")
-        if self.chance(LISTED_SHARE):
+        if self.chance(DRAWN_OR_CACHED_SHARE):
             self.random.choice([self.use_drawn_value, self.use_cache])()
         if imported:
             self.sweep(*imported)
@@ -239,7 +238,7 @@ class WideGenerator(Generator):
         ]
         results = self.results(f"{module}.drawn", str(self.probes))
         code = f"show({label!r}, lambda: [each == {module}.DRAWN for each in {results}])"
-        column = Column("value drawn at import", frozenset({"DRAWN"}), is_listed=True)
+        column = Column("value drawn at import", frozenset({"DRAWN"}))
         self.steps += [Step("import", f"import {module}"), Step("read", code, label, (column,))]
 
     def use_cache(self) -> None:
@@ -262,7 +261,7 @@ class WideGenerator(Generator):
         elif filler == "the script":
             self.steps.append(Step("look-up", f"{module}.growth_table()"))
         names = frozenset({"growth_table", "FACTOR"})
-        column = Column(f"cache filled by {filler}", names, is_listed=True)
+        column = Column(f"cache filled by {filler}", names)
         for number in range(3):
             change = f"{module}.FACTOR = {next(self.numbers)}"
             if filler != "the script":
