@@ -11,6 +11,7 @@ after all, and they have the very state that they would have had without the gri
 - `short_calls.py` keeps calls that are too short for the grid in the pool's own processes.
 - `leftovers.py` decides whether later calls may need what those short calls have changed.
 - `import_settings.py` finds the variables that a worker's import may give other values.
+- `library_settings.py` finds the settings that the program makes in libraries.
 - `in_workers.py` has the functions that run in the grid's workers and in the pool's processes.
 - `pools.py` connects the router to `multiprocessing`, `multiprocess` and `concurrent.futures`.
 

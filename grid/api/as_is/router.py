@@ -42,7 +42,7 @@ from typing import Any, Final
 import msgspec
 
 from grid.api.analysis.uses import uses_of
-from grid.api.as_is import import_settings, in_workers, inherited
+from grid.api.as_is import import_settings, in_workers, inherited, library_settings
 from grid.api.as_is.inherited import Checksums, Scan, StaysLocal
 from grid.api.as_is.pickled_call import CallPickler, PickledCall
 from grid.api.as_is.short_calls import SLOW_START, LocalLane, Pace, pace_of
@@ -322,6 +322,7 @@ class Router:
                 "some of the grid's workers: assign it in the pool's initializer, or omit --as-is"
             )
         self._assigned_on_grid |= assigned
+        library_settings.check([*self._initial_code, *definitions])
         self._check_libraries(pool_checksums)
         # 4. Build the wrapper, a partial whose arguments `run_on_grid` describes. It carries the
         # check of the user's variables, to be run when it is pickled. `prepared(f)` runs the pool's

@@ -47,7 +47,7 @@ def assigned() -> list[Target]:
 def has_acted_before(line: int) -> bool:
     """Return True if the script's statements up to a line may have changed an imported module."""
     file = getattr(sys.modules.get("__main__"), "__file__", None)
-    statements = _parse(file).body if isinstance(file, str) else []
+    statements = parse(file).body if isinstance(file, str) else []
     imports = [each for each in statements if isinstance(each, ast.Import | ast.ImportFrom)]
     return any(
         imports[0].lineno <= each.lineno <= line and not isinstance(each, _DECLARATIONS)
@@ -56,7 +56,7 @@ def has_acted_before(line: int) -> bool:
 
 
 @functools.cache
-def _parse(file: str) -> ast.Module:
+def parse(file: str) -> ast.Module:
     try:
         # Python already showed any syntax warnings when it compiled the script.
         with open(file, "rb") as source, warnings.catch_warnings(action="ignore"):
@@ -68,7 +68,7 @@ def _parse(file: str) -> ast.Module:
 
 @functools.cache
 def _assigned_in(file: str) -> list[Target]:
-    nodes = list(ast.walk(_parse(file)))
+    nodes = list(ast.walk(parse(file)))
     imports: dict[str, str] = {}
     # Each entry is (line, column, the parts of the dotted target).
     assignments: list[tuple[int, int, list[str]]] = []
@@ -91,14 +91,14 @@ def _assigned_in(file: str) -> list[Target]:
                     (alias.asname or alias.name, f"{module}.{alias.name}") for alias in names
                 )
             case ast.Attribute(ctx=ast.Store()):
-                assignments.append((node.lineno, node.col_offset, _dotted(node)))
+                assignments.append((node.lineno, node.col_offset, dotted(node)))
             case ast.Call(ast.Name("setattr"), [owner, name, _]):
                 attribute = (
                     name.value
                     if isinstance(name, ast.Constant) and isinstance(name.value, str)
                     else ANY_NAME
                 )
-                assignments.append((node.lineno, node.col_offset, [*_dotted(owner), attribute]))
+                assignments.append((node.lineno, node.col_offset, [*dotted(owner), attribute]))
     targets = (
         Target(name, ".".join(rest), imports.get(name, ""), function_by_line.get(line, ""))
         for line, _, (name, *rest) in sorted(assignments)
@@ -107,11 +107,11 @@ def _assigned_in(file: str) -> list[Target]:
     return list(dict.fromkeys(targets))
 
 
-def _dotted(node: ast.expr) -> list[str]:
+def dotted(node: ast.expr) -> list[str]:
     """Return the parts of an expression such as `a.b.c`.
 
     The first part is "" if the expression doesn't begin with a name.
     """
     if isinstance(node, ast.Attribute):
-        return [*_dotted(node.value), node.attr]
+        return [*dotted(node.value), node.attr]
     return [node.id if isinstance(node, ast.Name) else ""]

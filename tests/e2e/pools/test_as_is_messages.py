@@ -81,6 +81,34 @@ def with_library(peer, script, library):
     return peer.job(script, "--as-is", "--file", "site-packages/library.py")
 
 
+SETTINGS = """
+import calendar, mimetypes, multiprocessing as mp, sys
+sys.path.append("site-packages")
+import library
+calendar.setfirstweekday(6)
+library.precision(3)
+def place(_=0): return "grid" if mp.process._parent_process is None else "local"
+def weekday(_): return place(), calendar.firstweekday()
+def digits(_): return place(), library.digits()
+def prepare(): mimetypes.add_type("a/b", ".ab")
+def kind(_): return place(), mimetypes.guess_type("x.ab")[0]
+for function in place, weekday, digits, kind:
+    with mp.get_context("fork").Pool(2, prepare) as pool:
+        print(*pool.map(function, [0]))
+"""
+HIDDEN_SETTING = """
+import sys
+def precision(count): sys.digits = count
+def digits(): return getattr(sys, "digits", 0)
+"""
+
+
+def test_setting_in_a_library_keeps_only_the_pools_that_use_it_local(three):
+    done = with_library(three[0], SETTINGS, HIDDEN_SETTING)
+    assert done.out == "grid\n('local', 6)\n('local', 3)\n('grid', 'a/b')\n", done.err
+    assert "the effect of calendar.setfirstweekday" in done.err
+
+
 def test_only_the_users_functions_are_listed_and_counted(three):
     done = with_library(three[0], NAMES, LIBRARY)
     assert re.search(r": 7 tasks on \d machines?$", done.err), done.err
