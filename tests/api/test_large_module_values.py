@@ -245,6 +245,15 @@ def test_value_above_the_limit_gets_one_note_if_a_call_can_reach_it(
     assert capsys.readouterr().err.count("lib.TABLE is too large to check") == notes
 
 
+def test_change_to_an_array_above_the_limit_is_found(monkeypatch):
+    numpy = pytest.importorskip("numpy")
+    monkeypatch.setattr(checksums, "VALUE_BYTES_MAX", 8_000)
+    value = WatchedValue(("lib", "TABLE"), numpy.zeros(10_000))
+    value.root[-1] = 7
+    value.check()
+    assert value.version is not None
+
+
 @pytest.mark.parametrize("rows", [0, 50_000], ids=["small", "large"])
 @pytest.mark.parametrize(
     ("resource", "use"),

@@ -745,7 +745,7 @@ def test_module_is_imported_with_the_contents_of_its_time(tmp_path):
 
 
 @pytest.mark.parametrize("value", ["{}", "str({})", "[{}]"])
-def test_value_that_tasks_compute_from_a_later_value_gets_a_warning(tmp_path, value):
+def test_value_that_tasks_compute_from_a_later_value_fails_the_call(tmp_path, value):
     (tmp_path / "config.py").write_text("OPTIONS = {'n': 1}")
     step = value.format("config.OPTIONS['n']")
     (tmp_path / "model.py").write_text(f"import config\nSTEP = {step}")
@@ -813,7 +813,7 @@ def test_object_that_the_script_holds_is_found_in_a_table_of_its_module(tmp_path
     assert output(tmp_path, script, roads=ROADS) == "[10, 1]\n"
 
 
-def test_argument_that_is_a_key_by_identity_gets_a_warning(tmp_path):
+def test_argument_that_is_a_key_by_identity_fails_the_call(tmp_path):
     (tmp_path / "roads.py").write_text(ROADS)
     script = "import grid, roads\nlist(grid.map(roads.toll, roads.CITIES.values()))"
     assert "a copy of a City that is in roads.TOLL" in run(tmp_path, script).stderr

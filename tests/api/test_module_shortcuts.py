@@ -260,25 +260,107 @@ def run_beside(folder, script, config):
         "random.sample(range(10_000), 5_000)",
         "{'split': {'test': numpy.random.default_rng().permutation(100)}}",
         "datetime.datetime.now()",
+        "shuffled(list(range(50)))[:10]",
+        "clock.START + 1",
     ],
 )
-def test_value_that_an_import_draws_is_named_once_and_kept(tmp_path, value):
+def test_tasks_get_the_value_that_the_scripts_import_has_drawn(tmp_path, value):
+    (tmp_path / "clock.py").write_text("import time\nSTART = time.time()")
     config = f"""
-        import datetime, numpy, pathlib, random, time, uuid
-        DRAWN, UNUSED = {value}, uuid.uuid4()
+        import clock, datetime, numpy, pathlib, random, time, uuid
+        def shuffled(rows):
+            random.shuffle(rows)
+            return rows
+        DRAWN = {value}
         def look(_):
             return repr(DRAWN)
         """
     script = """
         import grid, config
         for _ in range(2):
-            print(config.look(0) in grid.map(config.look, range(8)))
+            print({config.look(0)} == {*grid.map(config.look, range(8))}, *grid.map(abs, [1]))
         """
     done = run_beside(tmp_path, script, config)
-    assert done.stdout == "False\nFalse\n"
-    (warning,) = done.stderr.splitlines()
-    assert "config.DRAWN" in warning
-    assert "has another value in tasks" in warning
+    assert (done.stdout, done.stderr) == ("True 1\nTrue 1\n", "")
+
+
+def test_drawn_value_is_sent_only_with_the_calls_that_use_it(tmp_path):
+    config = """
+        import random, time
+        START = time.time()
+        SEEDED = random.Random(1).sample(range(9), 3)
+        def start(): return START
+        def seeded(): return SEEDED
+        """
+    script = """
+        import grid, config
+        from grid.api.session.function_table import _capture_states
+        for function in config.seeded, config.start, config.seeded:
+            print("modules" in _capture_states(function, (), None, id(function), True)[0])
+        """
+    assert output(tmp_path, script, config=config) == "False\nTrue\nFalse\n"
+
+
+def test_values_that_describe_a_process_stay_its_own(tmp_path):
+    config = """
+        import os, tempfile
+        PID = os.getpid()
+        NAME = f"worker-{PID}"
+        SCRATCH = tempfile.TemporaryDirectory()
+        FOLDER = SCRATCH.name
+        def look():
+            return NAME == f"worker-{os.getpid()}", FOLDER
+        """
+    script = """
+        import grid, config
+        is_own, folder = grid.submit(config.look).result()
+        print(is_own, folder != config.FOLDER)
+        """
+    assert output(tmp_path, script, config=config) == "True True\n"
+
+
+FAILING = """
+    import grid, config
+    {}
+    print(grid.submit(config.other, config).result())
+    try:
+        grid.submit(config.look).result()
+    except grid.GridError:
+        print("failed")
+    """
+
+
+@pytest.mark.parametrize(
+    ("value", "change"),
+    [
+        ("getattr(os, 'uran' + 'dom')(8)", ""),
+        ("1", "config.VALUE = (n for n in ())"),
+        ("{}", "config.VALUE['rows'] = (n for n in ())"),
+    ],
+)
+def test_value_that_tasks_cannot_get_fails_only_the_call_that_uses_it(tmp_path, value, change):
+    (tmp_path / "config.py").write_text(
+        f"import os\nVALUE = {value}\ndef look(): return VALUE\n"
+        "def other(module): return getattr(module, '__name__')"
+    )
+    done = run(tmp_path, FAILING.format(change))
+    assert done.stdout == "config\nfailed\n", done.stderr
+    assert "config.VALUE" in done.stderr.splitlines()[-1]
+
+
+def test_connection_that_each_process_opens_for_itself_is_no_failure(tmp_path):
+    config = """
+        import sqlite3
+        MAIN, BY_NAME = None, {}
+        def look():
+            global MAIN
+            MAIN = MAIN or sqlite3.connect(":memory:")
+            if "a" not in BY_NAME:
+                BY_NAME["a"] = sqlite3.connect(":memory:")
+            return [each.execute("select 1").fetchone() for each in (MAIN, BY_NAME["a"])]
+        """
+    script = "import grid, config\nprint(config.look() == grid.submit(config.look).result())"
+    assert run_beside(tmp_path, script, config).stdout == "True\n"
 
 
 def test_values_that_mean_the_same_in_each_process_get_no_warning(tmp_path):
@@ -323,17 +405,19 @@ SWEEP = """
     """
 
 
-def test_cache_from_before_a_change_of_its_input_is_named_once(tmp_path):
-    done = run_beside(tmp_path, SWEEP.format(change="config.RATE = n"), CACHED)
-    (warning,) = done.stderr.splitlines()
-    assert "config.price" in warning
-    assert "has cached before the script changed" in warning
+def test_cache_that_is_not_cleared_after_a_change_of_its_input_fails_the_call(tmp_path):
+    (tmp_path / "config.py").write_text(textwrap.dedent(CACHED))
+    done = run(tmp_path, SWEEP.format(change="config.RATE = n"))
+    assert (done.stdout, done.returncode) == ("(2, 1)\n", 1)
+    assert "call config.price.cache_clear()" in done.stderr
 
 
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
         ("config.OTHER = n", "(2, 1)\n(2, 2)\n(2, 3)\n"),
+        ("config.RATE = n; clear()", "(2, 1)\n(4, 1)\n(6, 1)\n"),
+        ("config.RATE = n; clear(); config.price(2)", "(2, 1)\n(4, 1)\n(6, 1)\n"),
         ("config.RATE = 5", "(10, 1)\n" * 3),
         ("config.RATE = n; grid.setup(clear)", "(2, 1)\n(4, 1)\n(6, 1)\n"),
     ],

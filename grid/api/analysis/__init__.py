@@ -15,7 +15,8 @@ source code and live objects to find the cases in which that matters.
 - `library_updates.py` does the same for the objects of libraries, which `visible_changes.py`
   compares. `kinds.py` decides which check an object gets.
 - `hidden_state.py` finds the generators, gradients and mapped files whose change would be observed.
-- `import_differences.py` warns of values that each import draws, and of outdated caches.
+- `import_differences.py` mends or fails a call whose modules would differ from the script's.
+  `drawn_values.py` finds the values that an import draws.
 - `unknown.py` turns the failure of such a check into a warning.
 - `existence.py` lists the script's files for which a function's C code may have looked.
 - `bytecode.py` reads the names in compiled code. All checks pickle with `pickling/fingerprint.py`.

@@ -1,109 +1,215 @@
-"""Warns of two ways in which a task's module may differ from the script's, unseen by any diff.
+"""Makes a call right, or fails it, where its modules would differ from the script's.
 
-- Each process imports the module by itself, and so draws its own time or random split.
-- A worker's `functools.cache` keeps its results when the script changes their inputs.
+Changes to the modules normally reach workers as diffs. This file covers what no diff does, and only
+for the variables and the caches that a call's code can reach:
 
-Neither is repaired. A device or a host name rightly differs, and a cache may hold a model that took
-minutes to load. A function is therefore sent with a `Summary` of the variables and the caches that
-its code names, and the worker holds its own modules against that.
+- Each process imports a module by itself, and so draws its own time or random split. The script's
+  value is sent if the source shows the draw (see `drawn_values.py`). If any other value differs in
+  a worker, the call fails, unless that value describes the machine.
+- A worker clears a `functools.cache` when the script has cleared its own. If the script changes a
+  number or a string behind a cache and doesn't clear it, the call fails.
+- A change that can't be pickled or loaded fails the call, unless its code can make that change
+  itself, as when it opens a connection at the first use.
+
+A function is sent with a `Summary`, and the worker holds its own modules against that.
 """
 
 from __future__ import annotations
 
-import contextlib
-import sys
 from collections.abc import Iterable
-from operator import attrgetter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple
 
+from grid.api.analysis import drawn_values
+from grid.api.errors import warn
+from grid.api.folders import outside_writes
 from grid.api.pickling import paths
 from grid.api.settings import addresses, contents
+from grid.api.settings.advice import refuse, use_setup
 from grid.api.settings.module_snapshot import Change
 from grid.api.settings.modules import MODULES
-from grid.api.settings.object_graph import DEFINITION, OPAQUE, ROLES, Node, is_constant
+from grid.api.settings.object_graph import DEFINITION, OPAQUE, ROLES, Node
 from grid.api.settings.reach import Reach
-from grid.api.settings.watched_values import Target, WatchedValue, label_of, module_of
+from grid.api.settings.watched_values import Target, WatchedValue, label_of
 
-SUMMARY: Final = "module summary"
+SUMMARY: Final = "module summary 2"
 """The key of the entry in the process state. It is no part of a function's identity."""
 FUNCTIONS_MAX: Final = 256
 """The number of functions whose variables and caches are remembered."""
 DRAWN_PARTS_MAX: Final = 1_000
 """A hash covers this many objects of a value, and this many parts of each."""
-Summary: TypeAlias = tuple[dict[Target, int], dict[Target, tuple[Any, ...]]]
-"""The hash of each variable's imported value, and the state of each cached function's inputs."""
 
-_uses: dict[object, tuple[dict[Target, int], dict[Target, list[Target]]]] = {}
-"""In a caller, each function's variables with their hashes, and its caches with their inputs."""
-_expected: Summary = {}, {}
+
+class Summary(NamedTuple):
+    """The facts about the modules that a function's tasks rely on. It is sent as a plain tuple."""
+
+    hashes: dict[Target, int]
+    """The hash of each unchanged variable's imported value."""
+    needed: list[Target]
+    """The variables that the code uses, and can't assign itself."""
+    clears: dict[Target, int]
+    """The number of times that the caller has cleared each cache."""
+
+
+class _Use(NamedTuple):
+    """What some code uses of the modules."""
+
+    hashes: dict[Target, int]
+    needed: list[Target]
+    drawn: tuple[Target, ...]
+    inputs: dict[Target, list[Target]]
+    """The variables behind each cache."""
+
+
+_uses: dict[object, _Use] = {}
+_inputs_of_caches: dict[Target, tuple[int, dict[Target, Change]]] = {}
+"""In a caller, the clears of each cache and the changes to its inputs, at its latest call."""
+_expected = Summary({}, [], {})
 """In a worker, the part of the running function's summary that is not compared yet."""
-_inputs_of_caches: dict[Target, tuple[Any, ...]] = {}
+_failure = ""
+_clears: dict[Target, int] = {}
+"""In a worker, the caller's number of clears when each cache was last used."""
+
+# ---- the caller ----
 
 
-def summarize(key: object, *reaches: Reach) -> Summary | None:
-    """Return the summary for a call. Calls with the same `key` are taken to use the same code."""
+def use_of(key: object, function: Reach, arguments: Reach, strict: Reach) -> _Use:
+    """Return what a call uses. Calls with the same `key` are taken to use the same code."""
     key = key, MODULES.imported.record_count
     if key not in _uses:
         if len(_uses) >= FUNCTIONS_MAX:
             _uses.clear()
-        named = [target for reach in reaches for target in reach.variables()]
-        inputs = {
-            (cache.__module__, cache.__qualname__): Reach([cache.__wrapped__]).variables()
-            for reach in reaches
-            for cache in reach.caches
-        }
-        # The modules from before `grid` may have been changed, and have a warning of their own.
-        unobserved = MODULES.imported.unobserved()
-        observed = [target for target in named if module_of(target[0]) not in unobserved]
-        _uses[key] = _imported_hashes(observed), inputs
-    hashes, inputs = _uses[key]
+        hashes = _imported_hashes(arguments.variables())
+        needed = [target for target in strict.variables() if not strict.may_change(target[1])]
+        inputs = {}
+        for cache in *function.caches, *arguments.caches:
+            reach = Reach([cache.__wrapped__], is_strict=True)
+            read = [target for target in reach.variables() if not reach.may_change(target[1])]
+            is_cleared_by_tasks = arguments.names("cache_clear")
+            inputs[cache.__module__, cache.__qualname__] = [] if is_cleared_by_tasks else read
+        _uses[key] = _Use(hashes, needed, tuple(filter(_must_be_sent, hashes)), inputs)
+    return _uses[key]
+
+
+def _must_be_sent(target: Target) -> bool:
+    """Return True for a drawn value, unless it holds a generator or another library's object."""
+    snapshot = MODULES.snapshots[target[0]]
+    value = snapshot.watched.get(target[1])
+    if value is None and callable(snapshot.original(target[1])):
+        return False
+    if value and not all(_is_data(node) for node in value.baseline.nodes if node.role is OPAQUE):
+        return False
+    is_variable = target[1] in snapshot.values
+    return is_variable and drawn_values.is_drawn(target) and not drawn_values.is_own(target)
+
+
+def summarize(use: _Use, strict: Reach, is_direct: bool) -> tuple[Any, ...]:
+    """Return the summary for a call, or fail the call if it needs a change that can't be sent.
+
+    `is_direct` is False for a pool, whose processes would begin with the script's caches.
+    """
+    for target, (names, text) in MODULES.unsent().items():
+        if target in use.needed and not strict.may_change(*names):
+            refuse(text)
+    MODULES.imported.unsent.refuse(strict)
     changes = MODULES.imported.changes
-    unchanged = {target: number for target, number in hashes.items() if target not in changes}
-    states = {
-        cache: tuple((target, _state_of(changes[target])) for target in used if target in changes)
-        for cache, used in inputs.items()
-    }
-    return (unchanged, states) if unchanged or states else None
+    caches = MODULES.imported.unsent.caches
+    clears = {cache: caches[cache].clears for cache in use.inputs if cache in caches}
+    for cache, count in clears.items():
+        inputs = {target: changes.get(target, Change()) for target in use.inputs[cache]}
+        earlier_count, earlier = _inputs_of_caches.get(cache, (count, {}))
+        if count == earlier_count and (is_direct or not caches[cache].is_empty()):
+            _check_inputs(cache, earlier, inputs)
+        _inputs_of_caches[cache] = count, inputs
+    unchanged = {target: number for target, number in use.hashes.items() if target not in changes}
+    return unchanged, use.needed, clears
 
 
-def _state_of(change: Change) -> tuple[int, int]:
-    bound = addresses.hash_of_constant(change.bound) if is_constant(change.bound) else 0
-    return bound, hash((id(change.version), id(change.bound_state)))
+def _check_inputs(cache: Target, old: dict[Target, Change], new: dict[Target, Change]) -> None:
+    """Report the changes to a cache's inputs, which the workers that have filled it would miss."""
+    for target in [
+        target for target in new if not new[target].is_same(old.get(target, new[target]))
+    ]:
+        text = (
+            f"tasks would get results that {label_of(cache)} has cached before the script changed "
+            f"{label_of(target)}, in some workers only. After that change, call "
+            f"{label_of(cache)}.cache_clear()"
+        )
+        # The function may not read the part of an object that has changed.
+        if new[target].version or new[target].bound_state:
+            warn(text, about=text)
+        elif _describe(new[target].bound) != _describe(old[target].bound):
+            refuse(text)
 
 
-def expect(summary: Summary | None) -> None:
-    """In a worker, compare the modules with a function's summary, now or when they are imported."""
-    global _expected
-    hashes, caches = summary or ({}, {})
-    _expected = dict(hashes), caches
-    if summary:
-        MODULES.after_import = _compare
-        _compare()
+# ---- the worker ----
 
 
-def _compare() -> None:
-    hashes, caches = _expected
-    for target, number in _imported_hashes(hashes).items():
+def expect(summary: tuple[Any, ...] | None) -> None:
+    """Take note of the next function's summary, before its changes to the modules are applied."""
+    global _expected, _failure
+    hashes, needed, clears = summary or ({}, [], {})
+    _expected, _failure = Summary(dict(hashes), needed, clears), ""
+    # A set-up may import a module before those changes are applied.
+    MODULES.after_import = lambda: None
+
+
+def report(text: str, targets: Iterable[Target] = ()) -> None:
+    """Fail the call if it needs one of these variables, which differ here. Otherwise only warn."""
+    global _failure
+    if set(targets).isdisjoint(_expected.needed):
+        outside_writes.current.warn(text)
+    else:
+        _failure = _failure or text
+        outside_writes.current.fail_later(text)
+
+
+def raise_failure() -> None:
+    """Raise GridError if the function's tasks would get other values than the script has."""
+    if _failure:
+        outside_writes.current.fail(_failure)
+
+
+def compare() -> None:
+    """Compare the modules that are imported so far with the summary, and clear outdated caches."""
+    MODULES.after_import = compare
+    for target, number in _imported_hashes(_expected.hashes).items():
         snapshot = MODULES.snapshots[target[0]]
         # A function for `grid.setup` may have assigned the variable.
         is_imported = snapshot.read(target[1]) is snapshot.original(target[1])
-        if number != hashes.pop(target) and is_imported and not MODULES.is_applied(target):
-            MODULES.warn(
-                f"{label_of(target)} has another value in tasks than in the script, because each "
-                "process imports its module again. If tasks need the script's value, pass it as "
-                "an argument"
-            )
-    for target in [target for target in caches if target[0] in MODULES.snapshots]:
-        earlier, _inputs_of_caches[target] = _inputs_of_caches.get(target, ()), caches[target]
-        # A cache that is hidden in a closure or a property can't be found by its name.
-        with contextlib.suppress(AttributeError):
-            cache = attrgetter(target[1])(sys.modules[target[0]])
-            if earlier != caches[target] and cache.cache_info().currsize:
-                MODULES.warn(
-                    f"tasks may get results that {label_of(target)} has cached before the script "
-                    "changed its inputs, because each worker keeps its own cache. Pass those "
-                    "inputs as arguments, or call its cache_clear in a function for grid.setup"
-                )
+        if (
+            number != _expected.hashes.pop(target)
+            and is_imported
+            and not MODULES.is_applied(target)
+        ):
+            _report_difference(target)
+    caches = MODULES.imported.unsent.caches
+    for cache, count in _expected.clears.items():
+        if cache in caches and _clears.get(cache, 0) != count:
+            _clears[cache] = count
+            caches[cache].clear()
+
+
+def _report_difference(target: Target) -> None:
+    is_own = drawn_values.is_own(target)
+    if is_own and not drawn_values.is_drawn(target):
+        return
+    advice = "Pass it as an argument, or compute it in the script and assign it to the module"
+    if MODULES.applied and target[0].partition(":")[0] in MODULES.applied.history.unobserved:
+        advice = "If the script changes it, import grid first. Otherwise pass it as an argument"
+    report(
+        f"{label_of(target)} has another value in tasks than in the script, because each process "
+        f"imports its module again. {advice}. "
+        + use_setup("If each worker should have its own, assign it"),
+        [] if is_own else [target],
+    )
+
+
+# ---- hashes ----
+
+
+def _is_data(node: Node) -> bool:
+    """Return True if a library's object is an array or a table."""
+    return contents.is_buffer(node.get()) or node.kind.__module__.startswith("pandas")
 
 
 def _describe(part: Any) -> Any:
@@ -124,8 +230,7 @@ def _drawn_part(part: Any) -> Any:
     if part.role is DEFINITION:
         return 0
     if part.role is OPAQUE:
-        is_data = contents.is_buffer(part.get()) or part.kind.__module__.startswith("pandas")
-        return part.checksum.crc if is_data else 0
+        return part.checksum.crc if _is_data(part) else 0
     if len(part.contents) <= DRAWN_PARTS_MAX:
         return addresses.combine(part, _describe)
     first = part.contents[:DRAWN_PARTS_MAX] if part.kind in (list, tuple) else ()
@@ -133,9 +238,17 @@ def _drawn_part(part: Any) -> Any:
 
 
 def _imported_hash(value: WatchedValue) -> int:
-    nodes = value.baseline.nodes
-    # The first node stands for the variable, and the second is its object.
-    nodes = nodes if len(nodes) <= DRAWN_PARTS_MAX else nodes[:2]
+    # Which value owns a shared object depends on the order of imports, so all objects count.
+    nodes = value.baseline.nodes[:1]
+    seen = set(nodes)
+    for node in nodes:
+        if len(nodes) > DRAWN_PARTS_MAX:
+            # The first node stands for the variable, and the second is its object.
+            nodes = nodes[:2]
+            break
+        children = [child for child in dict.fromkeys(node.children()) if child not in seen]
+        seen.update(children)
+        nodes += [child for child in children if child.role is not DEFINITION]
     total = 0
     for node in nodes:
         if node.role is OPAQUE:

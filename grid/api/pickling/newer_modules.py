@@ -11,10 +11,12 @@ Every module that 0.12.0 lacked, and that a user's process can load, therefore b
 
 NEWER_MODULES = frozenset(
     {
+        "grid.api.analysis.drawn_values",
         "grid.api.analysis.import_differences",
         "grid.api.analysis.stored",
         "grid.api.as_is.import_settings",
         "grid.api.as_is.leftovers",
+        "grid.api.as_is.library_settings",
         "grid.api.as_is.short_calls",
         "grid.api.commands.input_copies",
         "grid.api.commands.resumable",

@@ -127,10 +127,10 @@ class Functions:
         name = function_name(function)
         # The peer expects functions with the same code to take about equally long.
         code_hash = hash((name, *uses.codes))
-        states, extra_states = _capture_states(function, given, used_ids, code_hash)
+        states, extra_states = _capture_states(function, given, used_ids, code_hash, is_direct)
         # This is true if the script assigns an attribute of something that it imports: `a.b = 1`.
         if PROCESS.assigns_imported:
-            attributes.warn_about_unsent(uses.codes)
+            attributes.report_unsent(uses.codes)
         # Workers normally watch for changes that the caller would miss. A standard pool's tasks are
         # expected to change only copies, and get the settings from the pool's creation. (That is a
         # pool of the standard library, whose calls `--as-is` has redirected to the grid.)
@@ -213,7 +213,7 @@ class Fixed(functools.partial[Any]):
 
 
 def _capture_states(
-    function: Function, given: Iterables, used_ids: set[int] | None, code_hash: int
+    function: Function, given: Iterables, used_ids: set[int] | None, code_hash: int, is_direct: bool
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the state of this process that a function is sent with, and the further entries that
     are no part of its identity.
@@ -230,7 +230,15 @@ def _capture_states(
     function_reach = Reach([function])
     arguments_reach = Reach(given, function_reach)
     check_large_values(function_reach, arguments_reach)
-    states = {**process_state.capture(), **MODULES.history()}
+    # A call must not fail for a variable that it only might use.
+    strict = arguments_reach
+    if strict.has_lookups():
+        strict = Reach(given, Reach([function], is_strict=True), is_strict=True)
+    use = import_differences.use_of(code_hash, function_reach, arguments_reach, strict)
+    states = {**process_state.capture()}
+    if use.drawn:
+        states[MODULES.name] = MODULES.capture(drawn=use.drawn)
+    states |= MODULES.history()
     # After `from config import OPTIONS`, a pool's tasks share `OPTIONS` with the module, as in a
     # forked process. Other tasks do so only if they also reach it through a module, because their
     # changes to it then outlast the function.
@@ -238,10 +246,10 @@ def _capture_states(
         states[script_aliases.ALIASES] = aliases
     if linked := captured_objects.link(function, function_reach):
         states[captured_objects.LINKED] = linked
-    captured_objects.warn_about_copies(function_reach, arguments_reach)
+    captured_objects.check_copies(function_reach, arguments_reach, is_direct)
     MODULES.imported.unsent.report(is_quick=False)
-    summary = import_differences.summarize(code_hash, function_reach, arguments_reach)
-    return states, {import_differences.SUMMARY: summary} if summary else {}
+    summary = import_differences.summarize(use, strict, is_direct)
+    return states, {import_differences.SUMMARY: summary} if any(summary) else {}
 
 
 def _is_direct_call() -> bool:

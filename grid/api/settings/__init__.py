@@ -6,7 +6,7 @@ therefore sent with each function, and a worker applies them before it runs the 
 
 - `process.py` detects changed settings in the calling process, and applies them in a worker.
 - `standard.py` defines `Setting`, and lists the settings of the operating system and of Python.
-- `advice.py` words the remedy for a setting that tasks don't get.
+- `advice.py` words the remedy for a setting that tasks don't get, and fails the calls that need it.
 - `effects.py` keeps what the functions passed to `grid.setup` have done to these settings.
 - `locales.py` replaces a locale that this machine lacks.
 - `loggers.py` reads, sends and applies the configuration of `logging`.
@@ -31,7 +31,7 @@ These files find the changes for `modules.py`:
 - `object_graph.py` records a value's objects. It reads them with `contents.py` or `checksums.py`,
   and checks many at once with `batches.py`.
 - `module_history.py` records which changes had been made before each import.
-- `unsent_changes.py` warns about changes to closures and other state that tasks don't get.
+- `unsent_changes.py` reports changes to closures and other state that tasks don't get.
 
 These files send them. Start with `updates.py`:
 

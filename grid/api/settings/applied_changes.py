@@ -6,7 +6,7 @@ updates, each with diffs and a copy (see `updates.py`). The rules are:
 - A diff is applied once one of its variables' modules is imported, so a task never pays or fails
   for a module that it doesn't import.
 - If the diff doesn't suit this worker's modules, the update's copy is used (see `copies.py`).
-- If neither can be loaded, the variables stay as they were imported, and the user is told.
+- If neither can be loaded, the variables stay as they were imported. A call that uses one fails.
 - A module's top level must see what it saw in the caller. For the time of its import, the other
   modules are therefore switched to the caller's *view* of that time (see `past_views.py`).
   Switching back discards what the import did to the changed values. The caller has run the same
@@ -32,7 +32,7 @@ from grid.api.settings.contents import Contents, Kept
 from grid.api.settings.diffs import Values
 from grid.api.settings.module_history import ImportLog
 from grid.api.settings.module_snapshot import ModuleSnapshot
-from grid.api.settings.object_graph import GONE, PLAIN, Node
+from grid.api.settings.object_graph import GONE, OPAQUE, PLAIN, Node
 from grid.api.settings.update_format import Diff, History, Import, Update, View
 from grid.api.settings.watched_values import Target, WatchedValue, label_of, module_of
 
@@ -97,8 +97,8 @@ _Attempt: TypeAlias = Callable[[_Source], None]
 class AppliedChanges:
     """The changes of one caller. `snapshots` and `log` are this worker's, and stay up to date.
 
-    `warn` has the script print a warning. `overwritten` counts how often each variable has got a
-    caller's value.
+    `report` gets a message and the variables that differ from the caller's. `overwritten` counts
+    how often each variable has got a caller's value.
     """
 
     def __init__(
@@ -107,14 +107,14 @@ class AppliedChanges:
         history: History,
         snapshots: dict[str, ModuleSnapshot],
         log: ImportLog,
-        warn: Callable[[str], None],
+        report: Callable[[str, Iterable[Target]], None],
         overwritten: Counter[Target],
     ) -> None:
         self.updates = updates
         self.history = history
         self._snapshots = snapshots
         self._log = log
-        self._warn = warn
+        self._report = report
         self._overwritten = overwritten
         self._sources = [_Source(diff, update) for update in updates for diff in update.diffs]
         self._changed = {target for source in self._sources for target in source.diff.changed}
@@ -248,10 +248,11 @@ class AppliedChanges:
         elif source.changed:
             # Any of these may give a wrong result, so none is left out.
             names = ", ".join(map(label_of, source.diff.changed))
-            self._warn(
+            self._report(
                 f"tasks see {names} as imported, because the script's "
                 f"changes can't be loaded in a worker ({errors[0]}). "
-                + use_setup("If tasks need them, make them")
+                + use_setup("If tasks need them, make them"),
+                source.diff.changed,
             )
         return True
 
@@ -285,10 +286,11 @@ class AppliedChanges:
         self._apply_diff(source)
         differing = [target for target in source.diff.needed if not self._agrees([target])]
         if differing and source.changed and source.view is None and not source.is_undated:
-            self._warn(
+            self._report(
                 f"tasks may see another {_names(source.diff.changed)} than the script, because "
                 f"a worker's import gives {_names(differing)} other contents, and no copy can "
-                f"take its place. {use_setup('If that matters, assign it')}"
+                f"take its place. {use_setup('If that matters, assign it')}",
+                self._plain(differing),
             )
 
     def _is_exact(self, diff: Diff) -> bool:
@@ -402,10 +404,11 @@ class AppliedChanges:
             self._lacking.setdefault(module, []).append(source)
         if unpaired and not update.is_whole:
             subject = _names(source.diff.changed or source.diff.values)
-            self._warn(
+            self._report(
                 f"in tasks, the objects in {subject} may be copies of those in {_names(unpaired)}, "
                 "since a worker's import gives it other objects than the script has. If tasks "
-                "compare them by identity, use names or numbers as keys"
+                "compare them by identity, use names or numbers as keys",
+                (),
             )
 
     def _edit(self, source: _Source, address: Address, state: Any, kept: Kept | None) -> None:
@@ -586,18 +589,32 @@ class AppliedChanges:
         if differing and is_early:
             self._warn_of_early_changes(differing)
         elif differing:
-            self._warn(
+            self._report(
                 f"{_names(differing)} has one value in the script, but tasks have another "
                 "value. They import that module again, and may see a later change to "
-                f"{_names(causes)} there. If that matters, compute the value in a function"
+                f"{_names(causes)} there. If that matters, compute the value in a function",
+                self._plain(differing),
             )
 
     def _warn_of_early_changes(self, targets: Iterable[Target]) -> None:
-        self._warn(
+        self._report(
             f"{_names(targets)} has one value in the script, but tasks have another value. They "
             "miss the changes that the script makes before it imports grid. If it makes any, "
-            "import grid first"
+            "import grid first",
+            self._plain(targets),
         )
+
+    def _plain(self, targets: Iterable[Target]) -> list[Target]:
+        """Leave out the values with libraries' objects, whose pickles may differ for no reason."""
+        return [
+            target
+            for target in targets
+            if not any(
+                node.role is OPAQUE
+                for value in self._values([target])
+                for node in value.baseline.nodes
+            )
+        ]
 
     # ---- undoing ----
 

@@ -30,10 +30,10 @@ from pathlib import PurePath
 from typing import Any, Final, TypeAlias
 
 from grid.api.errors import tell
-from grid.api.pickling.definitions import SCALARS, nested
+from grid.api.pickling.definitions import SCALARS, mentioned, nested
 from grid.api.pickling.module_origin import is_installed
 from grid.api.pickling.pickler import can_send
-from grid.api.settings.advice import use_setup
+from grid.api.settings.advice import refuse, use_setup
 from grid.api.settings.assignments import ANY_NAME, Target, assigned
 from grid.api.settings.modules import MODULES
 from grid.api.settings.standard import Setting
@@ -129,16 +129,22 @@ def note_run_by_workers(codes: list[types.CodeType]) -> None:
     _run_by_workers.update(part.co_name for code in codes for part in nested(code))
 
 
-def warn_about_unsent(task_codes: list[types.CodeType]) -> None:
-    """Warn about each object that the script assigns, and that tasks with this code won't see."""
+def report_unsent(task_codes: list[types.CodeType]) -> None:
+    """Warn about each object that the script assigns, and that tasks with this code won't see.
+
+    The call fails if the code names the attribute.
+    """
     note_run_by_workers(task_codes)
     targets = [target for target in assigned() if target.function not in _run_by_workers]
     for path, value in _values(targets, {}).items():
         if not isinstance(value, SIMPLE):
-            _tell_once(
-                f"warning: tasks don't see the {type(value).__name__} that the script assigns to "
+            text = (
+                f"tasks don't see the {type(value).__name__} that the script assigns to "
                 f"{'.'.join(path)}. {use_setup('If they need it, assign it')}"
             )
+            if path[1].rpartition(".")[2] in mentioned(task_codes):
+                refuse(text)
+            _tell_once(f"warning: {text}")
 
 
 def _read() -> _Values:

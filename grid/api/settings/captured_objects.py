@@ -10,6 +10,7 @@ functions keep their copies, because a task's change to a module's object outlas
 
 The same goes for a whole value that was assigned to a module after its import. A new part of a
 value stays a copy, and so does every argument. If that can change a result, the user is told.
+A call fails if it uses a table in which the original of such a copy is a key.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from grid.api.call_types import Function
 from grid.api.errors import warn
 from grid.api.settings import addresses, diffs, hashed_keys
 from grid.api.settings.addresses import Address
+from grid.api.settings.advice import refuse
 from grid.api.settings.change_groups import value_at, with_lenders
 from grid.api.settings.checksums import WEAK_KINDS
 from grid.api.settings.contents import is_updatable
@@ -112,10 +114,11 @@ def load(linked: Linked) -> Function | None:
         value.hold()
         nodes = addresses.nodes_by_address(value)
         if number not in nodes:
-            MODULES.warn(
+            MODULES.report(
                 f"tasks get a copy of an object in {label_of((owner, name))} that their function "
                 "holds, since a worker's import gives it other objects than the script has. If "
-                "they compare it by identity, look it up inside the task"
+                "they compare it by identity, look it up inside the task",
+                (),
             )
         return nodes[number].get()
 
@@ -149,8 +152,11 @@ def _keys_in(value: WatchedValue) -> set[int]:
     return keys
 
 
-def warn_about_copies(function: Reach, arguments: Reach) -> None:
-    """Warn if a call gets the copy of an object that a module compares by identity."""
+def check_copies(function: Reach, arguments: Reach, is_direct: bool) -> None:
+    """Report a call that gets the copy of an object that a module compares by identity.
+
+    `is_direct` is False for a pool, whose arguments are copies in any case.
+    """
     passed = {id(part): part for part in arguments.sent if _is_compared_by_identity(type(part))}
     captured = {
         id(part): part
@@ -164,9 +170,11 @@ def warn_about_copies(function: Reach, arguments: Reach) -> None:
         if copied_ids:
             kind = type((passed | captured)[min(copied_ids)]).__name__
             label = label_of(value.target)
-            warn(
+            text = (
                 f"tasks get a copy of a {kind} that is in {label}, and won't find the copy there, "
                 f"because a {kind} is equal only to itself. Pass its key or position instead, or "
-                "give its class __eq__ and __hash__",
-                about=f"copy in {label}",
+                "give its class __eq__ and __hash__"
             )
+            if is_direct and copied_ids & _keys_in(value):
+                refuse(text)
+            warn(text, about=f"copy in {label}")

@@ -23,6 +23,10 @@ VALUE_BYTES_MAX: Final = 256 << 20
 """The largest value that is checked. Some libraries copy their data in order to pickle it, so a
 check of a large model could exhaust the memory.
 """
+BUFFER_BYTES_MAX: Final = 4 << 30
+"""Arrays are read without a copy, so an object may have this much of them, which takes seconds."""
+BUFFER_SHARE: Final = 8
+"""Those count for at most this fraction of `VALUE_BYTES_MAX`, so that a value can hold several."""
 _DEFINITIONS: Final = (type, types.FunctionType, types.ModuleType)
 _WEAK_MAPPINGS: Final = weakref.WeakKeyDictionary, weakref.WeakValueDictionary
 WEAK_KINDS: Final = *_WEAK_MAPPINGS, weakref.WeakSet, weakref.ref
@@ -50,7 +54,7 @@ def checksum_of(
     checksum. If a part can't be pickled, the rest is read only if `may_skip_parts`.
     """
     out = _CrcFile()
-    pickler = _Pickler(out, 5, buffer_callback=lambda buffer: out.write(buffer.raw()))
+    pickler = _Pickler(out, 5, buffer_callback=out.write_buffer)
     pickler.may_skip_parts = may_skip_parts
     pickler.is_separate = is_separate
     pickler.separate = []
@@ -73,13 +77,23 @@ def are_equal(one: Any, other: Any) -> bool:
 class _CrcFile:
     """A file that keeps only a checksum. It raises OverflowError beyond `VALUE_BYTES_MAX`."""
 
-    crc = size = 0
+    crc = size = _buffer_bytes = 0
 
     def write(self, data: Any) -> None:
         self.size += len(data)
         if self.size > VALUE_BYTES_MAX:
             raise OverflowError(f"the pickle has over {VALUE_BYTES_MAX} bytes")
         self.crc = zlib.crc32(data, self.crc)
+
+    def write_buffer(self, buffer: pickle.PickleBuffer) -> None:
+        data = buffer.raw()
+        self._buffer_bytes += len(data)
+        counted_max = VALUE_BYTES_MAX // BUFFER_SHARE
+        if counted_max < self._buffer_bytes <= BUFFER_BYTES_MAX:
+            self.size = max(self.size, counted_max)
+            self.crc = zlib.crc32(data, self.crc)
+        else:
+            self.write(data)
 
 
 class _Pickler(pickle.Pickler):

@@ -32,7 +32,7 @@ from grid.api.settings.object_graph import is_constant
 from grid.api.settings.past_views import PastViews
 from grid.api.settings.sources import SOURCES, is_outdated
 from grid.api.settings.update_format import History, Import, Update, dump_state
-from grid.api.settings.updates import Updates
+from grid.api.settings.updates import Unsent, Updates
 from grid.api.settings.watched_values import AssignedValue, Target, module_of
 
 MODULES_WITH_INSTANCES_MAX: Final = 200
@@ -53,16 +53,18 @@ class _Capture:
         self.undated: set[Target] = set()
         """The variables for which we can't tell which imports came before their changes."""
         self.updates: list[Update] = []
+        self.unsent: Unsent = {}
         self.state: bytes | None = None
         self.is_cached = True
         self.history: bytes | None = None
 
 
 class ModuleCapture:
-    """Captures the modules of one process."""
+    """Captures the modules of one process. The `drawn` values are sent even if unchanged."""
 
-    def __init__(self, modules: ImportedModules) -> None:
+    def __init__(self, modules: ImportedModules, drawn: tuple[Target, ...]) -> None:
         self._modules = modules
+        self._drawn = drawn
         self._updates = Updates(modules.snapshots, modules.log.touched)
         self._views = PastViews(modules.snapshots, modules.log)
         self._last = _Capture({}, None)
@@ -88,9 +90,9 @@ class ModuleCapture:
             self._last.history = last.history
         return self._last.state
 
-    def forget(self) -> None:
-        """Don't reuse the last result."""
-        self._last = _Capture({}, None)
+    def unsent(self) -> Unsent:
+        """Return the changes that the last `capture` has left out."""
+        return self._last.unsent
 
     def _context(self) -> object:
         modules = self._modules
@@ -106,6 +108,9 @@ class ModuleCapture:
     def _capture(self, changes: Changes) -> _Capture:
         capture = _Capture(changes, self._context())
         undated = self._assigned_early() | _left_behind(self._modules.snapshots)
+        for owner, name in self._drawn:
+            if owner in self._modules.snapshots:
+                undated[owner, name] = self._modules.snapshots[owner].original(name)
         for value in self._modules.orphans:
             for holder in value.borrowers if value.version else ():
                 undated |= dict.fromkeys(holder.names, holder.root)
@@ -119,6 +124,7 @@ class ModuleCapture:
         if not (changes or updates or SOURCES.reloaded or self._modules.unobserved()):
             return capture
         capture.updates = [*updates, *self._updates.make(changes, self._modules.unobserved())]
+        capture.unsent = self._updates.unsent
         capture.is_cached = self._updates.are_cached and not SOURCES.reloaded
         if capture.updates or SOURCES.reloaded:
             capture.state = dump_state(capture.updates, dict(SOURCES.reloaded))

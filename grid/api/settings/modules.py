@@ -30,7 +30,7 @@ import pickle
 import sys
 import types
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from grid.api.settings import compiled, contents
@@ -47,7 +47,10 @@ from grid.api.settings.watched_values import Target
 if TYPE_CHECKING:
     from grid.api.settings.applied_changes import AppliedChanges
     from grid.api.settings.module_capture import ModuleCapture
+    from grid.api.settings.updates import Unsent
 
+CAPTURES_MAX: Final = 16
+"""The number of different sets of drawn values for which the pickles are kept."""
 IMPORTS: Final = "module imports"
 """The key of the entry in the process state that holds the pickle of a `History`."""
 _Missing = MISSING
@@ -64,8 +67,8 @@ class Modules:
         """An optional callback, which is called once one of the job's own modules is ready."""
         self.after_import: Callable[[], None] = lambda: None
         """A callback for the end of an import, when its modules have got the caller's changes."""
-        self.warn: Callable[[str], None] = lambda text: None
-        """A callback by which a worker has the script print a warning."""
+        self.report: Callable[[str, Iterable[Target]], None] = lambda text, targets: None
+        """A callback by which a worker reports that some variables differ from the caller's."""
         self.overwritten: Counter[Target] = Counter()
         """The number of times that `enter` has given each name a caller's value."""
         self.applied: AppliedChanges | None = None
@@ -80,7 +83,8 @@ class Modules:
         """The last `pool` of `enter` that was not None."""
         self.imported = ImportedModules(self._on_recorded, self._received_by_caller)
         self._capture: ModuleCapture | None = None
-        """This is made at the first call, since its imports are not light."""
+        """The one that has made the last capture."""
+        self._capture_with = functools.lru_cache(CAPTURES_MAX)(self._new_capture)
 
     @property
     def snapshots(self) -> dict[str, ModuleSnapshot]:
@@ -149,6 +153,7 @@ class Modules:
                 value.check()
         self.imported = ImportedModules(self._on_recorded, self._received_by_caller)
         self._capture = None
+        self._capture_with.cache_clear()
         ORIGINALS.clear()
         SOURCES.release()
 
@@ -174,20 +179,27 @@ class Modules:
         value = snapshot.watched.get(name)
         return value is not None and value.root is snapshot.read(name) and value.is_complete()
 
-    def capture(self, is_quick: bool = False) -> bytes | None:
+    def capture(self, is_quick: bool = False, drawn: tuple[Target, ...] = ()) -> bytes | None:
         """Return the state with all changes to the job's modules, or None if there are no changes.
 
         Call `check_all` or `reach.check_large_values` first, because this doesn't read the large
-        values. `ModuleCapture.capture` explains `is_quick`.
+        values. `ModuleCapture.capture` explains `is_quick`. The `drawn` values count as changed.
         """
         if not self.is_in_use():
             return None
         changes = self.imported.survey()
-        if self._capture is None:
-            from grid.api.settings.module_capture import ModuleCapture
-
-            self._capture = ModuleCapture(self.imported)
+        self._capture = self._capture_with(drawn)
         return self._capture.capture(changes, self.applied, is_quick)
+
+    def _new_capture(self, drawn: tuple[Target, ...]) -> ModuleCapture:
+        # Its imports are not light.
+        from grid.api.settings.module_capture import ModuleCapture
+
+        return ModuleCapture(self.imported, drawn)
+
+    def unsent(self) -> Unsent:
+        """Return the changes that the last `capture` has left out."""
+        return self._capture.unsent() if self._capture else {}
 
     def history(self) -> dict[str, Any]:
         """Return the entry `IMPORTS` of the process state, for the last `capture`.
@@ -206,8 +218,7 @@ class Modules:
         if not self.is_in_use():
             return state is not None
         has_changed = self.capture(is_quick=True) != state
-        self.imported.unsent.report(is_quick=True)
-        return has_changed
+        return self.imported.unsent.report(is_quick=True) or has_changed
 
     # ---- the worker ----
 
@@ -257,7 +268,7 @@ class Modules:
 
         updates, sources = load_state(state)
         history = _load_history(entries[IMPORTS])
-        worker = self.snapshots, self.imported.log, self.warn, self.overwritten
+        worker = self.snapshots, self.imported.log, self.report, self.overwritten
         make_applied = functools.partial(AppliedChanges, updates, history, *worker)
         # A module that runs again must see the changes to the others, as it did in the caller. But
         # those may refer to classes that only its new code defines, so they are then applied anew.
@@ -273,8 +284,7 @@ class Modules:
 
     def commit(self, targets: tuple[Target, ...]) -> None:
         """Keep the next `enter` from undoing what a set-up has stored in these names' values."""
-        if self._capture is not None:
-            self._capture.forget()
+        self._capture_with.cache_clear()
         if self.applied is not None:
             self.applied.commit(targets)
 

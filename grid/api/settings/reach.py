@@ -43,6 +43,9 @@ _ANY_MODULE: Final = frozenset(
 )
 """Code with one of these names can use any module."""
 _ATTRIBUTE_OPERATIONS: Final = "LOAD_ATTR", "LOAD_METHOD", "IMPORT_FROM"
+_STORES: Final = "STORE_GLOBAL", "STORE_ATTR", "STORE_DEREF"
+_ADDERS: Final = "setdefault", "append", "add", "update", "setattr"
+_CONSTRUCTORS: Final = "__init__", "__post_init__", "__setstate__"
 _IMPORT_NAME: Final = dis.opmap["IMPORT_NAME"]
 _WRAPPERS: Final = ("grid.api.executor", "grid.api.session.", "grid.api.pool", "grid.api.as_is.")
 """The grid's objects from these modules wrap a user's function. Its others, such as a future, stand
@@ -55,9 +58,15 @@ class Reach:
 
     The `roots` are its function, or else its arguments. In that case, `function` is the function's
     reach, because the code of either may use a module that only the other holds.
+
+    Code that looks up a computed name, as with `getattr`, may use any global of its modules. With
+    `is_strict`, it uses only those that it names.
     """
 
-    def __init__(self, roots: Iterable[Any], function: Reach | None = None) -> None:
+    def __init__(
+        self, roots: Iterable[Any], function: Reach | None = None, is_strict: bool = False
+    ) -> None:
+        self._is_strict = is_strict
         self.sent: list[Any] = []
         """The data that is pickled with the call, and not found through a module. For a function,
         this omits the insides of the modules' values, for which workers usually use their own.
@@ -76,6 +85,7 @@ class Reach:
         self._globals: list[Target] = []
         """The names in the code of the modules' functions, each with its module."""
         self._classes: list[str] = []
+        self._codes: list[types.CodeType] = []
         self._names = {"__getattr__"}
         self._namespaces: dict[int, dict[str, Any]] = {}
         """The globals of the job's modules that the code can refer to."""
@@ -100,7 +110,7 @@ class Reach:
         pending = self._in_modules
         while len(self._seen) <= OBJECTS_MAX:
             self._search(pending, is_sent=False)
-            has_any_name = not _ANY_ATTRIBUTE.isdisjoint(self._names)
+            has_any_name = not (self._is_strict or _ANY_ATTRIBUTE.isdisjoint(self._names))
             named = [
                 part
                 for namespace in self._namespaces.values()
@@ -114,16 +124,52 @@ class Reach:
         return self._values
 
     def variables(self) -> list[Target]:
-        """Return the variables of modules and classes that the code names, or that it reaches."""
+        """Return the variables of modules and classes that the code names, or that it reaches.
+
+        For arguments, those of their function are included.
+        """
         reached = [value.target for value in self.values]
         owners = [*self._classes, *(each.get("__name__") for each in self._namespaces.values())]
         named = [(owner, name) for owner in owners for name in sorted(self._names)]
+        of_function = self._function.variables() if self._function else []
         return [
             (owner, name)
-            for owner, name in dict.fromkeys([*self._globals, *named, *reached])
+            for owner, name in dict.fromkeys([*of_function, *self._globals, *named, *reached])
             if owner in MODULES.snapshots and name[:2] != "__"
             if name in vars(MODULES.snapshots[owner].holder)
         ]
+
+    def has_lookups(self) -> bool:
+        """Return True if a strict search may find less."""
+        return any(map(self.names, _ANY_ATTRIBUTE))
+
+    def names(self, name: str) -> bool:
+        """Return True if the code has an attribute or a module's global of this name."""
+        return any(name in each._names for each in self._finished())
+
+    def holds(self, part: Any) -> bool:
+        """Return True if the search has met this object."""
+        return any(
+            id(part) in each._seen or id(part) in map(id, each.sent) for each in self._finished()
+        )
+
+    def may_change(self, *names: str) -> bool:
+        """Return True if the code may assign one of these names, or store an item in its value.
+
+        Constructors don't count.
+        """
+        return any(not each._changed_names.isdisjoint(names) for each in self._finished())
+
+    @functools.cached_property
+    def _changed_names(self) -> set[str]:
+        return {name for code in self._codes for name in _changed_by(code)}
+
+    def _finished(self) -> list[Reach]:
+        """Finish this search and that of the function, and return both."""
+        reaches = [self._function, self] if self._function else [self]
+        for reach in reaches:
+            reach._values = reach.values
+        return reaches
 
     def includes(self, value: WatchedValue) -> bool:
         """Return True if the call can reach a value."""
@@ -214,6 +260,7 @@ class Reach:
         names: set[str] = set()
         for each in nested(code):
             names.update(each.co_names)
+            self._codes.append(each)
             # Telling attributes from globals is slow. It matters only in the script, whose global
             # from `from config import OPTIONS` is a copy.
             attributes = _operands(each, *_ATTRIBUTE_OPERATIONS) if is_script else each.co_names
@@ -257,6 +304,24 @@ def _leads_from(value: WatchedValue) -> list[Any]:
 @functools.lru_cache(CODES_MAX)
 def _operands(code: types.CodeType, *operations: str) -> list[str]:
     return [step.argval for step in dis.get_instructions(code) if step.opname in operations]
+
+
+@functools.lru_cache(CODES_MAX)
+def _changed_by(code: types.CodeType) -> set[str]:
+    """Return the names that some code assigns, or that share a line with an item that it stores."""
+    if code.co_name in _CONSTRUCTORS:
+        return set()
+    steps = [
+        (step, step.positions and step.positions.lineno) for step in dis.get_instructions(code)
+    ]
+    storing = {
+        line for step, line in steps if step.opname == "STORE_SUBSCR" or step.argval in _ADDERS
+    }
+    return {
+        step.argval
+        for step, line in steps
+        if type(step.argval) is str and (step.opname in _STORES or line in storing)
+    }
 
 
 @functools.lru_cache(CODES_MAX)

@@ -9,6 +9,9 @@ stay separate in each process:
 Sending these would break correct programs. For example, a decorator that runs a function only once
 keeps a flag in its closure, and a worker that got the script's flag would never run the function.
 But such a variable may also be a setting that tasks need, so the user is told if one changes.
+A call fails if it reads the changed variable, and has no code that could change it too.
+
+This file also counts how often each `functools.cache` is cleared, so that workers can do the same.
 
 This file is loaded during the import of the user's modules, so its own imports must be light.
 """
@@ -24,17 +27,20 @@ from enum import Enum, EnumType
 from functools import lru_cache, partial
 from itertools import repeat
 from operator import is_
-from typing import Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from grid.api.cache_names import is_cache_name
 from grid.api.call_types import SCALARS
 from grid.api.errors import tell
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import contents
-from grid.api.settings.advice import use_setup
+from grid.api.settings.advice import refuse, use_setup
 from grid.api.settings.module_snapshot import ModuleSnapshot
 from grid.api.settings.object_graph import IMMUTABLE, OPAQUE, PLAIN, ROLES, Graph, Node, is_constant
 from grid.api.settings.watched_values import QUICK_BYTES_MAX, Target, module_of
+
+if TYPE_CHECKING:
+    from grid.api.settings.reach import Reach
 
 WARNINGS_MAX: Final = 3
 """A process gives only this many warnings, because one decorator can cause many."""
@@ -44,12 +50,37 @@ HOLDER_BYTES_MAX: Final = 4 << 20
 """If a holder's values are larger, only a new assignment to one of them counts as a change."""
 _MUTABLE_ROLES: Final = PLAIN, OPAQUE, IMMUTABLE
 """An immutable object, such as a tuple, may hold mutable ones."""
+_CACHE: Final = type(lru_cache(len))
 _DESCRIPTORS: Final = frozenset({property, classmethod, staticmethod, types.MethodType})
 _NAMESPACES: Final = type, types.ModuleType
 NAMES_MAX: Final = 1_024
 _STORE_DEREF: Final = opcode.opmap["STORE_DEREF"]
 _Variables: TypeAlias = dict[Any, Any]
 """The values of variables. The key of an attribute is its name, and any other is (kind, name)."""
+
+
+class WatchedCache:
+    """A function with `functools.cache`, whose `cache_clear` counts its calls."""
+
+    def __init__(self, cache: Any) -> None:
+        self._cache = cache
+        self._calls = calls = [0]
+
+        def cache_clear() -> None:
+            calls[0] += 1
+            type(cache).cache_clear(cache)
+
+        cache.cache_clear = cache_clear
+
+    @property
+    def clears(self) -> int:
+        return self._calls[0]
+
+    def clear(self) -> None:
+        self._cache.cache_clear()
+
+    def is_empty(self) -> bool:
+        return not self._cache.cache_info().currsize
 
 
 class _Holder:
@@ -91,6 +122,18 @@ class _Holder:
         if node.value.is_received and module_of(node.value.target[0]) != self.module:
             return False
         return not node.is_watched() or contents.is_updatable(node.get())
+
+    def is_needed(self, key: Any, reach: Reach) -> bool:
+        """Return True if a call reads one of the variables, and can't change it itself."""
+        kind, name = _kind_and_name(key)
+        used = self._holder
+        # Another function may share the variable with the one that assigns it.
+        if kind == "variable":
+            used = used.__closure__[used.__code__.co_freevars.index(name)]
+        is_named = kind != "attribute" or reach.names(name)
+        # A library may change its objects' attributes in ordinary use.
+        is_users = type(used) in (types.FunctionType, types.CellType) or isinstance(used, Enum)
+        return is_users and is_named and reach.holds(used) and not reach.may_change(name)
 
     def take_changes(self) -> list[Any]:
         """Return the keys of the variables that have changed since the last call."""
@@ -143,8 +186,10 @@ class UnsentChanges:
         self._by_module: dict[str, list[_Holder]] = {}
         self._holders: list[_Holder] = []
         self._turn = 0
-        self._changed: dict[str, bool] = {}
-        """The first variables that the script has changed, each with whether it was reported."""
+        self._changed: dict[tuple[_Holder, Any], str] = {}
+        """The message for each variable that the script has changed, by its holder and key."""
+        self._reported: set[str] = set()
+        self.caches: dict[Target, WatchedCache] = {}
         self._listed_ids: set[int] = set()
         """The ids of the objects that were examined already."""
 
@@ -191,6 +236,12 @@ class UnsentChanges:
             if id(candidate) in self._listed_ids:
                 continue
             self._listed_ids.add(id(candidate))
+            if (
+                kind is _CACHE
+                and "<" not in getattr(candidate, "__qualname__", "<")
+                and is_user_code(candidate.__module__)
+            ):
+                self.caches[candidate.__module__, candidate.__qualname__] = WatchedCache(candidate)
             if kind not in _DESCRIPTORS and (variables := _variables_of(candidate)):
                 own_name = candidate.__name__ if kind is types.FunctionType else kind.__name__
                 holder = _Holder(module, name or own_name, candidate, variables)
@@ -213,10 +264,15 @@ class UnsentChanges:
 
     def _compare(self, holders: Iterable[_Holder], is_by_script: bool) -> None:
         for holder in holders:
-            for kind, name in map(_kind_and_name, holder.take_changes()):
-                if is_by_script and len(self._changed) < WARNINGS_MAX:
-                    label = f"{kind} {name!r} of {holder.module}.{holder.name}"
-                    self._changed.setdefault(label, False)
+            for key in holder.take_changes():
+                kind, name = _kind_and_name(key)
+                # A later function for `grid.setup` gives each process the same value again.
+                self._changed.pop((holder, key), None)
+                if is_by_script:
+                    self._changed[holder, key] = (
+                        f"tasks don't see the script's change to the {kind} {name!r} of "
+                        f"{holder.module}.{holder.name}. {use_setup('If they need it, make it')}"
+                    )
 
     @contextlib.contextmanager
     def repeated_by_workers(self) -> Iterator[None]:
@@ -229,21 +285,29 @@ class UnsentChanges:
         finally:
             self._compare(self._holders, is_by_script=False)
 
-    def report(self, is_quick: bool) -> None:
-        """Warn about the changed variables. A quick report checks only a few small ones."""
+    def report(self, is_quick: bool) -> bool:
+        """Warn about the changed variables, and return True if there is a new one among them.
+
+        A quick report checks only a few small ones.
+        """
         due = self._holders
         if is_quick:
             start = self._turn if self._turn < len(due) else 0
             self._turn = start + QUICK_CHECKS_MAX
             due = [each for each in due[start : self._turn] if each.size <= QUICK_BYTES_MAX]
         self._compare(due, is_by_script=True)
-        for label, is_reported in list(self._changed.items()):
-            if not is_reported:
-                self._changed[label] = True
-                tell(
-                    f"warning: tasks don't see the script's change to the {label}. "
-                    + use_setup("If they need it, make it")
-                )
+        new = [text for text in self._changed.values() if text not in self._reported]
+        for text in new:
+            if len(self._reported) < WARNINGS_MAX:
+                tell(f"warning: {text}")
+            self._reported.add(text)
+        return bool(new)
+
+    def refuse(self, reach: Reach) -> None:
+        """Fail a call that needs one of the changed variables."""
+        for (holder, key), text in self._changed.items():
+            if holder.is_needed(key, reach):
+                refuse(text)
 
 
 def _variables_of(holder: Any) -> _Variables:

@@ -27,8 +27,9 @@ import contextlib
 import functools
 import sys
 import types
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
+from grid.api.cache_names import is_cache_name
 from grid.api.errors import warn
 from grid.api.pickling import own_variables
 from grid.api.pickling.module_origin import is_user_code
@@ -51,6 +52,8 @@ from grid.api.settings.watched_values import Target, WatchedValue, label_of
 
 DOUBLED_BYTES_MAX: Final = 256 << 10
 """Beside a copy above this size, the diffs are left out if they would merely repeat most of it."""
+Unsent: TypeAlias = dict[Target, tuple[list[str], str]]
+"""For each variable, the keys and attributes of its changed objects, and the message."""
 
 
 @functools.lru_cache(1)
@@ -101,6 +104,8 @@ class Updates:
         """The variables whose imported values are sent only because they are unobserved."""
         self.are_cached = True
         """True if all of the latest updates are among those."""
+        self.unsent: Unsent = {}
+        """The variables that the latest updates leave out, although the job's code changed them."""
         self.set_up: Values = {}
         """The changed variables whose values `grid.setup` has made, so that each worker has its
         own. Each has the stand-in that is sent for it.
@@ -116,7 +121,7 @@ class Updates:
         The `unobserved` modules may have changed before their snapshots. Their plain values are
         sent too, for a worker whose import gives other ones.
         """
-        self.set_up = {}
+        self.set_up, self.unsent = {}, {}
         updates = []
         for target in changes if own_variables.values else ():
             value = self._snapshots[target[0]].read(target[1])
@@ -257,11 +262,16 @@ class Updates:
         ):
             return
         loss = f"tasks see {label_of(target)} as it was when its module was imported"
-        warn(
-            f"{loss}, because its new value can't be sent: {reason}. The job goes on without it. "
-            + use_setup("If tasks need it, set it"),
-            about=loss,
+        text = f"{loss}, because its new value can't be sent: {reason}. " + use_setup(
+            "If tasks need it, set it"
         )
+        warn(text, about=loss)
+        # A library may change its own objects in ordinary use, and would do so in a worker too.
+        edited = change.version.graph.nodes[: len(change.version.changed)] if change.version else []
+        is_by_job = change.bound is not NOT_REBOUND or any(node.role is PLAIN for node in edited)
+        if is_by_job and not is_cache_name(target[1]):
+            keys = [part for node in edited for part in node.contents if type(part) is str]
+            self.unsent[target] = keys, text
 
 
 def edit_of(part: Any) -> Edit:

@@ -110,7 +110,7 @@ class Loader:
         self._applied_states: States | None = {}
         """The settings that are applied to this process, or None if applying them has failed."""
         self._function_names: deque[str] = deque(maxlen=NAMES_KEPT)
-        MODULES.warn = lambda text: outside_writes.current.warn(text)
+        MODULES.report = import_differences.report
         self._threads = 0
         self._pool: object = None
         """The latest pool whose tasks have run here. It is None before any task, and () if only
@@ -226,8 +226,9 @@ class Loader:
             # its settings again.
             self._applied_states = None
             touches.current.enter(states.get(file_use.STATE))
-            process_state.enter(states)
             import_differences.expect(states.get(import_differences.SUMMARY))
+            process_state.enter(states)
+            import_differences.compare()
             if count:
                 threads.limit(count)
             self._applied_states = states
@@ -268,6 +269,7 @@ class Loader:
             items = part
         if len(items) != hi - lo:
             raise serialize.SegmentError(f"tasks [{run.lo}, {run.hi}) are not in their segment")
+        import_differences.raise_failure()
         return refs.bind(segment, function), items, segment.kind
 
     def _cached_segment(

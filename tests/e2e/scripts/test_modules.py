@@ -103,11 +103,11 @@ for _ in range(2):
 """
 
 
-def test_what_cannot_be_sent_is_named_once(one: Peer) -> None:
+def test_what_cannot_be_sent_fails_the_call_that_uses_it(one: Peer) -> None:
     one.script("rate = 1\n", "settings.py")
     done = one.job(UNSENDABLE)
-    assert done.out == "1 1\n1 1\n", done.err
-    assert done.err.count("tasks see settings.rate as it was when its module was imported") == 1
+    assert (done.out, done.status) == ("", 1), done.err
+    assert "GridError: tasks see settings.rate as it was when its module was imported" in done.err
 
 
 PATHS = """
@@ -118,16 +118,16 @@ START = os.getcwd()
 DATABASE = f"sqlite:///{HERE}/runs.db"
 RUN = uuid.uuid4().hex
 def look(_):
-    return len([HERE, DATA, START, DATABASE, RUN])
+    return len([HERE, DATA, START, DATABASE]), RUN
 """
 
 
-def test_of_the_values_that_differ_by_machine_paths_get_no_warning(
+def test_paths_are_each_machines_own_and_a_drawn_value_is_the_scripts(
     run: Run, three: list[Peer]
 ) -> None:
     three[0].script(PATHS, "places.py")
-    done = run("import grid, places\nprint(*set(grid.map(places.look, range(60))))")
-    assert (done.out, done.status) == ("5\n", 0), done.err
-    warnings = [line for line in done.err.splitlines() if "has another value in tasks" in line]
-    assert len(warnings) == 1, warnings
-    assert "places.RUN" in warnings[0]
+    done = run(
+        "import grid, places\nprint({*grid.map(places.look, range(60))} == {(4, places.RUN)})"
+    )
+    assert (done.out, done.status) == ("True\n", 0), done.err
+    assert "another value" not in done.err
