@@ -14,10 +14,9 @@ from __future__ import annotations
 
 import functools
 import os
-import re
 from collections.abc import Container, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from grid.ipc import advice, patterns
 from grid.ipc.phrases import first_few
@@ -27,12 +26,6 @@ from grid.packing.without import Without
 
 if TYPE_CHECKING:
     from grid.packing.auto_files import FileCollector
-
-TOOLS_OWN: Final = re.compile(
-    r"__pycache__|\.(git|hg|svn|jj|venv|[nt]ox|.*cache|ipynb_checkpoints|hypothesis|snakemake"
-    r"|grid-.*|nfs\w+)"
-)
-"""Matches the names under which version control and other tools keep their state or caches."""
 
 
 class NamedFolders:
@@ -80,7 +73,7 @@ class NamedFolders:
         path = os.path.abspath(entry)
         if is_hidden and self._without.covers(path):
             return False
-        is_tools_own = TOOLS_OWN.fullmatch(entry.name) or unsent.is_private(path)
+        is_tools_own = unsent.TOOLS_OWN.fullmatch(entry.name) or unsent.is_private(path)
         if is_tools_own or (is_hidden and self._may_be_private(path)):
             self._withheld[path] = None
             return False

@@ -61,10 +61,11 @@ but adds only one name.
 """
 GRID_OUTPUT: Final = re.compile(r"grid-([0-9a-f]{8}(-\d+)?|versions|outside)|slurm-[\d_]+\.out")
 """Matches the names of the folders and logs that the grid itself leaves beside the user's files."""
-IGNORED: Final = re.compile(
-    r"__pycache__|\.(git|hg|svn|grid.*|cache|\w+_cache|hypothesis|ipynb_checkpoints|DS_Store)"
+TOOLS_OWN: Final = re.compile(
+    r"__pycache__|\.(git|hg|svn|jj|venv|[nt]ox|.*cache|ipynb_checkpoints|hypothesis|snakemake"
+    r"|grid([-.].*)?|nfs\w+|DS_Store)"
 )
-"""Matches the names of version control's folders and of caches, which no job needs."""
+"""Matches the names under which version control and other tools keep their state or caches."""
 
 
 def _linked(paths: Iterable[str]) -> list[str]:
@@ -351,7 +352,7 @@ class Scan:
 def _is_ignored(path: str) -> bool:
     folder, _, name = path.rpartition("/")
     is_personal = name.startswith(".") and advice.contains(folder, os.path.expanduser("~"))
-    return is_personal or bool(IGNORED.fullmatch(name))
+    return is_personal or bool(TOOLS_OWN.fullmatch(name))
 
 
 def _with_parents(paths: Iterable[str]) -> set[str]:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from grid.ipc.patterns import NOT_ABOVE, WITHHELD
+from grid.ipc.patterns import OUTSIDE, WITHHELD
 from grid.packing import downloads, tarball
 from tests.packing.test_commands import read
 from tests.packing.test_pack import desk, packed, write
@@ -63,7 +63,7 @@ def test_folder_with_a_date_is_no_jobs_folder(desk):
     assert offered(packed(desk, ""))[1] == ["data-20240101/"]
 
 
-def test_unedited_program_learns_which_of_its_names_are_not_above(desk):
+def test_program_learns_only_which_of_its_own_names_are_above(desk):
     fill(desk, "../here.toml", "../private.txt")
     listed = names(packed(desk, "NAMES = 'here.toml', 'nowhere.toml'", as_is=True))
-    assert listed == {f"{NOT_ABOVE}nowhere.toml"}
+    assert listed == {f"{OUTSIDE}./here.toml"}
