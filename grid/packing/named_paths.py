@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from grid.ipc import advice, patterns
+from grid.packing import credentials
 from grid.packing.auto_files import FileCollector
 from grid.packing.path_literals import UNKNOWN
 from grid.packing.without import Without
@@ -43,6 +44,8 @@ def entries(collector: FileCollector, root: Path, without: Without) -> Iterator[
     for path in collector.outside:
         if not Path(path).is_relative_to(root) and os.path.exists(path):
             yield from _present(path, os.path.relpath(path, root), without)
+    for path in filter(credentials.objection, collector.outside):
+        yield patterns.WITHHELD + os.path.relpath(path, root)
     # The code may join any of its words to the home folder, or to each folder above its own.
     for folder in dict.fromkeys([root, *root.parents, Path(home)]):
         for name in _names_in(folder, collector.words) if folder not in collector.bases else ():

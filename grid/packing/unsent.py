@@ -198,7 +198,9 @@ class Scan:
         paths = [path for _, path, suffix in self._listed if not suffix]
         for count, path in enumerate(paths):
             is_searched = count < credentials.FILES_SEARCHED_MAX and os.path.isfile(path)
-            if advice.is_secret_name(path) or (is_searched and credentials.is_secret(path)):
+            is_private_link = os.path.islink(path) and advice.objection(path)
+            is_secret = advice.is_secret_name(path) or (is_searched and credentials.is_secret(path))
+            if is_secret or is_private_link:
                 yield path
         home = os.path.realpath(Path.home())
         if any(home in (path, os.path.dirname(path)) for path in paths):

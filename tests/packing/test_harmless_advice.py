@@ -16,7 +16,7 @@ __all__ = ["desk"]
 KEY = "-----BEGIN PRIVATE KEY-----"
 
 
-@pytest.mark.parametrize("name", [".netrc", ".labrc", ".aws/config", "../credentials.json"])
+@pytest.mark.parametrize("name", [".netrc", ".labrc", ".aws/config"])
 def test_mentioned_secret_is_named_with_another_remedy(desk, name):
     write(desk, name, "password = hunter2")
     (note,) = packed(desk, f"open({name!r})").notes
@@ -35,9 +35,14 @@ def test_link_to_the_home_is_not_offered(desk, monkeypatch):
     fill(desk, "../ann/a.csv")
     monkeypatch.setenv("HOME", str(desk.parent / "ann"))
     (desk / "mine").symlink_to("../ann")
-    notes = " ".join(packed(desk, "import os; os.listdir('mine')").notes)
-    assert "private files" in notes
-    assert "--file mine " not in f"{notes} ".replace("/", "")
+    submission = packed(desk, "import os; os.listdir('mine')")
+    assert f"{WITHHELD}mine" in names(submission)
+    assert "--file mine" not in " ".join(submission.notes)
+
+
+def test_key_above_the_project_is_not_offered(desk):
+    write(desk, "../server.txt", KEY)
+    assert f"{WITHHELD}server.txt" in names(packed(desk, "open('../server.txt')"))
 
 
 def test_large_folder_with_a_key_is_not_offered(desk, monkeypatch):

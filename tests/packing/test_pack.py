@@ -308,7 +308,7 @@ def test_inputs_by_file_folder_and_pattern(desk: Path) -> None:
     write(desk, "corpus/a.txt", "a")
     write(desk, "corpus/deep/b.txt", "bb")
     write(desk, "corpus/c.md", "c")
-    write(desk, "corpus/.hidden", "no")
+    write(desk, "corpus/.hidden", "h")
     write(desk, "corpus/.git/config", "no")
     outside = write(desk.parent, "outside/o.txt", "o")
     (desk / "corpus/link.txt").symlink_to(outside)
@@ -321,12 +321,14 @@ def test_inputs_by_file_folder_and_pattern(desk: Path) -> None:
     assert manifest(two) == {
         "@" + str(outside): b"o",
         "@up1/outside/o.txt": b"o",
+        "corpus/.hidden": b"h",
         "corpus/a.txt": b"a",
         "corpus/c.md": b"c",
         "corpus/deep/b.txt": b"bb",
         "corpus/link.txt": b"o",
     }
     assert sorted(note.split("corpus/")[1] for note in told(two)) == [
+        ".git",
         "broken: not a regular file",
         "loop: the link leads back to a parent folder",
         "pipe: not a regular file",
@@ -339,7 +341,7 @@ def test_peers_home_among_the_inputs_never_travels(desk: Path) -> None:
         write(desk, f"data/home/{name}", "secret")
     done = packed(desk, "", files=["data"])
     assert manifest(done) == {"data/a.txt": b"a"}
-    assert [note for note in done.notes if "a peer's home" in note]
+    assert [note for note in done.notes if note.endswith(": data/home")]
 
 
 def test_pythons_own_library_has_the_same_names_everywhere(desk: Path) -> None:

@@ -107,7 +107,7 @@ def test_tools_and_leftovers_are_neither_named_nor_listed(desk: Path) -> None:
     fill(desk, ".git/HEAD", ".gitignore", ".DS_Store", "__pycache__/a.pyc", "env/conda-meta/a")
     fill(desk, "venv/pyvenv.cfg", ".venv/pyvenv.cfg", ".peer/identity", ".peer/machine.json")
     submission = packed(desk, "open('.git/HEAD'), open('.peer/identity'), open('.venv/pyvenv.cfg')")
-    assert (submission.notes, submission.unsent) == ([], None)
+    assert (submission.notes, names(submission)) == ([], {".gitignore"})
     fill(desk, "grid-search/a", "slurm-notes.out")
     assert sorted(offered(packed(desk, ""))[1]) == ["grid-search/", "slurm-notes.out"]
 
@@ -140,13 +140,16 @@ def test_file_that_is_too_large_is_counted_but_named_only_once(
     assert offered(packed(desk, "open('big.bin')")) == ("2 files", ["small"])
 
 
-def test_dotfile_that_stays_is_named_only_here(desk: Path) -> None:
+def test_dotfile_that_stays_is_named(desk: Path) -> None:
     fill(desk, "data/a", "data/.secret", ".Rprofile", ".aws/config", ".ssh/key")
     submission = packed(desk, "open('.aws/config')", files=["data", "*"])
     assert submission.notes.pop(0).endswith("ignored by Git: data/.secret")
     assert offered(submission)[1] == [".Rprofile"]
     assert "may hold secrets: .aws/config" in submission.notes[0]
-    assert (sorted(members(submission)), submission.unsent) == (["data/a", "job.py"], None)
+    assert sorted(members(submission)) == ["data/a", "job.py"]
+    # The job learns that these folders exist, but not what they hold.
+    assert {".ssh/", ".aws/"} <= names(submission)
+    assert not {".ssh/key", ".aws/config"} & names(submission)
 
 
 def test_dotfile_is_sent_by_its_exact_name(desk: Path) -> None:
