@@ -16,7 +16,7 @@ A function is sent with a `Summary`, and the worker holds its own modules agains
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
 from grid.api.analysis import drawn_values
@@ -24,7 +24,7 @@ from grid.api.errors import warn
 from grid.api.folders import outside_writes
 from grid.api.pickling import paths
 from grid.api.settings import addresses, contents
-from grid.api.settings.advice import refuse, use_setup
+from grid.api.settings.advice import use_setup
 from grid.api.settings.module_snapshot import Change
 from grid.api.settings.modules import MODULES
 from grid.api.settings.object_graph import DEFINITION, OPAQUE, ROLES, Node
@@ -102,7 +102,9 @@ def _must_be_sent(target: Target) -> bool:
     return is_variable and drawn_values.is_drawn(target) and not drawn_values.is_own(target)
 
 
-def summarize(use: _Use, strict: Reach, is_direct: bool) -> tuple[Any, ...]:
+def summarize(
+    use: _Use, strict: Reach, is_direct: bool, refuse: Callable[[str], None]
+) -> tuple[Any, ...]:
     """Return the summary for a call, or fail the call if it needs a change that can't be sent.
 
     `is_direct` is False for a pool, whose processes would begin with the script's caches.
@@ -110,7 +112,8 @@ def summarize(use: _Use, strict: Reach, is_direct: bool) -> tuple[Any, ...]:
     for target, (names, text) in MODULES.unsent().items():
         if target in use.needed and not strict.may_change(*names):
             refuse(text)
-    MODULES.imported.unsent.refuse(strict)
+    for text in MODULES.imported.unsent.needed_by(strict):
+        refuse(text)
     changes = MODULES.imported.changes
     caches = MODULES.imported.unsent.caches
     clears = {cache: caches[cache].clears for cache in use.inputs if cache in caches}
@@ -118,13 +121,18 @@ def summarize(use: _Use, strict: Reach, is_direct: bool) -> tuple[Any, ...]:
         inputs = {target: changes.get(target, Change()) for target in use.inputs[cache]}
         earlier_count, earlier = _inputs_of_caches.get(cache, (count, {}))
         if count == earlier_count and (is_direct or not caches[cache].is_empty()):
-            _check_inputs(cache, earlier, inputs)
+            _check_inputs(cache, earlier, inputs, refuse)
         _inputs_of_caches[cache] = count, inputs
     unchanged = {target: number for target, number in use.hashes.items() if target not in changes}
     return unchanged, use.needed, clears
 
 
-def _check_inputs(cache: Target, old: dict[Target, Change], new: dict[Target, Change]) -> None:
+def _check_inputs(
+    cache: Target,
+    old: dict[Target, Change],
+    new: dict[Target, Change],
+    refuse: Callable[[str], None],
+) -> None:
     """Report the changes to a cache's inputs, which the workers that have filled it would miss."""
     for target in [
         target for target in new if not new[target].is_same(old.get(target, new[target]))

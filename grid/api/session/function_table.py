@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import os
 import sys
 import threading
 from collections.abc import Callable
@@ -25,6 +26,7 @@ from grid.api.analysis.uses import uses_of
 from grid.api.call_types import BlobNames, Function, Iterables, Reduced
 from grid.api.channel import requests
 from grid.api.errors import GridError
+from grid.api.folders import outside_writes
 from grid.api.pickling import serialize
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, dump_function, unwrap, wrap
@@ -130,7 +132,7 @@ class Functions:
         states, extra_states = _capture_states(function, given, used_ids, code_hash, is_direct)
         # This is true if the script assigns an attribute of something that it imports: `a.b = 1`.
         if PROCESS.assigns_imported:
-            attributes.report_unsent(uses.codes)
+            attributes.report_unsent(uses.codes, _refuse)
         # Workers normally watch for changes that the caller would miss. A standard pool's tasks are
         # expected to change only copies, and get the settings from the pool's creation. (That is a
         # pool of the standard library, whose calls `--as-is` has redirected to the grid.)
@@ -246,10 +248,17 @@ def _capture_states(
         states[script_aliases.ALIASES] = aliases
     if linked := captured_objects.link(function, function_reach):
         states[captured_objects.LINKED] = linked
-    captured_objects.check_copies(function_reach, arguments_reach, is_direct)
+    captured_objects.check_copies(function_reach, arguments_reach, is_direct, _refuse)
     MODULES.imported.unsent.report(is_quick=False)
-    summary = import_differences.summarize(use, strict, is_direct)
+    summary = import_differences.summarize(use, strict, is_direct, _refuse)
     return states, {import_differences.SUMMARY: summary} if any(summary) else {}
+
+
+def _refuse(text: str) -> None:
+    """Fail the call that is being sent, and the job. Under `--as-is`, its pool stays local."""
+    if wire.AS_IS in os.environ:
+        raise GridError(text)
+    outside_writes.current.fail(text)
 
 
 def _is_direct_call() -> bool:

@@ -6,7 +6,7 @@ therefore sent with each function, and a worker applies them before it runs the 
 
 - `process.py` detects changed settings in the calling process, and applies them in a worker.
 - `standard.py` defines `Setting`, and lists the settings of the operating system and of Python.
-- `advice.py` words the remedy for a setting that tasks don't get, and fails the calls that need it.
+- `advice.py` words the remedy for a setting that tasks don't get.
 - `effects.py` keeps what the functions passed to `grid.setup` have done to these settings.
 - `locales.py` replaces a locale that this machine lacks.
 - `loggers.py` reads, sends and applies the configuration of `logging`.

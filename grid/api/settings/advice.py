@@ -1,11 +1,9 @@
-"""Words the remedy for a setting that tasks don't get, and fails the calls that need it."""
+"""Words the remedy for a setting of the script that its tasks don't get."""
 
 from __future__ import annotations
 
 import os
-from typing import NoReturn
 
-from grid.api.errors import GridError
 from grid.ipc import wire
 
 
@@ -17,12 +15,3 @@ def use_setup(beginning: str) -> str:
     if wire.AS_IS in os.environ:
         return "If that matters, submit without --as-is, which keeps the pools on one machine"
     return f"{beginning} in a function passed to grid.setup"
-
-
-def refuse(text: str) -> NoReturn:
-    """Fail the call that is being sent, and the job. Under `--as-is`, its pool stays local."""
-    from grid.api.folders import outside_writes
-
-    if wire.AS_IS in os.environ:
-        raise GridError(text)
-    outside_writes.current.fail(text)

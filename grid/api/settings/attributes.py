@@ -25,6 +25,7 @@ import numbers
 import re
 import sys
 import types
+from collections.abc import Callable
 from functools import reduce
 from pathlib import PurePath
 from typing import Any, Final, TypeAlias
@@ -33,7 +34,7 @@ from grid.api.errors import tell
 from grid.api.pickling.definitions import SCALARS, mentioned, nested
 from grid.api.pickling.module_origin import is_installed
 from grid.api.pickling.pickler import can_send
-from grid.api.settings.advice import refuse, use_setup
+from grid.api.settings.advice import use_setup
 from grid.api.settings.assignments import ANY_NAME, Target, assigned
 from grid.api.settings.modules import MODULES
 from grid.api.settings.standard import Setting
@@ -129,10 +130,10 @@ def note_run_by_workers(codes: list[types.CodeType]) -> None:
     _run_by_workers.update(part.co_name for code in codes for part in nested(code))
 
 
-def report_unsent(task_codes: list[types.CodeType]) -> None:
+def report_unsent(task_codes: list[types.CodeType], refuse: Callable[[str], None]) -> None:
     """Warn about each object that the script assigns, and that tasks with this code won't see.
 
-    The call fails if the code names the attribute.
+    `refuse` fails the call if the code names the attribute.
     """
     note_run_by_workers(task_codes)
     targets = [target for target in assigned() if target.function not in _run_by_workers]

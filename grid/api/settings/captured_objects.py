@@ -16,13 +16,13 @@ A call fails if it uses a table in which the original of such a copy is a key.
 from __future__ import annotations
 
 import importlib
+from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
 from grid.api.call_types import Function
 from grid.api.errors import warn
 from grid.api.settings import addresses, diffs, hashed_keys
 from grid.api.settings.addresses import Address
-from grid.api.settings.advice import refuse
 from grid.api.settings.change_groups import value_at, with_lenders
 from grid.api.settings.checksums import WEAK_KINDS
 from grid.api.settings.contents import is_updatable
@@ -152,7 +152,9 @@ def _keys_in(value: WatchedValue) -> set[int]:
     return keys
 
 
-def check_copies(function: Reach, arguments: Reach, is_direct: bool) -> None:
+def check_copies(
+    function: Reach, arguments: Reach, is_direct: bool, refuse: Callable[[str], None]
+) -> None:
     """Report a call that gets the copy of an object that a module compares by identity.
 
     `is_direct` is False for a pool, whose arguments are copies in any case.

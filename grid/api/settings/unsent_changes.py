@@ -27,20 +27,17 @@ from enum import Enum, EnumType
 from functools import lru_cache, partial
 from itertools import repeat
 from operator import is_
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from grid.api.cache_names import is_cache_name
 from grid.api.call_types import SCALARS
 from grid.api.errors import tell
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import contents
-from grid.api.settings.advice import refuse, use_setup
+from grid.api.settings.advice import use_setup
 from grid.api.settings.module_snapshot import ModuleSnapshot
 from grid.api.settings.object_graph import IMMUTABLE, OPAQUE, PLAIN, ROLES, Graph, Node, is_constant
 from grid.api.settings.watched_values import QUICK_BYTES_MAX, Target, module_of
-
-if TYPE_CHECKING:
-    from grid.api.settings.reach import Reach
 
 WARNINGS_MAX: Final = 3
 """A process gives only this many warnings, because one decorator can cause many."""
@@ -123,7 +120,7 @@ class _Holder:
             return False
         return not node.is_watched() or contents.is_updatable(node.get())
 
-    def is_needed(self, key: Any, reach: Reach) -> bool:
+    def is_needed(self, key: Any, reach: Any) -> bool:
         """Return True if a call reads one of the variables, and can't change it itself."""
         kind, name = _kind_and_name(key)
         used = self._holder
@@ -303,11 +300,11 @@ class UnsentChanges:
             self._reported.add(text)
         return bool(new)
 
-    def refuse(self, reach: Reach) -> None:
-        """Fail a call that needs one of the changed variables."""
-        for (holder, key), text in self._changed.items():
-            if holder.is_needed(key, reach):
-                refuse(text)
+    def needed_by(self, reach: Any) -> list[str]:
+        """Return the messages for the changed variables that a call with this `Reach` needs."""
+        return [
+            text for (holder, key), text in self._changed.items() if holder.is_needed(key, reach)
+        ]
 
 
 def _variables_of(holder: Any) -> _Variables:
