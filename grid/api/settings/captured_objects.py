@@ -10,7 +10,8 @@ functions keep their copies, because a task's change to a module's object outlas
 
 The same goes for a whole value that was assigned to a module after its import. A new part of a
 value stays a copy, and so does every argument. If that can change a result, the user is told.
-A call fails if it uses a table in which the original of such a copy is a key.
+A call fails if it uses a table in which the original of such a copy is a key, or if it
+captures the copy and compares objects.
 """
 
 from __future__ import annotations
@@ -177,6 +178,7 @@ def check_copies(
                 f"because a {kind} is equal only to itself. Pass its key or position instead, or "
                 "give its class __eq__ and __hash__"
             )
-            if is_direct and copied_ids & _keys_in(value):
+            is_compared = not copied_ids.isdisjoint(captured) and arguments.compares()
+            if is_direct and (is_compared or copied_ids & _keys_in(value)):
                 refuse(text)
             warn(text, about=f"copy in {label}")

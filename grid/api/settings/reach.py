@@ -147,6 +147,15 @@ class Reach:
         """Return True if the code has an attribute or a module's global of this name."""
         return any(name in each._names for each in self._finished())
 
+    def compares(self) -> bool:
+        """Return True if the code tests for equality, identity or membership."""
+        codes = [code for each in self._finished() for code in each._codes]
+        return any(
+            _operands(code, "IS_OP", "CONTAINS_OP")
+            or {"==", "!="} & {*_operands(code, "COMPARE_OP")}
+            for code in codes
+        )
+
     def holds(self, part: Any) -> bool:
         """Return True if the search has met this object."""
         return any(
