@@ -27,7 +27,9 @@ def note_of(stage: int, index: int, function: str, arguments: str = "") -> str:
 
 
 def noted(failure: wire.Failed, stage: int, function: str, arguments: str = "") -> wire.Failed:
-    """Return the failure with its task's note."""
+    """Return the failure with its task's note, unless it has that note already."""
+    if split(failure.traceback)[1].startswith(note_of(stage, failure.index, "")):
+        return failure
     text = (failure.traceback or failure.message).removesuffix("\n")
     note = note_of(stage, failure.index, function, arguments)
     return replace(failure, traceback=f"{text}\n{note}\n")

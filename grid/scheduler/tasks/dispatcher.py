@@ -39,6 +39,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.ipc.ranges import TaskRange
+from grid.ipc.watching import task_notes
 from grid.protocol import codec, limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, Stored
@@ -601,6 +602,9 @@ class Dispatcher:
         should_retry = self._count_failure(peer, stage, function, failure)
         if should_retry is None:  # The task was settled already.
             return
+        # A worker adds a note to the error that names the task and its arguments. A stored failure
+        # may lack it, so the note is added here, though without the arguments.
+        failure = task_notes.noted(failure, index, stage.name)
         self.tracer.failed(peer, stage, failure, should_retry)
         if should_retry:
             attempt = self.ledger.attempt(index, failure.index)
