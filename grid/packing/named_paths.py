@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -33,8 +33,10 @@ _NOT_THE_USERS: Final = re.compile(
 """Matches the paths for which each machine's own answer is the right one."""
 
 
-def entries(collector: FileCollector, root: Path, without: Without) -> Iterator[str]:
-    """Yield the entries for a job whose tarball has this `root`."""
+def entries(
+    collector: FileCollector, root: Path, without: Without, lacks: Callable[[str], bool]
+) -> Iterator[str]:
+    """Yield the entries for a job whose tarball has this `root`, and which `lacks` some paths."""
     home = os.path.expanduser("~")
     for text in islice(collector.named, PATHS_MAX):
         path = os.path.normpath(os.path.expanduser(text))
@@ -42,16 +44,16 @@ def entries(collector: FileCollector, root: Path, without: Without) -> Iterator[
         if not is_common and os.path.exists(path):
             yield from _present(path, os.path.normpath(text), without)
     for path in collector.outside:
-        if not Path(path).is_relative_to(root) and os.path.exists(path):
+        if lacks(path) and os.path.exists(path):
             yield from _present(path, os.path.relpath(path, root), without)
     for path in filter(credentials.objection, collector.outside):
         yield patterns.WITHHELD + os.path.relpath(path, root)
     # The code may join any of its words to the home folder, or to each folder above its own.
-    for folder in dict.fromkeys([root, *root.parents, Path(home)]):
+    for folder in dict.fromkeys([*collector.cwd.parents, Path(home)]):
         for name in _names_in(folder, collector.words) if folder not in collector.bases else ():
             path = str(folder / name)
-            if not (_NOT_THE_USERS.match(path) or root.is_relative_to(path)):
-                if root.is_relative_to(folder):
+            if lacks(path) and not _NOT_THE_USERS.match(path):
+                if collector.cwd.is_relative_to(folder):
                     yield from _present(path, f"./{os.path.relpath(path, root)}", without)
                 if str(folder) == home:
                     yield from _present(path, f"./~/{name}", without)

@@ -177,7 +177,7 @@ class Scan:
             for _, path, _ in self._listed
             if os.path.isfile(path) and not os.path.getsize(path)
         ]
-        names += named_paths.entries(collector, snapshot.root, self._without)
+        names += named_paths.entries(collector, snapshot.root, self._without, self.lacks)
         # A pattern that was sent whole can be answered even in a folder that is not listed in full.
         if any(name.endswith("/") for name in names):
             names += named_paths.complete_patterns(collector, snapshot.root, self.sent)

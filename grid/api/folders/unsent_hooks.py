@@ -185,6 +185,9 @@ class _Unsent:
             if sandbox_messages.is_job_code(frame, self._setup):
                 return _Caller(is_job=True, helpers=helpers)
             package = str(frame.f_globals.get("__name__")).partition(".")[0]
+            # A `DirEntry` that was passed to a task looks up its path anew.
+            if frame.f_code.co_qualname.startswith("DirEntry."):
+                continue
             if package in _IMPORTING_MODULES:
                 return None
             if package not in _HELPER_MODULES:

@@ -14,6 +14,7 @@ import functools
 import json
 import os
 from collections.abc import Collection, Iterator
+from itertools import takewhile
 
 from grid.api.folders import outside_writes
 from grid.api.patches import exists
@@ -166,7 +167,8 @@ class Names:
     def to_name(self, path: str) -> str:
         """Return the outermost unsent folder above `path`, so that one option covers all in it."""
         above = [*self.upwards(path)]
-        unlisted = next(filter(self.unlisted.__contains__, above), path)
+        below_workdir = takewhile(self._setup.workdir.__ne__, above)
+        unlisted = next(filter(self.unlisted.__contains__, below_workdir), path)
         return next(filter(self.kinds.__contains__, reversed(above)), unlisted)
 
     def mark(self, path: str, mark: Mark) -> None:

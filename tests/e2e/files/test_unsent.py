@@ -161,6 +161,15 @@ print(os.path.exists("seton"[::-1]), sorted(os.listdir()))
     assert "grid: " not in done.err
 
 
+def test_a_project_whose_code_has_its_folders_name_is_not_taken_for_unsent(peer):
+    text = """
+import grid, os
+os.mkdir("project")
+print(os.listdir("project"), *sorted(grid.map(lambda entry: entry.is_dir() and entry.name, os.scandir("snur"[::-1]))))
+"""
+    runs(peer.job(text), "[] 0 1\n")
+
+
 def test_a_folder_with_too_many_names_fails_only_what_depends_on_them(peer):
     for number in range(unsent.NAMES_MAX + 1):
         (peer.folder / f"out/{number}.png").touch()
