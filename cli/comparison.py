@@ -155,7 +155,8 @@ class Comparison:
         if self._is_equal() and (is_copy or self._history.is_shell):
             return Action.WRITE
         # Only in the folder of the submission is it the file to which the job meant to append.
-        if self._marks & APPENDED_UNSEEN and not self.shared and self._path != self._submitted_path:
+        is_meant = self._path == self._submitted_path and not os.path.islink(self._path)
+        if self._marks & APPENDED_UNSEEN and not (self.shared or is_meant):
             return Action.SET_ASIDE_PART
         has_grown = _begins_with(chunks_of(self._path), self._base)
         return Action.APPEND if is_extension and has_grown and not self._history.is_shell else None

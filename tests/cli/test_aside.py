@@ -46,7 +46,7 @@ def warnings(capfd: pytest.CaptureFixture[str]) -> list[str]:
     return [line for line in capfd.readouterr().err.splitlines() if line.startswith("warning")]
 
 
-def test_appended_part_goes_aside(out: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_appended_part_goes_aside_in_another_folder(out: Path, capfd: pytest.CaptureFixture[str]) -> None:
     (out / "my log").write_bytes(b"old")
     for _ in range(2):
         downloading.fetch(*offered({"output/my log": b"new"}, APPENDED), out, "output/")
@@ -87,7 +87,7 @@ def test_same_line_from_an_earlier_job_is_not_an_earlier_download(out: Path) -> 
     (out / "log").write_bytes(b"ran")
     os.utime(out / "log", ns=(TIME_NS - 10**8,) * 2)
     downloading.fetch(*offered({"log": b"ran"}, APPENDED), out)
-    assert contents(out) == {"log": b"ran", f"{ASIDE}/log": b"ran"}
+    assert contents(out) == {"log": b"ranran"}
 
 
 @pytest.mark.parametrize(("mode", "name"), [(APPENDED, "link"), (MAYBE, f"{ASIDE}/previous/link")])
@@ -165,8 +165,7 @@ def test_large_files_of_both_kinds(machine: Machine, out: Path) -> None:
         (out / name).write_bytes(b"old")
     for _ in range(2):
         machine.fetch(out, file("a", ONE, mode=APPENDED), file("b", ONE, mode=MAYBE))
-        kept = {f"{ASIDE}/a": ONE, f"{ASIDE}/previous/b": b"old"}
-        assert contents(out) == {"a": b"old", "b": ONE, **kept}
+        assert contents(out) == {"a": b"old" + ONE, "b": ONE, f"{ASIDE}/previous/b": b"old"}
     assert not any(path.stat().st_mode & 0o7000 for path in out.rglob("*"))
 
 
