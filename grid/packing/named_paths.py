@@ -53,7 +53,8 @@ def entries(
         for name in _names_in(folder, collector.words) if folder not in collector.bases else ():
             path = str(folder / name)
             if lacks(path) and not _NOT_THE_USERS.match(path):
-                if collector.cwd.is_relative_to(folder):
+                # A plain name directly in / is the system's, and no file of settings.
+                if collector.cwd.is_relative_to(folder) and (folder.name or "." in name):
                     yield from _present(path, f"./{os.path.relpath(path, root)}", without)
                 if str(folder) == home:
                     yield from _present(path, f"./~/{name}", without)

@@ -46,7 +46,9 @@ def warnings(capfd: pytest.CaptureFixture[str]) -> list[str]:
     return [line for line in capfd.readouterr().err.splitlines() if line.startswith("warning")]
 
 
-def test_appended_part_goes_aside_in_another_folder(out: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_appended_part_goes_aside_in_another_folder(
+    out: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     (out / "my log").write_bytes(b"old")
     for _ in range(2):
         downloading.fetch(*offered({"output/my log": b"new"}, APPENDED), out, "output/")
@@ -163,8 +165,10 @@ def test_previous_database_has_the_rows_of_its_log(out: Path, is_main_file_equal
 def test_large_files_of_both_kinds(machine: Machine, out: Path) -> None:
     for name in "ab":
         (out / name).write_bytes(b"old")
+    files = [file("a", ONE, mode=APPENDED), file("b", ONE, mode=MAYBE)]
+    history = downloading.just_submitted(JOB, out)
     for _ in range(2):
-        machine.fetch(out, file("a", ONE, mode=APPENDED), file("b", ONE, mode=MAYBE))
+        downloading.fetch(machine, JOB, files, out, history=history)
         assert contents(out) == {"a": b"old" + ONE, "b": ONE, f"{ASIDE}/previous/b": b"old"}
     assert not any(path.stat().st_mode & 0o7000 for path in out.rglob("*"))
 

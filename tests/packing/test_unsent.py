@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import sqlite3
 import tarfile
 from contextlib import closing
@@ -70,6 +71,13 @@ def test_no_names_if_all_is_sent_and_empty_folders_exist(desk: Path) -> None:
 def test_own_files_of_commands_count_as_sent(desk: Path) -> None:
     fill(desk, "in/a.bam", "in/a.bam.bai", "in/b.bam", "all/c.bam", "results.dat")
     assert names(of_command(read("cat", "{}", each="*/*.bam"))) == {"in/a.bam.bai", "results.dat"}
+
+
+@pytest.mark.skipif(not shutil.which("make"), reason="needs make")
+def test_make_gets_its_file_and_what_that_names(desk: Path) -> None:
+    write(desk, "Makefile", "test: main.c\n")
+    fill(desk, "main.c", "notes")
+    assert names(of_command(read("make", "test"))) == {"notes"}
 
 
 def test_folder_that_a_command_gets_without_its_files(desk: Path) -> None:

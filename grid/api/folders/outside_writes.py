@@ -50,6 +50,8 @@ new.
 """
 WARNINGS_MAX: Final = 100
 """The maximum number of warnings about machines, and of other warnings, from one process."""
+FAILURES_MAX: Final = 5
+"""The number of failures that are shown, so that one more submission can mend several."""
 REMOVED_MAX: Final = 10_000
 """The maximum number of removed paths that a process remembers. Forgetting one is harmless: at
 worst, an error about that path gets a needless hint that the sandbox hides it.
@@ -94,8 +96,8 @@ class Outside:
         """The files that tasks have sent. Only the script's process has any."""
         self._removed: set[str] = set()
         """The paths that this process has removed from the private folders."""
-        self.failure = ""
-        """The message with which the job fails when its script ends, or "" if it need not."""
+        self.failures: dict[str, None] = {}
+        """The messages with which the job fails when its script ends."""
         self._lock = threading.Lock()
 
     def begin(self, setup: wire.Setup, private: Private | None, journal: Journal | None) -> None:
@@ -389,7 +391,8 @@ class Outside:
         if notice.text.startswith(FAILURE) and (self._is_worker or not hasattr(sys, "ps1")):
             # Each result has its own failure, because an earlier result may have been discarded.
             if not self._is_worker:
-                self.failure = self.failure or notice.text.removeprefix(FAILURE)
+                if len(self.failures) < FAILURES_MAX:
+                    self.failures[notice.text.removeprefix(FAILURE)] = None
             elif not any(each.text.startswith(FAILURE) for each in self.unsent().notices):
                 self.unsent().notices.append(notice)
             return

@@ -420,8 +420,11 @@ class _Unsent:
                 elif kind is Kind.FILE:
                     self.warn(path)
             elif action == open_log.LISTED and number != open_log.BY_PYTHON:
-                for each in names.matching(f"{glob.escape(path)}/[!.]*")[:1]:
-                    self.warn(each if advice.contains(path, self._setup.workdir) else path)
+                missed = names.matching(f"{glob.escape(path)}/[!.]*")
+                if missed and path not in self._told and len(self._told) < TOLD_MAX:
+                    self._told.add(path)
+                    text = unsent_messages.not_listed(path, missed, self._setup)
+                    outside_writes.current.warn(text)
 
     def warn(self, path: str) -> None:
         path = self.names.to_name(path)

@@ -88,7 +88,9 @@ class Names:
             if not entry.startswith(patterns.LINKED):
                 self._add(entry)
         for entry in marked(setup, patterns.OUTSIDE):
-            if not (entry.startswith(("/", "~")) and self._is_visible(absolute(entry, setup))):
+            path = absolute(entry, setup)
+            # A name above the job's folder may lead to one of this machine's own files.
+            if not (self._is_visible(path) if entry.startswith(("/", "~")) else exists(path)):
                 self._add(entry)
         for folder in self.kinds.keys() & {*self._children, *self.unlisted}:
             self.kinds[folder] = Kind.FOLDER

@@ -21,11 +21,14 @@ from collections.abc import Iterator
 from grid.api.folders import outside_writes, sandbox_messages, unsent_list
 from grid.api.patches import exists
 from grid.ipc import advice, patterns, wire
+from grid.ipc.phrases import first_few
 
 CHAIN_MAX = 20
 """The maximum number of exceptions that are followed in a chain of causes. A limit is needed
 because the chain may contain a cycle.
 """
+SHOWN_MAX = 5
+"""The number of unsent files that a warning lists by name."""
 NO_SUCH_FILE = "No such file"
 """Some libraries report a missing file with a plain OSError instead of FileNotFoundError. Such an
 error is recognized by this text in its message.
@@ -93,6 +96,15 @@ def may_have_missed(path: str, setup: wire.Setup) -> str:
     remedy = how_to_send(name, setup, "if a program or C code reads that, ")
     fact = "some of which was" if exists(path) else "which was"
     return f"the job looked for {name}, {fact} not uploaded: {remedy}"
+
+
+def not_listed(folder: str, paths: list[str], setup: wire.Setup) -> str:
+    """Return the warning for a program that has listed a folder without these unsent paths."""
+    names = first_few([os.path.relpath(path, setup.workdir) for path in paths], SHOWN_MAX)
+    remedy = "if it needs any of that, send it with --file"
+    if not advice.contains(folder, setup.workdir):
+        remedy = how_to_send(os.path.relpath(folder, setup.workdir), setup, "if it needs that, ")
+    return f"a program listed a folder without {names}, which you have not uploaded: {remedy}"
 
 
 def missed_in_session(name: str) -> str:

@@ -60,12 +60,12 @@ def conclude() -> bool:
     except GridError as error:
         tell(str(error))
         return False
-    failure = outside_writes.current.failure
-    # The traceback of an uncaught error has already said it.
-    if failure and failure not in str(getattr(sys, "last_value", "")):
-        tell(failure)
-        return False
-    return True
+    # The traceback of an uncaught error has already told of that one.
+    uncaught = str(getattr(sys, "last_value", ""))
+    untold = [text for text in outside_writes.current.failures if text not in uncaught]
+    for text in untold:
+        tell(text)
+    return not untold
 
 
 def _keep_modules() -> None:

@@ -86,6 +86,7 @@ from grid.protocol.job import JobKind
 from grid.protocol.traits import Trait
 from grid.worker.processes.conda import home
 
+MAKEFILES: Final = "GNUmakefile", "makefile", "Makefile"
 SCRIPT: Final = ".grid/commands.py"
 """The job's script in the tarball. It is above the working folder, out of the commands' sight."""
 SOURCE: Final = "from grid.api.commands.driver import main\n\nraise SystemExit(main())\n"
@@ -550,6 +551,9 @@ def _collect_mentions(
         shell_lines.shared_paths(command.items or []) if command.lines_file else fixed_words
     ):
         collector.take_argument(word)
+    # Without its file, `make test` would take a folder test/ for a finished target, and succeed.
+    for name in MAKEFILES if os.path.basename(program.words[0]) in ("make", "gmake") else ():
+        collector.take(name, collector.cwd)
     for path in command.named:
         if not has_placeholder(path):
             collector.take(path, collector.cwd)

@@ -148,6 +148,11 @@ def test_what_a_name_does_not_tell_fails_the_job(peer, line, name):
     assert (done.status != 0, f"add --file {name}" in done.err) == (True, True), done.err
 
 
+def test_the_failure_names_each_file_that_the_job_has_missed(peer):
+    done = submit(peer, "script", caught("open(n('seton'))") + "\nopen(n('swor'))")
+    assert ("add --file notes" in done.err, "add --file rows" in done.err) == (True, True)
+
+
 def test_tasks_and_the_script_see_each_others_removals(peer):
     text = """
 import grid, os, shutil

@@ -52,8 +52,8 @@ class _Warnings(outside_writes.Outside):
                 file.write(os.fsencode(f"grid: {text}\n"))
 
     def fail_later(self, text: str) -> None:
-        if not self.failure:
-            self.failure = text
+        if text not in self.failures and len(self.failures) < outside_writes.FAILURES_MAX:
+            self.failures[text] = None
             self.told.clear()  # The limit on warnings must not hold this line back.
             self.warn(outside_writes.FAILURE + text)
 
