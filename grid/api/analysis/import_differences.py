@@ -224,7 +224,8 @@ def _describe(part: Any) -> Any:
     """Like `addresses.describe`, but also find the job's folder within a string, such as a URL."""
     if type(part) is tuple:
         return tuple(map(_describe, part))
-    return paths.with_tokens(part) if type(part) is str else addresses.describe(part)
+    described = addresses.describe(part)
+    return paths.with_tokens(described) if type(described) is str else described
 
 
 def _drawn_part(part: Any) -> Any:

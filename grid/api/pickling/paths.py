@@ -87,10 +87,10 @@ def portable(value: Any) -> Any:
 
 
 def with_tokens(text: str) -> str:
-    """Replace the two folders anywhere in `text`, so that it can be compared between machines."""
+    """Replace the job's folders anywhere in `text`, so that it can be compared between machines."""
     for folder, token in _roots:
         text = text.replace(folder, token)
-    return text
+    return text.replace(_code, "{code}") if _code else text
 
 
 def portable_file(path: Any) -> Any:
