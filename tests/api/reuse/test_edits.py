@@ -30,6 +30,7 @@ from grid.api.reuse import keys
 from grid.api.reuse.judge import Judge
 from grid.api.reuse.outline import Outline, digest
 from grid.api.reuse.reach import Reach, Sources, names_of
+from grid.api.settings.update_format import Update, dump_state
 from grid.ipc.reuse import book
 from tests.api.reuse import projects
 
@@ -46,7 +47,8 @@ def maps_of(folder: Path) -> list[Map]:
 
     def run_map(function: Any, items: list[Any]) -> list[Any]:
         script = Definitions().capture()
-        states = {"main": script, "modules": cloud_dumps(sys.modules["early"].ASSIGNED)}
+        assigned = Update((), copy=cloud_dumps(sys.modules["early"].ASSIGNED))
+        states = {"main": script, "modules": dump_state([assigned], {})}
         described = keys.Describer().describe(dump_function(function, states), states)
         assert described is not None
         written = Path("written.txt").read_bytes() if maps else b""
