@@ -60,12 +60,12 @@ def conclude() -> bool:
     except GridError as error:
         tell(str(error))
         return False
-    # The traceback of an uncaught error has already told of that one.
+    # The traceback of an uncaught error has already told of that one, and sets the status.
     uncaught = str(getattr(sys, "last_value", ""))
     untold = [text for text in outside_writes.current.failures if text not in uncaught]
     for text in untold:
         tell(text)
-    return not untold
+    return not untold or bool(uncaught)
 
 
 def _keep_modules() -> None:

@@ -61,7 +61,7 @@ def test_commands_destroy_nothing_that_they_may_have_looked_for(peer):
     [
         ('cat "$(echo $0 bai | tr " " .)"', "a.bam.bai"),
         ("n=1; cat $PWD/data$n/x.csv", "data1"),
-        ("n=1; ls data$n", "data1"),
+        ("ls $(echo 1atad | rev)", "data1"),
         ("cat \"$(echo 'eert_ym' | rev | tr _ ' ')\"", "'my tree'"),
     ],
 )
@@ -92,7 +92,8 @@ def test_the_folder_of_an_input_counts_as_listed_only_if_the_command_lists_it(
     command = ["--", "sh", "-c", LIST_OFTEN if lists else "cat $0"]
     words = ["--each", "data1/*", *command, "{}"] if is_one_of_many else [*command, "data1/x.csv"]
     done = peer("submit", *words)
-    assert (done.status, bool(warnings_in(done))) == (0, lists), done.err
+    # A single command's listing is seen at the submission, which then sends the folder.
+    assert (done.status, bool(warnings_in(done))) == (0, lists and is_one_of_many), done.err
 
 
 @pytest.mark.skipif(not HAS_PROC, reason="needs inotify")
