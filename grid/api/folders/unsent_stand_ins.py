@@ -44,6 +44,12 @@ class Entry:
     def __fspath__(self) -> Any:
         return self.path
 
+    def __reduce__(self) -> Any:
+        # This is imported late, because a guarded program needs nothing else of pickling.
+        from grid.api.pickling.reducers import DirEntry
+
+        return DirEntry, (self.path,)
+
     def is_dir(self, *, follow_symlinks: bool = True) -> bool:
         return self._is_folder
 

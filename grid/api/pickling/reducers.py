@@ -34,7 +34,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 
 from grid.api.call_types import Args, Function, Kwargs
-from grid.api.folders.unsent_stand_ins import Entry
 from grid.api.pickling.cloudpickle_private import lookup_module_and_qualname
 from grid.api.pickling.module_origin import is_own_module, is_user_code
 
@@ -582,7 +581,6 @@ TABLE |= {
     threading.local: lambda local: (type(local), (), dict(vars(local))),
     contextvars.ContextVar: _reduce_context_variable,
     os.DirEntry: lambda entry: (DirEntry, (entry.path,)),
-    Entry: lambda entry: (DirEntry, (entry.path,)),
     re.Match: _reduce_match,
     weakref.WeakKeyDictionary: _reduce_weak,
     weakref.WeakValueDictionary: _reduce_weak,
