@@ -21,4 +21,4 @@ def test_script_ignores_a_lost_write(monkeypatch, tmp_path, effects):
     monkeypatch.setattr(folder, "_user_folder", Arrivals(str(tmp_path)))
     with contextlib.suppress(GridError):
         folder.arrive(effects, (0, 0))
-    assert "lost" in outside.failure
+    assert "lost" in " ".join(outside.failures)
