@@ -19,7 +19,7 @@ from trio.abc import HalfCloseableStream
 from dht.core.rates import source_of
 from dht.network import Address, Listener
 from grid.transport.channel import Path, Way
-from grid.transport.errors import HandshakeError, Incompatible, JoinError, Refused
+from grid.transport.errors import HandshakeError, Incompatible, JoinError, Refused, VersionMismatch
 from grid.transport.hello import Code
 from grid.transport.join.applicant import Applicant, Joined
 from grid.transport.join.failures import UNANSWERED
@@ -56,6 +56,8 @@ async def wait(
             with scope:
                 await applicant.ask(stream, Path(Way.ACCEPTED, remote))
                 nursery.cancel_scope.cancel()
+        except VersionMismatch:
+            pass  # Any stranger can send another version, and must not end the wait by that.
         except Incompatible as error:
             failures.append(JoinError("version", f"can't join the machine at {remote[0]}: {error}"))
             nursery.cancel_scope.cancel()
