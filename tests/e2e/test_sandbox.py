@@ -303,7 +303,9 @@ def test_files_left_in_tmp_or_the_home_come_home_or_fail_the_job(grid: Grid) -> 
     desk = grid.found()
     grid.join(desk, "--tag", "far", slots=2)
     done, folder = desk.job(LEAVES), desk.folder / "grid-outside"
-    runs(done, "not here\n")
+    # The script has caught the error, and so has gone on without the tasks' files.
+    assert (done.status, done.out) == (120, "not here\n"), done.err
+    assert "lacks the data that tasks on other machines wrote to /var/tmp" in done.err
     assert "what the job left there is in grid-outside/" in done.err
     assert "--share" not in done.err
     found = {
