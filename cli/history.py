@@ -111,7 +111,7 @@ class Record:
                 folder.mkdir(parents=True, exist_ok=True)
                 self._path = folder / FILE
                 self._path.touch(0o600)
-                self._database = sqlite3.connect(self._path, LOCK_WAIT_S)
+                self._database = sqlite3.connect(self._path, timeout=LOCK_WAIT_S)
         for statement in SCHEMA.split(";"):
             self._run(statement)
 
