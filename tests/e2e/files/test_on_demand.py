@@ -116,7 +116,7 @@ shutil.rmtree("made")
 
 
 HUGE = """
-import mmap, os, subprocess, grid
+import os, subprocess, grid
 def shell(line):
     return subprocess.check_output(line, shell=True, text=True).strip()
 def use():
@@ -124,12 +124,20 @@ def use():
     print("copied:", os.stat("huge").st_blocks > 1000)
     print(shell("tar cf - huge | tar tvf - | cut -c 1-10; cp huge $TMPDIR/copy; rm $TMPDIR/copy"))
 def overwrite():
-    with open("other") as reader, mmap.mmap(reader.fileno(), 4, access=mmap.ACCESS_READ):
+    with open("other") as reader:
         open("other", "w").write("short")
         assert reader.read() == "short"
 grid.submit(use).result()
 grid.submit(overwrite).result()
 print(open("other").read())
+"""
+MAPPED = """
+import mmap, grid
+def overwrite():
+    with open("huge") as reader, mmap.mmap(reader.fileno(), 4, access=mmap.ACCESS_READ) as mapped:
+        open("huge", "w").write("short")
+        return mapped[:]
+print(grid.submit(overwrite).result())
 """
 
 
@@ -142,4 +150,7 @@ def test_a_huge_input_is_an_ordinary_file_that_readers_share(grid: Grid) -> None
         (peer.folder / name).chmod(0o644)
     done = peer.job(HUGE, "--file", "huge", "--file", "other")
     runs(done, "./huge\nsame same\ncopied: False\n-rw-r--r--\nshort\n")
-    assert "'other' was changed while it was open for reading" in done.err
+    # A memory map can't follow the file to its private copy, and would show the old contents.
+    done = peer.job(MAPPED, "--file", "huge")
+    assert done.status == 120
+    assert "'huge' was changed while it was open for reading" in done.err
