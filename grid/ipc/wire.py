@@ -383,6 +383,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """The job's time between SIGTERM and SIGKILL, which `grid submit --grace` may lengthen."""
     is_shell: bool = False
     """True in a shell job, whose command runs under `grid.worker.child.shell`."""
+    draws: bytes | None = None
+    """The body of the job's latest `SaveDraws`, or None if the peer doesn't answer that request."""
 
 
 class Function(ToChild, tag=2, frozen=True):
@@ -928,6 +930,12 @@ class Files(FromChild, tag=60, frozen=True):
 
     The body is the request (see `file_requests.py`), and `Reply.text` is the answer.
     """
+
+    id: int
+
+
+class SaveDraws(FromChild, tag=141, frozen=True):
+    """Asks the leader to keep the body for a replay (see `grid.api.analysis.recorded_draws`)."""
 
     id: int
 

@@ -60,12 +60,14 @@ def start_extensions(
         extensions.append(output.start(dict(run.spec.env).get("TZ", "UTC")))
     # These are imported late, so that `python job.py`, which has returned above, starts sooner.
     from grid.scheduler.history.compactor import Compactor
+    from grid.scheduler.replay.draws import RecordedDraws
     from grid.scheduler.reuse.start import Reuse
     from grid.scheduler.verify.gate import VerifyReport
 
     if isinstance(recorder := scheduler.recorder, EventRecorder) and copies is not None:
         store = place.data.store
         extensions.append(Compactor(run, recorder, scheduler.ledger, store, checkpoints.free))
+        extensions.append(RecordedDraws(place, recorder, notes))
     return [
         *extensions,
         Reuse(scheduler, place, nursery, run, programs.inherit if programs else None),

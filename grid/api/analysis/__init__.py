@@ -16,7 +16,8 @@ source code and live objects to find the cases in which that matters.
   compares. `kinds.py` decides which check an object gets.
 - `hidden_state.py` finds the generators, gradients and mapped files whose change would be observed.
 - `import_differences.py` mends or fails a call whose modules would differ from the script's.
-  `drawn_values.py` finds the values that an import draws.
+  `drawn_values.py` finds the values that an import draws, and `recorded_draws.py` repeats them
+  after a takeover.
 - `unknown.py` turns the failure of such a check into a warning.
 - `existence.py` lists the script's files for which a function's C code may have looked.
 - `bytecode.py` reads the names in compiled code. All checks pickle with `pickling/fingerprint.py`.

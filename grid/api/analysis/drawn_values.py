@@ -29,7 +29,7 @@ PARSED_MAX: Final = 1_024
 """The number of modules, classes and functions whose statements are remembered."""
 MODULES_MAX: Final = 200
 """With more modules, only those whose own text has a draw are parsed, because that takes long."""
-_DRAWS: Final = re.compile(
+DRAWS: Final = re.compile(
     r"\b(time|time_ns|localtime|gmtime|ctime|default_rng|Random|RandomState)\(\)"
     r"|\b(now|utcnow|today|time\.strftime|uuid[1467]|urandom|secrets\.\w+|token_hex|SystemRandom)\("
 )
@@ -60,19 +60,19 @@ def is_drawn(target: Target) -> bool:
     source = _source_of(target[0].partition(":")[0])
     if len(SOURCES.versions) > MODULES_MAX and not _has_draw(source, source):
         return False
-    return _has_draw(_text_behind(target), source)
+    return _has_draw(text_behind(target), source)
 
 
 def is_own(target: Target) -> bool:
     """Return True if a variable's value seems to describe the machine or the process."""
-    return bool(_OWN.search(_text_behind(target)))
+    return bool(_OWN.search(text_behind(target)))
 
 
 def _has_draw(text: str, source: str) -> bool:
     is_seeded = _SEEDS.search(source) or _SEEDS.search(text)
     has_fixed_hashes = os.environ.get("PYTHONHASHSEED", "").isdigit()
     return bool(
-        _DRAWS.search(text)
+        DRAWS.search(text)
         or (not is_seeded and _DRAWS_UNLESS_SEEDED.search(text))
         or (not has_fixed_hashes and _ORDERS_A_SET.search(text))
     )
@@ -93,7 +93,7 @@ def _parse(source: str) -> ast.Module:
             return ast.Module([], [])
 
 
-def _text_behind(target: Target) -> str:
+def text_behind(target: Target) -> str:
     """Return the statements that lead to a variable's value, in any of the job's modules."""
     module, *classes = target[0].split(":")
     pending = [(module, (target[1], *classes))]

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
-from grid.api.analysis import drawn_values
+from grid.api.analysis import drawn_values, recorded_draws
 from grid.api.errors import warn
 from grid.api.folders import outside_writes
 from grid.api.pickling import paths
@@ -51,7 +51,7 @@ class Summary(NamedTuple):
 
 
 class _Use(NamedTuple):
-    """What some code uses of the modules."""
+    """The variables and the caches of the modules that a call's code can reach."""
 
     hashes: dict[Target, int]
     needed: list[Target]
@@ -87,6 +87,8 @@ def use_of(key: object, function: Reach, arguments: Reach, strict: Reach) -> _Us
             is_cleared_by_tasks = arguments.names("cache_clear")
             inputs[cache.__module__, cache.__qualname__] = [] if is_cleared_by_tasks else read
         _uses[key] = _Use(hashes, needed, tuple(filter(_must_be_sent, hashes)), inputs)
+        if recorded_draws.current is not None:
+            recorded_draws.current.record(_uses[key].drawn)
     return _uses[key]
 
 

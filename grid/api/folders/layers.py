@@ -163,8 +163,8 @@ class LayerBuilder:
         self._layer_facts: list[_LayerFacts] = []
         """One record for each layer that this process has added. Those layers end `_layers`."""
         self._withheld: dict[str, tuple[State | None, float]] = {}
-        """For each withheld file, the state in which tasks got it instead, and the number of the
-        first call that got it closed. That number is infinite while the file is open.
+        """Maps each withheld file to the state in which tasks got it instead, and the number of
+        the first call that got it closed. That number is infinite while the file is open.
         """
         self._open_names: set[str] = set()
         """The names of the files that the latest call has withheld."""

@@ -13,6 +13,7 @@ NEWER_MODULES = frozenset(
     {
         "grid.api.analysis.drawn_values",
         "grid.api.analysis.import_differences",
+        "grid.api.analysis.recorded_draws",
         "grid.api.analysis.stored",
         "grid.api.as_is.import_settings",
         "grid.api.as_is.leftovers",

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 on_import: Callable[[types.ModuleType], None] | None = None
 """An optional callback, which is called with each module after its import or reload."""
+loader_for: Callable[[SourceFileLoader], Any] | None = None
+"""An optional callback, which may replace the loader of one of the job's own modules."""
 OWN_BUILTINS: Final = dict(vars(builtins))
 """The builtins of the grid's own modules, which no patch and no script changes."""
 _USED: Final = ("hashlib", "json", "pickle", "platform", "subprocess", "time")
@@ -82,10 +84,13 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
             own_folders.add(package_folder)
         end_import = _own_modules().begin_import(module.__name__) if is_users else None
         try:
-            if (source := SOURCES.source_for(module)) is None:
-                execute(self, module)
-            else:
+            if (source := SOURCES.source_for(module)) is not None:
                 SOURCES.execute(module, source)
+            # A subclass, such as that of a type checker, may compile other code than the file's.
+            elif is_users and loader_for is not None and type(self) is SourceFileLoader:
+                execute(loader_for(self), module)
+            else:
+                execute(self, module)
             if is_grid_module:
                 # Rebind a global such as `time` in the grid's module to the private copy.
                 vars(module).update(

@@ -53,7 +53,7 @@ from grid.api.settings.watched_values import Target, WatchedValue, label_of
 DOUBLED_BYTES_MAX: Final = 256 << 10
 """Beside a copy above this size, the diffs are left out if they would merely repeat most of it."""
 Unsent: TypeAlias = dict[Target, tuple[list[str], str]]
-"""For each variable, the keys and attributes of its changed objects, and the message."""
+"""Maps a variable whose change can't be sent to the changed keys and attributes, and a message."""
 
 
 @functools.lru_cache(1)

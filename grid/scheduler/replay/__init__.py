@@ -41,5 +41,6 @@ Other peers keep running the tasks that they already hold, and the remaining tas
 - `order.py` delivers results in their recorded order.
 - `output.py` suppresses the output that was already shown.
 - `shown_lines.py` decides whether a line repeats one that was shown, once the two runs differ.
+- `draws.py` keeps the times and random values that the script's modules drew at import.
 - `files.py` records and replays the script's requests to the grid's shared file system.
 """

@@ -20,6 +20,8 @@ import socket
 import sys
 import threading
 import types
+from functools import partial
+from importlib.machinery import SourceFileLoader
 from typing import Any
 
 import grid
@@ -33,6 +35,7 @@ from grid.api.session import current, interruptions, shutdown
 from grid.api.session.identity import Identities
 from grid.api.session.seeds import stage_seed
 from grid.api.session.session import Session
+from grid.api.settings import import_hook
 from grid.api.stages import ordered_wait
 from grid.ipc import wire
 from grid.ipc.channel import Channel
@@ -155,6 +158,8 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
         # These further hashes let a replay reuse results although the script has written other
         # files this time, such as a log with another name.
         session.functions.identities = Identities()
+    if setup.draws is not None:
+        import_hook.loader_for = partial(_loader_for, session)
     # With `--reuse`, a `Judge` pairs this job's stages with those of an earlier job.
     if setup.reuse:
         from grid.api.reuse.judge import Judge
@@ -168,6 +173,17 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
         comparer.stage_of = session.stages.by_number.get
         session.on_close.append(comparer.stop)
     return session
+
+
+def _loader_for(session: Session, loader: SourceFileLoader) -> Any:
+    """Make an import of the script repeat the values that it drew before a takeover."""
+    # This import takes some milliseconds, and most scripts have no modules of their own.
+    from grid.api.analysis import recorded_draws
+
+    if recorded_draws.current is None:
+        save = partial(session.requests.ask, wire.SaveDraws)
+        recorded_draws.current = recorded_draws.Draws(session.setup.draws or b"", save)
+    return recorded_draws.loader_for(loader)
 
 
 def _renew_streams() -> None:

@@ -43,9 +43,38 @@ class Script:
     files: dict[str, str] = field(default_factory=dict)
     # True if tasks make calls. The calls of a slow task's twin are cancelled, and never finish.
     nests: bool = False
+    modules: dict[str, str] = field(default_factory=dict)
 
 
 ORDINARY = {
+    "values that a module draws": Script(
+        """
+import os, drawing
+from drawing import START
+@noted
+def work(i):
+    return drawing.START, drawing.RUN, drawing.TRAIN, drawing.Settings.day, drawing.SHUFFLED
+first = list(grid.map(work, range(20)))
+print(START, drawing.RUN, drawing.TRAIN)
+half()
+second = list(grid.map(work, range(20, 40)))
+print(all(each == first[0] for each in second), first[0][0] == START, os.path.isdir(drawing.RUN))
+""",
+        "True True True\n",
+        modules={
+            "drawing.py": """
+import datetime, os, random, time, uuid
+START = time.time()
+RUN = f"run-{uuid.uuid4().hex}"
+os.mkdir(RUN)
+_generator = random.Random()
+TRAIN = _generator.sample(range(1000), 5)
+SHUFFLED = random.sample(range(1000), 5)
+class Settings:
+    day = datetime.datetime.now().isoformat()
+"""
+        },
+    ),
     "sets in globals": Script(
         """
 NAMES = {"ash", "birch", "cedar", "elm", "fir", "oak", "pine", "yew"}

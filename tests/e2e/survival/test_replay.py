@@ -90,6 +90,8 @@ def run(names: Sequence[str], root: Path) -> dict[str, Ended]:
         for name in names:
             text, arguments = HALF + ALL[name].text, ALL[name].arguments
             file = f"script{list(ALL).index(name)}.py"
+            for module, source in ALL[name].modules.items():
+                submitter.script(source, module)
             job = submit(submitter, peers, text, gate=gate, file=file, arguments=arguments)
             jobs[name] = Ended(job)
             # A script that doesn't get halfway fails only its own test.
