@@ -438,6 +438,7 @@ class _Download:
                     lambda path: is_project_file(path) or destination.is_run_automatically(path),
                 )
         self._report(names)
+        # The next job with `--as-is` gets these files.
         downloads.record(os.path.join(into, name) for name in self.written)
         # 4. A fetched job may expire, so the peer is told only once every file has been written.
         if is_complete:

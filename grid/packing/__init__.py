@@ -23,7 +23,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `dotfiles.py` chooses the project's settings, and `credentials.py` recognises files with secrets.
 - `named_folders.py` adds the dotfiles of the folders that the user has named.
 - `libraries.py` finds the shared libraries that compiled files need.
-- `downloads.py` remembers which files are earlier jobs' results.
+- `downloads.py` remembers which files are earlier jobs' results, which `unsent.py` sends again.
 - `inputs.py` finds the files that the user named with `--file`.
 - `databases.py` makes consistent copies of the SQLite databases among a job's files.
 - `staging.py` copies the input files into packs, whose borders `borders.py` chooses.

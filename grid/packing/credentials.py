@@ -46,7 +46,9 @@ INDEX_BYTES_MAX: Final = 32 << 20
 """This much of a file in `INDEX_SETTINGS` is searched. A lock file has URLs throughout."""
 SECRET_SETTING: Final = re.compile(
     rb"(?im)(passw(or)?d|passphrase|(?<![a-z])(pass|pwd?)|secret|token|credentials?|auth"
-    rb"|(api|access|private)[-_]?key)(?:[-_](?:key|id))?[\"'\]]*[ \t]*(=|:|<-)[ \t]*[^\s,;]"
+    rb"|(api|access|private)[-_]?key)(?:[-_](?:key|id))?[\"'\]]*[ \t]*(=|:|<-)[ \t]*"
+    # The workflows of CI services have references, permissions and switches under such names.
+    rb"(?!\$\{\{|(?:read|write|none|true|false)$)[^\s,;]"
     rb"|://[^\s/:@]*:(?!\$)[^\s/@]+@"
     # These are the formats of .netrc and .pgpass.
     rb"|\b(login|user)\s+\S+\s+password\s|^[^\s:]+:(\d+|\*)(:[^\s:]+){3}$"

@@ -1,11 +1,11 @@
 """Remembers which of the user's files are the downloaded results of jobs.
 
-Results pile up beside the script, and `sent_line.py` would otherwise suggest sending them at every
-submission. A file counts as a result while its inode, size and mtime are those of its download, so
-it may be renamed but not edited.
+A job with `--as-is` gets those files even if Git ignores them (see `unsent.py`). A file counts as a
+result while its inode, size and mtime are those of its download, so it may be renamed but not
+edited.
 
-The record is a text file in the user's cache folder. It only shortens a message, so its errors are
-ignored, and one of two simultaneous downloads may go unrecorded.
+The record is a text file in the user's cache folder. A job that needs an unrecorded file fails with
+the option to add, so errors are ignored, and one of two simultaneous downloads may go unrecorded.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ from typing import Final
 
 from grid.ipc import advice
 from grid.ipc.patterns import ABSENT, EMPTY, LINKED, WITHHELD, has_magic, is_hidden, is_peer_home
-from grid.packing import credentials, named_paths
+from grid.packing import credentials, downloads, named_paths, tarball
 from grid.packing.auto_files import FileCollector
 from grid.packing.checks import is_passed_on
 from grid.packing.shared_links import SharedLinks
@@ -59,6 +59,8 @@ ENTRIES_MAX: Final = 100_000
 `NAMES_MAX` alone would not bound the time, because a folder that proves too large to list is read
 but adds only one name.
 """
+OUTPUTS_BYTES_MAX: Final = 16 << 20
+"""With `--as-is`, earlier jobs' output is sent again up to this total, the smallest files first."""
 GRID_OUTPUT: Final = re.compile(r"grid-([0-9a-f]{8}(-\d+)?|versions|outside)|slurm-[\d_]+\.out")
 """Matches the names of the folders and logs that the grid itself leaves beside the user's files."""
 TOOLS_OWN: Final = re.compile(
@@ -145,6 +147,8 @@ class Scan:
         # All of the job's own files lie below `top`. It is also the tarball's root,
         # `snapshot.root`, except in a job with dependencies, whose root is "/".
         self._run(str(snapshot.top))
+        if "as-is" in options:
+            self._send_earlier_output()
 
     def write(self, staging: Path, collector: FileCollector, specs: list[FileSpec]) -> str | None:
         """Write the list into `staging`, and return its path, or None if everything is sent.
@@ -249,6 +253,33 @@ class Scan:
             path + suffix
             for _, path, suffix in self._listed
             if suffix and not self._is_hidden(path)
+        ]
+
+    def _send_earlier_output(self) -> None:
+        """Move the files that earlier jobs have written from the list into the tarball.
+
+        A tool's second run reads what its first has left, such as an index or a dotfile with its
+        state. Git usually ignores those files, but the grid has seen them already.
+        """
+        outputs = downloads.recorded()
+        sizes = tarball.sizes_of(
+            path
+            for _, path, _ in self._listed
+            if downloads.key_of(path) in outputs
+            and self._is_in_base_folder(path)
+            and not (os.path.islink(path) or credentials.is_secret(path))
+        )
+        room = tarball.BYTES_MAX - sum(map(os.path.getsize, self._snapshot.files))
+        paths, _ = tarball.fit(sizes, min(room, OUTPUTS_BYTES_MAX))
+        self._snapshot.files.update(map(Path, paths))
+        self.sent.update(paths)
+        self._sent_folders |= _with_parents(map(os.path.dirname, paths))
+        present = _with_parents(paths)
+        self.missing = [path for path in self.missing if path not in present]
+        self._listed = [
+            (prefix, path, suffix)
+            for prefix, path, suffix in self._listed
+            if suffix or path not in present
         ]
 
     def _is_hidden(self, folder: str) -> bool:

@@ -36,6 +36,7 @@ import os
 import sys
 from collections.abc import Callable
 from io import FileIO
+from itertools import takewhile
 from os import lstat  # This is the function without the grid's patches.
 from typing import Any, Final, NamedTuple, NoReturn
 
@@ -156,6 +157,10 @@ class _Unsent:
         """The unsent files that this process has been told exist."""
         self._told: set[str] = set()
         """The paths that a warning or a failure has named."""
+        self._listed: set[str] = set()
+        """The folders in the job's copy that this process has listed for the user's sake."""
+        self._remedies: dict[str, list[str]] = {}
+        """The results of `_needed_with`, by folder."""
         observer.subscribe(Action.TEST, after=self._after_test)
         observer.subscribe(Action.LIST, before=self._before_listing)
         observer.subscribe(Action.MATCH, before=self._before_matching)
@@ -211,12 +216,30 @@ class _Unsent:
     def _fail(self, path: str) -> NoReturn:
         path = self.names.to_name(path)
         self._told.add(path)
-        text = unsent_messages.asked_for(path, self._setup)
+        text = unsent_messages.asked_for(path, self._setup, self._needed_with(path))
         if os.getpid() != self._pid:
             os.makedirs(f"{self._setup.code}/{patterns.MARKS}", exist_ok=True)
             with FileIO(f"{self._setup.code}/{_FORKS_FAILURE}", "w") as file:
                 file.write(os.fsencode(text))
         outside_writes.current.fail(text)
+
+    def _needed_with(self, path: str) -> list[str]:
+        """Return the names of what the job will probably ask for once it has `path`.
+
+        A job that has found the path by walking a tree reads that tree's other files too, and a
+        tool's dotfiles in a subfolder belong together.
+        """
+        folder, name = os.path.split(path)
+        walked = [*takewhile(self._listed.__contains__, self.names.upwards(folder))]
+        if not walked and (
+            not name.startswith(".") or advice.contains(folder, self._setup.workdir)
+        ):
+            return []
+        folder = walked[-1] if walked else folder
+        # A program may catch the error for each of thousands of files.
+        if folder not in self._remedies:
+            self._remedies[folder] = unsent_messages.sendable(self.names.below(folder), self._setup)
+        return self._remedies[folder]
 
     def _create(self, folder: str) -> None:
         """Create a folder that only the user has, if the job has room of its own there."""
@@ -267,6 +290,8 @@ class _Unsent:
             opens.record(open_log.LISTED, path, open_log.BY_PYTHON)
             if names.is_unlisted(path) or self._searches_above(caller, path):
                 self._fail(path)
+            if names.is_inside(path) and len(self._listed) < opens.PATHS_MAX:
+                self._listed.add(path)
         self._create(path)
         if children := names.children(path):
             is_search = caller.is_job and not is_for_pattern

@@ -145,6 +145,12 @@ class Names:
         """Return the paths in a folder that only the user has."""
         return [*filter(self.lacked, self._children.get(folder, ()))]
 
+    def below(self, folder: str) -> Iterator[str]:
+        """Yield the outermost unsent paths below a folder, at any depth."""
+        for parent, paths in self._children.items():
+            if f"{parent}/".startswith(f"{folder}/") and parent not in self.kinds:
+                yield from filter(self.at_home, paths)
+
     def is_unlisted(self, folder: str) -> bool:
         """Return True if the user may have more in a folder than `children` says."""
         return self.at_home(f"{folder}/\0") is Kind.UNKNOWN

@@ -16,7 +16,8 @@ import re
 import shlex
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import islice
 
 from grid.api.folders import outside_writes, sandbox_messages, unsent_list
 from grid.api.patches import exists
@@ -29,6 +30,8 @@ because the chain may contain a cycle.
 """
 SHOWN_MAX = 5
 """The number of unsent files that a warning lists by name."""
+OPTIONS_MAX = 20
+"""The number of further files and folders that a failure's remedy names."""
 NO_SUCH_FILE = "No such file"
 """Some libraries report a missing file with a plain OSError instead of FileNotFoundError. Such an
 error is recognized by this text in its message.
@@ -68,17 +71,33 @@ def _objection(path: str, setup: wire.Setup) -> str:
     return ""
 
 
-def asked_for(path: str, setup: wire.Setup) -> str:
-    """Return the failure for an absolute path at which the user has files that the job lacks."""
+def sendable(paths: Iterable[str], setup: wire.Setup) -> list[str]:
+    """Return a few names for `--file` that cover these absolute paths, except for secrets."""
+    names = dict.fromkeys(os.path.relpath(path, setup.workdir) for path in paths)
+    if len(names) > OPTIONS_MAX:
+        # A pattern matches no dotfile, and a name without a suffix is usually that of a folder.
+        names = dict.fromkeys(
+            re.sub(r"(?<![^/])[^./][^/]*(\.\w+)$", r"*\1", each) for each in names
+        )
+    return [*islice((name for name in names if not _objection(name, setup)), OPTIONS_MAX)]
+
+
+def asked_for(path: str, setup: wire.Setup, others: Iterable[str] = ()) -> str:
+    """Return the failure for an absolute path at which the user has files that the job lacks.
+
+    The remedies also cover the `others`, which are names from `sendable`.
+    """
     name = _as_typed(path, setup)
+    words = [shlex.quote(each) for each in others if each != name and not _objection(name, setup)]
     if not name.startswith(("/", "~")):
         fact = "some of which was" if exists(path) else "which was"
         problem = f"the job needs {name}, {fact} not sent with it: {how_to_send(name, setup)}"
+        problem = " --file ".join([problem, *words])
     elif setup.sandbox is not None:
         problem = sandbox_messages.hidden_path_message(path, setup)
     else:
         problem = f"the job needs {name}, which is not on {setup.name}: use a relative path"
-    return problem + sandbox_messages.if_meant(name)
+    return problem + " --without ".join([sandbox_messages.if_meant(name), *words])
 
 
 def _as_typed(path: str, setup: wire.Setup) -> str:

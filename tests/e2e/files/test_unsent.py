@@ -4,6 +4,8 @@ Each program runs on a copy of the folder too, which gives the right answer. The
 names backwards (`n`), so that `grid submit` doesn't send the files.
 """
 
+import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -151,6 +153,57 @@ def test_what_a_name_does_not_tell_fails_the_job(peer, line, name):
 def test_the_failure_names_each_file_that_the_job_has_missed(peer):
     done = submit(peer, "script", caught("open(n('seton'))") + "\nopen(n('swor'))")
     assert ("add --file notes" in done.err, "add --file rows" in done.err) == (True, True)
+
+
+def printed_options(done, option):
+    """Return the words of the last failure's remedy that begins with this option."""
+    return shlex.split(re.findall(rf"add ({option} .*?)(?:\. If the job|$)", done.err, re.M)[-1])
+
+
+@pytest.mark.parametrize("count", [1, 30])
+def test_one_printed_line_mends_a_job_that_reads_a_whole_tree(peer, count):
+    (peer.folder / ".ci").mkdir()
+    (peer.folder / ".ci/test.yaml").write_text("id-token: write\nkey_token: ${{ github.token }}\n")
+    for number in range(count):
+        (peer.folder / f"{number}.txt").touch()
+    body = """
+        read = []
+        for folder, _, names in os.walk(os.curdir):
+            read += [Path(folder, name).read_bytes() for name in names]
+        print(len(read))
+    """
+    done = submit(peer, "script", body)
+    assert done.status == 1
+    runs(
+        submit(peer, "script", body, *printed_options(done, "--file")),
+        f"{len(FILES) + 3 + count}\n",
+    )
+    runs(submit(peer, "script", body, *printed_options(done, "--without")), "1\n")
+
+
+def test_one_printed_line_sends_the_dotfiles_of_a_subfolder(peer):
+    for name in ".index", ".stamp":
+        (peer.folder / "out" / name).write_text("state")
+    body = "print([open(n(name)).read() for name in ('xedni./tuo', 'pmats./tuo')])"
+    done = submit(peer, "script", body, "--file", "out/a")
+    runs(submit(peer, "script", body, *printed_options(done, "--file")), "['state', 'state']\n")
+
+
+def test_an_unedited_program_gets_its_earlier_output_although_git_ignores_it(peer):
+    subprocess.run(["git", "init", "-q"], cwd=peer.folder, check=True)
+    (peer.folder / ".gitignore").write_text("build\n")
+    body = """
+        os.makedirs(n("dliub"), exist_ok=True)
+        for name in map(Path, map(n, ["etats./dliub", "xedni/dliub"])):
+            name.write_text((name.read_text() if name.exists() else "") + "x")
+            print(name.read_text())
+    """
+    runs(submit(peer, "script", body, "--as-is"), "x\nx\n")
+    runs(submit(peer, "script", body, "--as-is"), "xx\nxx\n")
+    # What the user has written there is no output, and may be private.
+    (peer.folder / "build/index").write_text("mine")
+    done = submit(peer, "script", body, "--as-is")
+    assert (done.status, "add --file build/index" in done.err) == (1, True), done.err
 
 
 def test_tasks_and_the_script_see_each_others_removals(peer):
