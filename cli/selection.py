@@ -250,7 +250,8 @@ class Selection:
         """Raise UsageError if a plain name in `--after` passes over the rest of a sweep.
 
         The earlier runs of a pipeline have the same name too. We tell them from a sweep's jobs in
-        that they have failed, or that another job has already been queued after them.
+        that they have failed, or that another job has already been queued after them. A single job
+        that had ended before the newest was submitted is an earlier trial, too.
         """
         for name, rest in [*self.names.items()]:
             if not (others := set(rest).difference(chosen)) or self._is_shell(rest[0]):
@@ -264,12 +265,18 @@ class Selection:
                 with suppress(ControlError):
                     earlier_jobs = self.client.ask(Description, "show", job=job).after
                     others -= {each.id for each in earlier_jobs or ()}
-            if others:
+            newest = self.resolve(name)
+            if len(others) > 1 or any(self._overlap(job, newest) for job in others):
                 raise UsageError(
                     f"{name} is the name of a sweep of {len(rest) + 1} jobs",
                     f"to wait for all, write {shlex.quote(glob.escape(name) + '*')} in place of "
-                    f"the name. For the newest alone, write {short(self.resolve(name))}",
+                    f"the name. For the newest alone, write {short(newest)}",
                 )
+
+    def _overlap(self, earlier: str, later: str) -> bool:
+        """Return False if one job is known to have ended before the other was submitted."""
+        first, second = self.rows.get(earlier), self.rows.get(later)
+        return not (first and second) or _ends_after(first, second.submitted_s)
 
     def sweep_warnings(self, chosen: Collection[str]) -> Iterator[str]:
         """Yield a warning for each plain name whose sweep has jobs that are not `chosen`."""

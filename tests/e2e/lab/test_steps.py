@@ -105,9 +105,15 @@ def test_name_is_refused_for_a_sweep_but_not_for_the_next_run_of_a_pipeline(peer
     for word in "ab":
         queue(peer, "--name", "make", "--", "sh", "-c", f"echo {word} > made")
         runs(peer("submit", "--after", "make", "--", "cat", "made"), f"{word}\n")
-    *_, newest = [queue(peer, "--name", "make", "--", "echo", word) for word in "cd"]
+    *_, newest = [queue(peer, "--name", "make", "--", "echo", word) for word in "cde"]
     done = peer("submit", "--after", "make", "--", "true")
     assert (done.status, "write 'make*'" in done.error, newest[:8] in done.error) == (2, True, True)
+
+
+def test_name_means_the_second_trial_of_a_step(peer: Peer) -> None:
+    for word in "ab":
+        runs(peer("submit", "--name", "trial", "--", "sh", "-c", f"echo {word} > tried"), "")
+    runs(peer("submit", "--after", "trial", "--", "cat", "tried"), "b\n")
 
 
 def test_what_a_step_has_removed_is_gone_for_the_later_ones(peer: Peer) -> None:
