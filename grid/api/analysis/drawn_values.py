@@ -20,8 +20,11 @@ import os
 import re
 import warnings
 from collections import defaultdict
-from typing import Final
+from collections.abc import Iterable
+from importlib.machinery import PathFinder
+from typing import Any, Final
 
+from grid.api.pickling.module_origin import is_own as is_own_file
 from grid.api.settings.sources import SOURCES
 from grid.api.settings.watched_values import Target
 
@@ -66,6 +69,21 @@ def is_drawn(target: Target) -> bool:
 def is_own(target: Target) -> bool:
     """Return True if a variable's value seems to describe the machine or the process."""
     return bool(_OWN.search(text_behind(target)))
+
+
+def inputs_of(module: str, names: Iterable[str]) -> list[Target]:
+    """Return the loaded modules' globals behind some names of a module that is not loaded yet."""
+    spec: Any = PathFinder.find_spec(module)
+    if spec is None or not is_own_file(spec.origin) or not spec.origin.endswith(".py"):
+        return []
+    source = spec.loader.get_data(spec.origin).decode(errors="replace")
+    words = set(_WORD.findall(" ".join(_slice(source, _parse(source), sorted(names)))))
+    return [
+        (other, name)
+        for other, version in list(SOURCES.versions.items())
+        if other.rpartition(".")[2] in source
+        for name in sorted(words & vars(version.module).keys())
+    ]
 
 
 def _has_draw(text: str, source: str) -> bool:

@@ -78,8 +78,10 @@ def use_of(key: object, function: Reach, arguments: Reach, strict: Reach) -> _Us
     if key not in _uses:
         if len(_uses) >= FUNCTIONS_MAX:
             _uses.clear()
-        hashes = _imported_hashes(arguments.variables())
-        needed = [target for target in strict.variables() if not strict.may_change(target[1])]
+        indirect = _used_by_later_imports(strict)
+        hashes = _imported_hashes([*arguments.variables(), *indirect])
+        used = [*strict.variables(), *indirect]
+        needed = [target for target in used if not strict.may_change(target[1])]
         inputs = {}
         for cache in *function.caches, *arguments.caches:
             reach = Reach([cache.__wrapped__], is_strict=True)
@@ -90,6 +92,14 @@ def use_of(key: object, function: Reach, arguments: Reach, strict: Reach) -> _Us
         if recorded_draws.current is not None:
             recorded_draws.current.record(_uses[key].drawn)
     return _uses[key]
+
+
+def _used_by_later_imports(call: Reach) -> list[Target]:
+    """Return the variables that a call uses through modules which only its tasks import."""
+    inputs = [each for later in call.later_imports() for each in drawn_values.inputs_of(*later)]
+    values = [MODULES.snapshots[owner].read(name) for owner, name in inputs]
+    reach = Reach(values, is_strict=True)
+    return [target for target in (*inputs, *reach.variables()) if not reach.may_change(target[1])]
 
 
 def _must_be_sent(target: Target) -> bool:

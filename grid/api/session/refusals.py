@@ -32,7 +32,11 @@ def note(name: str, text: str) -> None:
 def note_failure(name: str, failure: wire.Failure) -> None:
     """Keep a task's failure, unless it comes from the task's own code or exceeds its limits."""
     is_refused = failure.cause is Cause.REFUSED
-    if failure.kind == "unpicklable" or failure.type_name == "GridError" or is_refused:
+    is_from_grid = failure.type_name == "GridError"
+    # A worker knows that its modules differ. A process pool would have no such trouble.
+    if is_refused and is_from_grid:
+        outside_writes.current.fail_later(failure.message)
+    elif failure.kind == "unpicklable" or is_from_grid or is_refused:
         note(name, failure.message)
 
 

@@ -82,6 +82,7 @@ class Reach:
         """The values that were assigned to the modules' names after their imports, by id."""
         self.caches: list[Any] = []
         """The modules' functions with `functools.cache`. Call `variables` first."""
+        self._later_imports: dict[str, set[str]] = {}
         self._globals: list[Target] = []
         """The names in the code of the modules' functions, each with its module."""
         self._classes: list[str] = []
@@ -138,6 +139,10 @@ class Reach:
             if owner in MODULES.snapshots and name[:2] != "__"
             if name in vars(MODULES.snapshots[owner].holder)
         ]
+
+    def later_imports(self) -> list[tuple[str, set[str]]]:
+        """Return each module that the code imports and the caller lacks, with the code's names."""
+        return [pair for each in self._finished() for pair in each._later_imports.items()]
 
     def has_lookups(self) -> bool:
         """Return True if a strict search may find less."""
@@ -277,13 +282,13 @@ class Reach:
             # Each instruction has two bytes, of which the first is the operation.
             if _IMPORT_NAME in each.co_code[::2]:
                 for module in _operands(each, "IMPORT_NAME"):
-                    self._add_import(module)
+                    self._add_import(module, names)
                 self.is_unbounded |= _has_relative_import(each)
         self._names |= names & _ANY_ATTRIBUTE
         self.is_unbounded |= not _ANY_MODULE.isdisjoint(names)
         return names
 
-    def _add_import(self, name: str) -> None:
+    def _add_import(self, name: str, names_in_code: set[str]) -> None:
         if name in sys.modules:
             for package in sys.modules.keys() & {name.partition(".")[0], name}:
                 self._inside_code(sys.modules[package], is_sent=False)
@@ -291,6 +296,7 @@ class Reach:
             self.is_unbounded |= is_user_code(name) and "__path__" in vars(sys.modules[name])
         elif not _is_standard(name.partition(".")[0]):
             self.is_unbounded = True
+            self._later_imports[name] = names_in_code
 
     def _note_module(self, module: str) -> None:
         package = module.partition(".")[0]

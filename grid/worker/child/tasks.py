@@ -41,7 +41,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NoReturn
 
-from grid.api.errors import tell
+from grid.api.errors import GridError, tell
 from grid.api.folders import folder, opens, outside_writes, touches
 from grid.api.folders.effects import TaskEffects
 from grid.api.pickling import main_module
@@ -267,7 +267,8 @@ class TaskLoop:
             if self._job_folder is not None:
                 folder.enter_inherited(loaded.states.get(folder.ASPECT.name) or ())
         except BaseException as error:
-            reporter.fail_all(error, f"the arguments can't be loaded: {error}", Cause.REFUSED)
+            beginning = "" if type(error) is GridError else "the arguments can't be loaded: "
+            reporter.fail_all(error, f"{beginning}{error}", Cause.REFUSED)
             return
         del body
         # `CALLS` marks calls that were submitted one by one, as opposed to the items of a map.

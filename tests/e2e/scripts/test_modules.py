@@ -131,3 +131,28 @@ def test_paths_are_each_machines_own_and_a_drawn_value_is_the_scripts(
     )
     assert (done.out, done.status) == ("True\n", 0), done.err
     assert "another value" not in done.err
+
+
+def test_a_module_that_only_tasks_import_gets_the_drawn_value(one: Peer) -> None:
+    one.script("import uuid\nRUN = uuid.uuid4().hex\ndef run(): return RUN\n", "naming.py")
+    one.script("from naming import run\ndef name(): return run()\n", "later.py")
+    script = """
+import grid, naming
+def work():
+    import later
+    return later.name()
+print(grid.submit(work).result() == naming.RUN)
+"""
+    done = one.job(script)
+    assert (done.out, done.status) == ("True\n", 0), done.err
+
+
+def test_a_caught_failure_for_a_differing_value_fails_the_job(one: Peer) -> None:
+    one.script("import os\nSALT = int(open('/dev/urandom', 'rb').read(8).hex(), 16)\n", "salt.py")
+    script = """
+import grid, salt
+print(type(grid.submit(lambda: salt.SALT).exception()).__name__)
+"""
+    done = one.job(script)
+    assert (done.out, done.status) == ("GridError\n", 120), done.err
+    assert done.err.count("salt.SALT has another value in tasks") == 1

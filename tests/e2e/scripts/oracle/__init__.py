@@ -24,7 +24,8 @@ as a job whose calls alternate between two peers (`runs.py`). Each run on a grid
 | regressed | It was told, but an earlier release (`--earlier`) gets it right.                |
 | wrong     | Anything else.                                                                  |
 
-A result that differs in a job with status 0 is wrong, whatever the warnings say.
+A result that differs in a job with status 0 is wrong, whatever the warnings say. The one exception
+is a global random generator, which is each task's own by design, and needs only its notice.
 
 Several programs share one job, and only the suspicious ones run again alone (`search.py`).
 

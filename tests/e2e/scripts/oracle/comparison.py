@@ -18,6 +18,8 @@ PYTHONS_OWN_ERROR = re.compile(
 """Matches errors that may contain a variable's name, but don't say that it is in doubt."""
 REPEATED_ERROR = "failed, and the script went on"
 """Marks the message by which the grid repeats an error that the script has caught."""
+RESEEDED = "which is reseeded for each task"
+"""Marks the notice that a generator is each task's own. No order of tasks could share one."""
 OTHER_TOPIC = re.compile(r"the script would not see the change|is read at (every|each) call")
 """Matches messages about a task's own changes, or about the cost of a check. They name a variable,
 but don't say that tasks may see a wrong value in it.
@@ -101,7 +103,8 @@ def _compare(
             kind = column.kind if step.kind in ("read", "direct", "task import") else step.kind
             text = f"{key} is {found.get(key)}, and serially {expected[key]}"
             # Nobody reads the warnings of a job that has succeeded.
-            is_told = has_failed and _names(messages, column.variables)
+            counted = [text for text in messages if has_failed or RESEEDED in text]
+            is_told = _names(counted, column.variables)
             yield Difference("result", kind, text, is_told)
 
 
