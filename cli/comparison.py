@@ -45,8 +45,9 @@ class Action(Enum):
     LEAVE = auto()
     APPEND = auto()
     DISPLACE_CHANGED = auto()
+    """The user has changed the file. That version is saved, and the job's is written."""
     DISPLACE_UNSENT = auto()
-    """For these two, the user's file is saved, and the job's is written."""
+    """The job may have missed the user's file. That file is saved, and the job's is written."""
     SET_ASIDE_PART = auto()
     """The job's file has only what it has appended to a file that was not sent."""
     SET_ASIDE_EDIT = auto()

@@ -7,12 +7,11 @@ dotfile is therefore in one of four groups:
 - It is *sent* if Git tracks it, it is among the well-known `SETTINGS`, it has no Git filter, and
   nothing shows that it holds a credential. A filter is how git-crypt and its like encrypt a file in
   the repository while it is readable in the working folder.
-- It is *withheld* if it may hold secrets. The user is told, but not encouraged to send it. The
-  job gets its name, and warns if the program looks for it. This group includes a file that Git
-  ignores, unless it is well known, since secrets are kept out of Git so.
+- It is *withheld* if it may hold secrets. The user is told, but not encouraged to send it. This
+  group includes a file that Git ignores, unless it is well known, since secrets are kept out of
+  Git so.
 - It is passed over in silence if it is among the `UNREAD`.
-- Any other is *suggested*, with the `--file` option that sends it. The job gets its name, and
-  warns if the program looks for it.
+- Any other is *suggested*, with the `--file` option that sends it.
 """
 
 from __future__ import annotations
@@ -20,13 +19,13 @@ from __future__ import annotations
 import enum
 import os
 import re
+import shlex
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 from grid.ipc.phrases import first_few
 from grid.packing.credentials import is_secret
-from grid.packing.sent_line import file_option
 
 TOOLS: Final = (
     *("bandit", "clang-format", "clang-tidy", "codespell", "coverage", "djlint", "djlint_rules"),
@@ -64,10 +63,8 @@ class InGit(enum.Enum):
     FILTERED = enum.auto()
 
 
-def choose(
-    dotfiles: Mapping[Path, InGit], room: int
-) -> tuple[list[str], list[str], list[str], str]:
-    """Return the sent, the suggested and the withheld dotfiles, and a line for the user or "".
+def choose(dotfiles: Mapping[Path, InGit], room: int) -> tuple[list[str], list[str], str]:
+    """Return the sent and the withheld dotfiles, and a line for the user or "".
 
     The sent ones fit into `room` bytes.
     """
@@ -87,14 +84,24 @@ def choose(
             room -= size
         else:
             suggested.append(str(path))
-    parts = []
-    if withheld:
-        parts.append(f"not sent, as they may hold secrets: {_names(withheld)}")
+    parts = [as_secrets(withheld)] if withheld else []
     if suggested:
-        options = first_few([*map(file_option, suggested)], NAMES_MAX).replace(", --", " --")
+        options = file_options(suggested)
         parts.append(f"some dotfiles are not sent. If they hold no secrets, add {options}")
-    return sent, suggested, withheld, "; ".join(parts)
+    return sent, withheld, "; ".join(parts)
 
 
-def _names(paths: list[str]) -> str:
-    return first_few([*map(os.path.relpath, paths)], NAMES_MAX)
+def as_secrets(paths: list[str]) -> str:
+    """Return the phrase that names these unsent paths without an option to send them."""
+    return f"not sent, as they may hold secrets: {first_few([*map(_shown, paths)], NAMES_MAX)}"
+
+
+def file_options(paths: list[str]) -> str:
+    """Return the options that send the first of these paths."""
+    options = [f"--file {shlex.quote(_shown(path))}" for path in paths]
+    return first_few(options, NAMES_MAX).replace(", --", " --")
+
+
+def _shown(path: str) -> str:
+    """Return a relative path, with "?" for each character that would garble the line."""
+    return "".join(char if char.isprintable() else "?" for char in os.path.relpath(path))

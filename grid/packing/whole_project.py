@@ -59,7 +59,7 @@ def choose(
     # Settings come first, because a tool that lacks them gives another result without an error.
     found = project.dotfiles(sent)
     collector.explained.update(map(str, found))
-    settings, _, withheld, dotfiles_line = dotfiles.choose(found, room)
+    settings, withheld, dotfiles_line = dotfiles.choose(found, room)
     chosen = tarball.sizes_of(settings)
     room -= sum(chosen.values())
     excess = []

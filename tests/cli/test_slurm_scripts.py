@@ -266,16 +266,9 @@ def test_inputs_are_found_through_variables_lists_and_python():
         ID=${SLURM_ARRAY_TASK_ID:-1} REF=$(pwd)/ref
         mapfile -t names < <(cat list)
         python fit.py "${names[$ID]}" $REF/genome "my data/x" run_$ID /scratch/me/$ID""")
-    files, calls, notes = sent(job)
+    files, calls, _ = sent(job)
     assert files == {*needed, "list", "fit.py", "job.sh"}
     assert [[*call.files] for call in calls] == [["run_1/in"], ["run_2/in"]]
-    assert "warning: the job can't see /scratch/me/*" in " ".join(notes)
-
-
-@pytest.mark.parametrize(("file", "warns"), [("environment.yml", False), ("pins.txt", True)])
-def test_users_conda_is_missed_only_without_an_environment_file(file, warns):
-    text = "#SBATCH -a 1-2\nsource ~/.bashrc\nsource ~/miniconda3/etc/profile.d/conda.sh"
-    assert ("the job can't see" in " ".join(submit(text, requirements=[file]).notes)) == warns
 
 
 def test_startup_files_of_the_shell_are_not_missed():

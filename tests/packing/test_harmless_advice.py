@@ -23,11 +23,12 @@ def test_mentioned_secret_is_named_with_another_remedy(desk, name):
     assert (name in note, "--env" in note, "--file" in note) == (True, True, False)
 
 
-def test_folder_with_a_key_is_offered_file_by_file(desk):
+def test_folder_with_a_key_is_not_offered(desk):
     fill(desk, "deploy/hosts.txt")
     write(desk, "deploy/server.pem", KEY)
     submission = packed(desk, "")
-    assert offered(submission)[1] == ["deploy/hosts.txt"]
+    assert offered(submission) == []
+    assert "may hold secrets: deploy." in submission.notes[0]
     assert f"{WITHHELD}deploy/server.pem" in names(submission)
 
 
@@ -58,14 +59,14 @@ def test_results_builds_and_other_scripts_are_offered_only_if_mentioned(desk, mo
     fill(desk, "fit.py-3f9a12c4/a.csv", "peek/.grid-download-8f25b7e8b607cd29.json")
     downloads.record(["results.csv", "run1/model.pt", "gone"])
     assert of_command(read("true")).notes == []
-    assert offered(of_command(read("echo", "x/run1")))[1] == ["run1/"]
+    assert offered(of_command(read("echo", "x/run1"))) == ["run1"]
     write(desk, "results.csv", "edited")
-    assert offered(of_command(read("true"))) == ("1 file", ["results.csv"])
+    assert offered(of_command(read("true"))) == ["results.csv"]
 
 
 def test_folder_with_a_date_is_no_jobs_folder(desk):
     fill(desk, "data-20240101/a.csv")
-    assert offered(packed(desk, ""))[1] == ["data-20240101/"]
+    assert offered(packed(desk, "")) == ["data-20240101"]
 
 
 def test_program_learns_only_which_of_its_own_names_are_above(desk):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ import pytest
 from cli.submitting import slurm_scripts
 from cli.submitting.submit_options import SubmitFlags
 from grid.ipc.patterns import PACK_BYTES, RECOVERY_KEY
-from grid.packing import tarball, unsent
+from grid.packing import tarball
 from grid.packing.commands.sources import Source
 from grid.packing.pack import PackError, Submission
 from tests.packing.test_commands import read
@@ -25,14 +26,11 @@ pytestmark = pytest.mark.slow
 __all__ = ["desk"]
 
 
-def offered(submission: Submission) -> tuple[str, list[str]]:
-    """Return the line's count of unsent files, and the values of its options."""
-    (line,) = (note for note in submission.notes if "not sent: " in note)
-    found = re.search(r"not sent: (.*)\. If the job needs any, add (.*?)( and so on)?(;|\Z)", line)
-    assert found, line
-    words = shlex.split(found[2])
-    assert set(words[::2]) == {"--file"}
-    return found[1], words[1::2]
+def offered(submission: Submission) -> list[str]:
+    """Return the values of the line's options."""
+    found = re.search(r"If the job needs any, add ([^;\n]*)", "\n".join(submission.notes))
+    words = shlex.split(found[1]) if found else []
+    return [value for option, value in pairwise(words) if option == "--file"]
 
 
 def of_slurm(desk: Path, text: str) -> Submission:
@@ -48,57 +46,51 @@ def test_one_line_says_what_is_sent_and_what_is_not(desk: Path) -> None:
     fill(desk, "a.csv")
     assert packed(desk, "open('a.csv')").notes == ["sent with the job: a.csv"]
     assert packed(desk, "", files=["a.csv"]).notes == []
-    fill(desk, "it's new.txt")
-    rest = "not sent: 1 file. If the job needs any, add --file 'it'\"'\"'s new.txt'"
+    fill(desk, "a.it's new")
+    rest = "not sent: some files. If the job needs any, add --file 'a.it'\"'\"'s new'"
     assert packed(desk, "open('a.csv')").notes == [f"sent with the job: a.csv; {rest}"]
     assert packed(desk, "", files=["a.csv"]).notes == [rest]
 
 
 def test_keys_are_not_offered(desk: Path) -> None:
-    fill(desk, "id_rsa")
+    fill(desk, "server.csv", "server.txt")
     write(desk, "server.pem", "-----BEGIN PRIVATE KEY-----")
-    assert packed(desk, "").notes == []
-    fill(desk, "a.csv")
-    assert offered(packed(desk, "")) == ("3 files", ["a.csv"])
+    assert offered(packed(desk, "open('server.csv')")) == ["server.txt"]
 
 
 def test_list_of_items_is_not_offered(desk: Path) -> None:
-    fill(desk, "items.txt", "a.csv")
+    fill(desk, "items.txt", "items.csv", "items.idx")
     source = Source("--each-line", ["items.txt"])
     found = source.read()
-    command = read("echo")._replace(items=found.rows, sources=[(source, found)])
-    assert offered(of_command(command)) == ("1 file", ["a.csv"])
+    command = read("cat", "items.csv")._replace(items=found.rows, sources=[(source, found)])
+    assert offered(of_command(command)) == ["items.idx"]
 
 
-def test_old_outputs_crowd_out_nothing(desk: Path) -> None:
+def test_companions_come_before_mentioned_files_and_dotfiles(desk: Path) -> None:
     fill(desk, *(f"a{n}.png" for n in range(100)), *(f"b{n}/out" for n in range(100)))
-    fill(desk, "roads.shp", "roads.prj", ".Rprofile", "tiles/1/a", "tiles/2/a", "z.cfg")
-    write(desk, "map.R", 'list.files("tiles")')
-    count, values = offered(of_command(read("Rscript", "map.R"), files=["roads.shp"]))
-    assert (count, values[:4]) == ("205 files", ["roads.prj", "tiles/", ".Rprofile", "z.cfg"])
+    fill(desk, "roads.shp", "roads.prj", ".Rprofile", "maps/1/a", "maps/2/a", "z.cfg")
+    write(desk, "map.R", 'list.files("maps")')
+    values = offered(of_command(read("Rscript", "map.R"), files=["roads.shp"]))
+    assert values[:4] == ["roads.prj", "maps", ".Rprofile", "a0.png"]
 
 
-def test_companions_of_items_come_first_also_outside_the_folder(desk: Path) -> None:
+def test_companions_of_items_are_offered_also_outside_the_folder(desk: Path) -> None:
     fill(desk, "0.txt", "../in/a.bam", "../in/a.bai", "../in/b.bam", "../in/b.bam.bai", "../in/c")
-    assert offered(of_command(read("cat", "{}", each="../in/*.bam"))) == (
-        "3 files",
-        ["../in/a.bai", "../in/b.bam.bai", "0.txt"],
-    )
+    values = offered(of_command(read("cat", "{}", each="../in/*.bam")))
+    assert values == ["../in/a.bai", "../in/b.bam.bai", "0.txt"]
 
 
-def test_many_companions_become_a_pattern_that_sends_them(desk: Path) -> None:
-    fill(desk, *(f"in[1]/{n}.bam{suffix}" for n in range(30) for suffix in ("", ".bai")))
-    command = read("cat", "{}", each="*/*.bam")
-    count, values = offered(of_command(command))
-    assert (count, len(values)) == ("30 files", 1)
-    assert of_command(command, files=values).notes == []
+def test_only_the_first_of_many_companions_are_named(desk: Path) -> None:
+    fill(desk, *(f"in/{n}.bam{suffix}" for n in range(30) for suffix in ("", ".bai")))
+    (line,) = of_command(read("cat", "{}", each="*/*.bam")).notes
+    assert (line.count("--file"), line.endswith("and so on")) == (8, True)
 
 
-def test_options_send_everything_in_the_end(desk: Path) -> None:
-    fill(desk, "-x", "a b/c", "data/.hidden", "data/deep/a", "new\nline", "out/old", "*")
-    _, values = offered(packed(desk, ""))
-    values += offered(packed(desk, "", files=values))[1]
-    assert "not sent" not in str(packed(desk, "", files=values).notes)
+def test_options_send_what_they_name(desk: Path) -> None:
+    fill(desk, "a.csv", "a.b c", "a.new\nline", "a.d/deep/a")
+    values = offered(packed(desk, "open('a.csv')"))
+    assert values == ["a.b c", "a.d", "a.new?line"]
+    assert offered(packed(desk, "open('a.csv')", files=values[:2])) == values[2:]
 
 
 def test_tools_and_leftovers_are_neither_named_nor_listed(desk: Path) -> None:
@@ -109,7 +101,7 @@ def test_tools_and_leftovers_are_neither_named_nor_listed(desk: Path) -> None:
     submission = packed(desk, "open('.git/HEAD'), open('.peer/identity'), open('.venv/pyvenv.cfg')")
     assert (submission.notes, names(submission)) == ([], {".gitignore"})
     fill(desk, "grid-search/a", "slurm-notes.out")
-    assert sorted(offered(packed(desk, ""))[1]) == ["grid-search/", "slurm-notes.out"]
+    assert {"grid-search/a", "slurm-notes.out"} <= names(packed(desk, ""))
 
 
 def test_slurm_script_has_one_line_without_its_own_logs(desk: Path) -> None:
@@ -118,33 +110,24 @@ def test_slurm_script_has_one_line_without_its_own_logs(desk: Path) -> None:
     lines = "#SBATCH -J fit -a 1-3 -o logs/%x-%A_%4a.out -e err.%N.%j"
     submission = of_slurm(desk, f"{lines}\nxargs cat < list.txt")
     (line,) = submission.notes
-    assert line.startswith("sent with the job: s/1.dat (1 B), list.txt; not sent: 1 file.")
+    assert line.startswith("sent with the job: s/1.dat (1 B), list.txt")
     assert names(submission) == {"logs/fit-notes.out"}
 
 
-def test_scan_that_is_cut_short_says_so(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unsent, "NAMES_MAX", 10)
-    fill(desk, *(f"big/{n}" for n in range(11)))
-    assert offered(packed(desk, "")) == ("more than 10 files", ["big/"])
-    fill(desk, *(f"{n}.txt" for n in range(20)), ".Rprofile")
-    count, values = offered(packed(desk, ""))
-    assert (count, values[0], "./" in values) == ("more than 10 files", ".Rprofile", False)
-
-
-def test_file_that_is_too_large_is_counted_but_named_only_once(
+def test_file_that_is_too_large_is_named_only_once(
     desk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tarball, "BYTES_MAX", 100)
     write(desk, "big.bin", "x" * 200)
-    fill(desk, "small")
-    assert offered(packed(desk, "open('big.bin')")) == ("2 files", ["small"])
+    (note,) = packed(desk, "open('big.bin')").notes
+    assert note.startswith("too large to send automatically: big.bin")
 
 
 def test_dotfile_that_stays_is_named(desk: Path) -> None:
     fill(desk, "data/a", "data/.secret", ".Rprofile", ".aws/config", ".ssh/key")
     submission = packed(desk, "open('.aws/config')", files=["data", "*"])
     assert submission.notes.pop(0).endswith("ignored by Git: data/.secret")
-    assert offered(submission)[1] == [".Rprofile"]
+    assert offered(submission) == [".Rprofile"]
     assert "may hold secrets: .aws/config" in submission.notes[0]
     assert sorted(members(submission)) == ["data/a", "job.py"]
     # The job learns that these folders exist, but not what they hold.
@@ -183,7 +166,7 @@ def test_readmes_licences_and_unused_scripts_are_not_offered(desk: Path) -> None
     assert packed(desk, "").notes == []
     assert of_command(read("make")).notes == []
     fill(desk, "license_plates.csv")
-    assert offered(packed(desk, "")) == ("1 file", ["license_plates.csv"])
+    assert offered(packed(desk, "")) == ["license_plates.csv"]
 
 
 def test_files_that_declare_packages_are_not_offered(desk: Path) -> None:

@@ -1,8 +1,8 @@
 """Adds advice to errors about missing files and modules in a submitted job.
 
-A job sees only the files that were sent with it. If a script works on the user's machine but can't
-find a file on the grid, that file was most likely not sent. The script's process and the workers
-call `explain` on uncaught exceptions to add a note that says how to send the file.
+The script's process and the workers call `explain` on uncaught exceptions, to add a note that says
+how to send what is missing. Python code that asks for an unsent file gets no such exception, but
+the failure of `asked_for`. The notes on files are thus for the errors of C code and of programs.
 
 The advice names an option to add, and no whole command, because the job doesn't know the user's
 other options. It never suggests a file that may hold secrets (see `how_to_send`).
@@ -141,23 +141,6 @@ def is_session(setup: wire.Setup) -> bool:
     return setup.kind is wire.JobKind.SESSION
 
 
-def _not_sent(path: str, setup: wire.Setup) -> str:
-    """Return the rest of a sentence that begins with `path`, such as "was not sent with ..."."""
-    if objection := _objection(path, setup):
-        return f"was not sent with the job: {objection}"
-    if is_session(setup):
-        return (
-            f"is not on peer {setup.name}: grid.connect() doesn't send your files, "
-            "so pass their contents to the tasks"
-        )
-    # The contents of an unlisted dotfile are unknown, and such files often have passwords.
-    if patterns.is_hidden(path, is_file=True):
-        condition = "if you have it, and all members may read it"
-    else:
-        condition = "if you have it"
-    return f"was not sent with the job; {condition}, add --file {shlex.quote(path)}"
-
-
 def is_from_debugger(error: BaseException) -> bool:
     """Return True if pdb has raised `error` in order to quit, here or in a task."""
     if type(error).__name__ == "BdbQuit" or NO_TERMINAL in getattr(error, "__notes__", ()):
@@ -183,23 +166,15 @@ def explain(error: BaseException, setup: wire.Setup) -> None:
         return
     for exception in chain(error):
         notes = getattr(exception, "__notes__", ())
-        file_note = _note(exception, setup)
         sandbox_note = sandbox_messages.note(exception, setup, is_session(setup))
-        remedy = sandbox_note.partition(": ")[2]
-        # If the failed `open` has caused a warning with the sandbox's remedy, one note is enough.
-        # A task's error keeps that remedy, because the script may show only the error.
-        if file_note and remedy and outside_writes.current.has_advised(remedy):
-            if setup.role == "worker" or any(each.startswith("the sandbox") for each in notes):
-                file_note = ""
-            else:
-                sandbox_note = ""
-        for note in file_note, sandbox_note:
-            if not note:
-                continue
-            # The process that raised the error may already have added a more precise version of
-            # this note. To avoid a duplicate, we skip the note if an existing one begins with the
-            # same words.
-            opening_words = re.split(" on peer |; if|(?<=with the job):|(?<=^the sandbox)", note)[0]
+        # A failed `open` may have caused a warning with the same remedy. A task's error keeps that
+        # remedy, because the script may show only the error.
+        is_told = outside_writes.current.has_advised(sandbox_note.partition(": ")[2])
+        if is_told and setup.role != "worker" and isinstance(exception, FileNotFoundError):
+            sandbox_note = ""
+        for note in filter(None, (_note(exception, setup), sandbox_note)):
+            # The process that raised the error may already have added this note for its machine.
+            opening_words = re.split(" on peer |(?<=^the sandbox)", note)[0]
             if not any(existing_note.startswith(opening_words) for existing_note in notes):
                 # `add_note` fails on a frozen exception.
                 vars(exception)["__notes__"] = [*getattr(exception, "__notes__", ()), note]
@@ -229,84 +204,41 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
         )
     if isinstance(error, OSError | ImportError) and (match := re.search(_NO_LIBRARY, str(error))):
         return _missing_library(match[1], setup)
-    if not isinstance(error, OSError) or not (
-        isinstance(error, FileNotFoundError) or NO_SUCH_FILE in str(error)
+    if isinstance(error, FileNotFoundError) or (
+        isinstance(error, OSError) and NO_SUCH_FILE in str(error)
     ):
-        return ""
+        return _missing_file(error, setup)
+    return ""
+
+
+def _missing_file(error: OSError, setup: wire.Setup) -> str:
+    """Return advice about a missing file or program, or "" if it is missing at home too."""
+    # C code often gives no name. `grid.files` has its own advice.
+    if not isinstance(error.filename, str):
+        is_open = setup.unsent and "no file matches" not in str(error)
+        return "if the file was not sent with the job, add --file PATH" if is_open else ""
     name = error.filename
-    # Without a file name, only general advice is possible.
-    if not isinstance(name, str | bytes | os.PathLike):
-        # `grid.files` gives this advice itself.
+    if _is_program(error, name):
         return (
-            ""
-            if "--file" in str(error) or "no file matches" in str(error)
-            else "if the file was not sent with the job, send it with grid submit --file"
+            f"there is no program {name} on peer {setup.name}: check its name, or install it there"
         )
-    given_path = os.fsdecode(name)
-    if _is_program(error, given_path):
+    if is_session(setup):
         return (
-            f"there is no program {given_path} on peer {setup.name}: "
-            "check its name, or install it there"
+            f"{name} is not on peer {setup.name}: grid.connect() doesn't send your files, "
+            "so pass their contents to the tasks, or use grid:// (grid put PATH grid://)"
         )
-    # `--file` can't help with an absolute path outside the job's files.
-    if os.path.isabs(given_path) and not os.path.abspath(given_path).startswith(
-        os.path.abspath(setup.code or setup.workdir) + "/"
-    ):
-        is_hidden = setup.sandbox is not None and sandbox_messages.hides(given_path, setup.sandbox)
-        if advice.is_secret_name(given_path):
-            # The sandbox's own note has the same advice.
-            text = f"{given_path} is not on peer {setup.name}: {advice.FOR_SECRETS}"
-            return "" if is_hidden else text
-        remedy = (
-            "use a relative path, because files beside the script are sent with the job "
-            "and files written there are returned to you"
-        )
-        if is_session(setup):
-            remedy = (
-                "grid.connect() doesn't send your files, so use grid:// (grid put PATH grid://)"
-            )
-        state = "out of reach" if is_hidden else "not"
-        return f"{given_path} is {state} on peer {setup.name}: {remedy}"
-    return _missing_file(error, given_path, setup)
-
-
-def _missing_file(error: OSError, given_path: str, setup: wire.Setup) -> str:
-    """Return advice about a path within the job's files, or "" if there is none to give."""
-    # A worker knows best in which folder its task has looked.
-    if any("os.chdir" in note for note in getattr(error, "__notes__", ())):
-        return ""
-    folder = _working_folder(setup)
-    was_sent = exists(os.path.join(setup.workdir, given_path))
-    is_workers_import = setup.role == "worker" and _is_from_import(error)
-    has_moved = folder != setup.workdir and not os.path.isabs(given_path)
-    if has_moved and (was_sent or is_workers_import):
-        return (
-            f"{given_path} is not in {os.path.relpath(folder, setup.workdir)}, the working folder "
-            "after os.chdir; if a module reads it during its import, build the path from __file__, "
-            "because a worker imports the module only after that change"
-        )
-    if was_sent and setup.role != "worker":
-        return ""
-    path = os.path.relpath(os.path.join(folder, given_path), setup.workdir)
-    note = f"{path} {_not_sent(path, setup)}"
-    return (
-        f"{note}; if the script writes it: close it before the call"
-        if setup.role == "worker" and not is_session(setup)
-        else note
-    )
-
-
-def _working_folder(setup: wire.Setup) -> str:
-    """Return the working folder if it lies among the job's files, and else the first one."""
+    # The job may have removed its working folder.
     with contextlib.suppress(OSError):
-        if advice.contains(setup.code or setup.workdir, folder := os.getcwd()):
-            return folder
-    return setup.workdir
-
-
-def _is_from_import(error: BaseException) -> bool:
-    frames = traceback.walk_tb(error.__traceback__)
-    return any(frame.f_code.co_name == "<module>" for frame, _ in frames)
+        folder = os.path.relpath(".", setup.workdir)
+        if setup.role == "worker" and folder != "." and exists(os.path.join(setup.workdir, name)):
+            return (
+                f"{name} is not in {folder}, the working folder after os.chdir; if a module reads "
+                "it during its import, build the path from __file__, because a worker imports the "
+                "module only after that change"
+            )
+        if unsent_list.Names(setup).lacked(path := os.path.abspath(name)):
+            return asked_for(path, setup)
+    return ""
 
 
 def _missing_library(library: str, setup: wire.Setup) -> str:

@@ -84,7 +84,6 @@ from grid.packing.versions import stamps
 from grid.packing.without import Without
 from grid.protocol.job import JobKind
 from grid.protocol.traits import Trait
-from grid.worker.processes.conda import home
 
 MAKEFILES: Final = "GNUmakefile", "makefile", "Makefile"
 SCRIPT: Final = ".grid/commands.py"
@@ -96,11 +95,6 @@ ACTIVATES: Final = re.compile(
     r"(?m)(?:^|[;&])[ \t]*((?:conda|mamba|micromamba|source) +activate\b(?: +[^\s;&]+)?)"
 )
 """Matches a shell command that activates a conda environment."""
-LOADS_CONDA: Final = re.compile(
-    r"""(?m)(?:^|[;&])[ \t]*((?:source|\.) +"?(?:[~/]|\$\{?HOME)\S*"""
-    r"""(?:/conda\.sh|(?:conda|forge)\S*/bin/activate)"?)"""
-)
-"""Matches a shell command that loads the user's own installation of conda."""
 
 
 @dataclass
@@ -580,21 +574,15 @@ def _shell_scripts(program: Program) -> list[str]:
 
 
 def _about_conda(shell_code: str, has_conda: bool) -> Notes:
-    """Return a warning if a shell script relies on a conda that other machines lack."""
-    # A job with conda packages provides the usual paths in the user's home, so those are fine.
-    shell_code = home.PROVIDED.sub("", shell_code) if has_conda else shell_code
-    conda_line = LOADS_CONDA.search(shell_code) or (not has_conda and ACTIVATES.search(shell_code))
-    advice = (
-        "remove that line, since the job's conda packages are active already"
-        if has_conda
-        else "to send the packages with the job, type conda env export --from-history > "
-        "environment.yml, and add -r environment.yml"
-    )
-    return (
-        [warning_note(f"`{conda_line[1]}` needs conda on each machine: {advice}")]
-        if conda_line
-        else []
-    )
+    """Return a warning if a shell script activates a conda environment that the job won't get."""
+    if has_conda or not (line := ACTIVATES.search(shell_code)):
+        return []
+    return [
+        warning_note(
+            f"`{line[1]}` needs conda on each machine: to send the packages with the job, type "
+            "conda env export --from-history > environment.yml, and add -r environment.yml"
+        )
+    ]
 
 
 def _about_environment(program: Program, lock: str | None) -> Notes:

@@ -13,7 +13,7 @@ import pytest
 
 from grid.api.folders import outside_writes, unsent_messages
 from grid.api.settings.advice import use_setup
-from grid.ipc import advice, wire
+from grid.ipc import wire
 
 DESK = "/jobs/code/desk"
 SETUP = wire.Setup(
@@ -27,30 +27,11 @@ def no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outside_writes, "current", outside_writes.Outside())
 
 
-def chained() -> None:
-    try:
-        os.stat("my data.csv")
-    except OSError as error:
-        raise RuntimeError("no table") from error
-
-
-UNSENT = "was not sent with the job; if you have it, add --file"
-OPEN = "; if the script writes it: close it before the call"
-
-
 @pytest.mark.parametrize(
     ("look", "note"),
     [
-        (lambda: os.stat("a.csv"), f"a.csv {UNSENT} a.csv{OPEN}"),
-        (lambda: os.stat(b"/jobs/code/desk/x/a.csv"), f"x/a.csv {UNSENT} x/a.csv{OPEN}"),
-        (lambda: os.stat("/jobs/code/a.csv"), f"../a.csv {UNSENT} ../a.csv{OPEN}"),
-        (lambda: os.stat(".env"), f".env was not sent with the job: {advice.FOR_SECRETS}{OPEN}"),
-        (chained, f"my data.csv {UNSENT} 'my data.csv'{OPEN}"),
-        (
-            lambda: os.stat("/nowhere/a.csv"),
-            "/nowhere/a.csv is not on peer red: use a relative path, because files beside the"
-            " script are sent with the job and files written there are returned to you",
-        ),
+        (lambda: os.stat("a.csv"), ""),
+        (lambda: os.stat("/nowhere/a.csv"), ""),
         (
             lambda: subprocess.run(["nosuchprogram"]),
             "there is no program nosuchprogram on peer red: check its name, or install it there",
@@ -74,20 +55,23 @@ def test_error_says_how_to_send_the_file(look: Callable[[], object], note: str) 
         look()
     for _ in range(2):
         unsent_messages.explain(caught.value, SETUP)
-    told = [
-        *getattr(caught.value, "__notes__", ()),
-        *getattr(caught.value.__cause__, "__notes__", ()),
-    ]
-    assert told == ([note] if note else [])
+    assert getattr(caught.value, "__notes__", []) == ([note] if note else [])
 
 
-@pytest.mark.parametrize(("role", "ending"), [("worker", OPEN), ("driver", "")])
-@pytest.mark.parametrize("sandbox", [None, wire.SandboxInfo(("/",), (), network=False)])
-def test_unrelated_warning_takes_no_advice_away(role, ending, sandbox) -> None:
-    outside_writes.current.warn("the job looked for b.csv, which was not uploaded")
-    error = FileNotFoundError(2, "No such file or directory", "a.csv")
-    unsent_messages.explain(error, msgspec.structs.replace(SETUP, role=role, sandbox=sandbox))
-    assert error.__notes__ == [f"a.csv {UNSENT} a.csv{ending}"]
+@pytest.mark.parametrize("role", ["worker", "driver"])
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [("my data.csv", "add --file 'my data.csv'"), (None, "add --file PATH"), ("typo.csv", "")],
+)
+def test_error_of_c_code_names_only_a_file_that_the_user_has(tmp_path, role, name, remedy) -> None:
+    (tmp_path / "unsent.json").write_text('["desk/my data.csv"]')
+    setup = msgspec.structs.replace(SETUP, role=role, unsent=str(tmp_path / "unsent.json"))
+    error = RuntimeError("no table")
+    error.__cause__ = FileNotFoundError(2, "No such file", name and f"{DESK}/{name}")
+    for _ in range(2):
+        unsent_messages.explain(error, setup)
+    notes = getattr(error.__cause__, "__notes__", [])
+    assert [remedy in note for note in notes] == ([True] if remedy else [])
 
 
 def test_session_has_no_command_to_type() -> None:
@@ -95,7 +79,7 @@ def test_session_has_no_command_to_type() -> None:
     unsent_messages.explain(error, msgspec.structs.replace(SETUP, kind=wire.JobKind.SESSION))
     assert error.__notes__ == [
         "a.csv is not on peer red: grid.connect() doesn't send your files, "
-        "so pass their contents to the tasks"
+        "so pass their contents to the tasks, or use grid:// (grid put PATH grid://)"
     ]
 
 
@@ -110,7 +94,6 @@ def test_hidden_file_is_not_said_to_be_absent() -> None:
             msgspec.structs.replace(SETUP, sandbox=wire.SandboxInfo(("/",), (), network=False)),
         )
         assert "grid set --share" in error.__notes__[-1]
-    assert missing.__notes__[0].startswith("/nowhere/a.csv is out of reach on peer red")
 
 
 @pytest.mark.parametrize(

@@ -108,14 +108,10 @@ open(name)
 """
 
 
-def test_file_that_is_found_out_too_late_is_named(peer: Peer) -> None:
+def test_file_that_nobody_has_is_not_called_unsent(peer: Peer) -> None:
     done = peer.job(MISSING)
-    note = "found.txt was not sent with the job; if you have it, add --file found.txt"
-    assert (done.status, done.out) == (
-        1,
-        f"{[f'{note}; if the script writes it: close it before the call']}\n",
-    )
-    assert done.err.count(f"\n{note}\n") == 1
+    assert (done.status, done.out) == (1, "[]\n")
+    assert "was not sent" not in done.err
 
 
 COMPOSED = """

@@ -541,10 +541,6 @@ def test_script_that_loads_its_users_conda_runs_as_it_is(
         ("# conda activate lab", False, ""),
         ("source .venv/bin/activate", False, ""),
         ("conda activate lab", True, ""),
-        ('. "$HOME/miniforge3/etc/profile.d/conda.sh"', True, ""),
-        ("source ~/miniconda3/etc/profile.d/conda.sh", False, "add -r environment.yml"),
-        ("source ~/tools/conda/etc/profile.d/conda.sh", True, "remove that line"),
-        ("source /opt/anaconda3/bin/activate lab", True, "remove that line"),
     ],
 )
 def test_script_that_needs_its_users_conda_gets_a_warning(

@@ -22,18 +22,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from grid.ipc import advice
 from grid.ipc.patterns import is_hidden
-from grid.ipc.phrases import first_few, format_size, warning_note
+from grid.ipc.phrases import first_few, format_size
 from grid.packing.auto_files import SHOWN_MAX
 from grid.packing.commands import python_files
 from grid.packing.commands.placeholders import paths_in, without_outputs
 from grid.packing.commands.programs import Program
-from grid.packing.packages.choose import CONDA_SUFFIXES
 from grid.packing.path_literals import UNKNOWN
-from grid.packing.terms import Notes, OptionValues, OrderedSet, Words
-from grid.worker.processes.conda import home
-from grid.worker.sandbox.visible import STARTUP_FILES
+from grid.packing.terms import OptionValues, OrderedSet, Words
 
 INDEX: Final = "\2"
 """Stands for the array's index in a word."""
@@ -44,10 +40,6 @@ VARIABLE: Final = re.compile(r"\$(?:(\w+)|\{(\w+)(?::?[-=]([^{}$]*))?\})")
 COMPUTED: Final = re.compile(r"\$\(\([^()]*\)\)|[$<]\([^()]*\)|\$\{[^{}]*\}|`[^`]*`")
 """Matches an innermost expansion whose value is known only when the script runs, as in `$(ls)`."""
 ASSIGNMENT: Final = re.compile(r"""\b(\w+)=("[^"]*"|'[^']*'|[^\s;]*)""")
-ABSOLUTE: Final = re.compile(
-    r"(?!/(?:bin|dev|etc|lib|lib64|proc|sbin|sys|usr)/)(?:~|/[\w.-]+)/[\w.-].*"
-)
-"""Matches a path in the home folder, or an absolute one that is not part of the system."""
 
 
 def text_of(path: str) -> str:
@@ -65,7 +57,7 @@ def is_inside(path: str) -> bool:
 
 
 def find(
-    program: Program, words: list[str], directory: str, options: OptionValues, notes: Notes
+    program: Program, words: list[str], directory: str, options: OptionValues
 ) -> tuple[list[str], list[str]]:
     """Return the paths and patterns that the script may read, and a summary of the added files.
 
@@ -77,14 +69,10 @@ def find(
     3. Add the modules and data files of the Python scripts among both.
     4. Add the large files and the listed ones to the option "files", so that they are sent whatever
        their size. The summary describes these. Other paths are sent only if they fit.
-    5. Warn about absolute paths that the job won't have.
     """
     # `program.words` is the script followed by its arguments, and `program.file` is its path.
     # `text` is shell code only, because step 3 deals with Python.
     text = "" if program.is_python else text_of(program.file)
-    if any(str(file).lower().endswith(CONDA_SUFFIXES) for file in options.get("requirements", ())):
-        # A job with conda packages has paths such as ~/.bashrc, so they need no warning.
-        text = home.PROVIDED.sub("", text)
     # Step 1.
     words = [*dict.fromkeys([*words, *program.words[1:], *_words(text, program.words)])]
     paths = [*dict.fromkeys(path for word in words for path in _places(word, directory))]
@@ -118,21 +106,6 @@ def find(
         options["files"] = [*options.get("files", ()), *file_sizes]
         size = format_size(sum(file_sizes.values()))
         summaries.append(f"{first_few([*file_sizes], SHOWN_MAX)} ({size})")
-    # Step 5. Only the first path that is absolute or in the home folder gets a warning. Startup
-    # files such as ~/.bashrc get none, because the sandbox supplies empty ones.
-    checked_words = [word for word in (*words, *listed_words) if word not in STARTUP_FILES]
-    if absolute := next(filter(ABSOLUTE.fullmatch, checked_words), None):
-        shown = re.sub(f"[{UNKNOWN}{INDEX}]", "*", absolute)
-        shared = "it" if advice.objection(os.path.dirname(shown)) else "its folder"
-        remedy = advice.objection(shown) or (
-            f"make it relative, or share {shared} on each machine with grid set --share. "
-            "To work in a shared folder, add --in-place"
-        )
-        notes.append(
-            warning_note(
-                f"the job can't see {shown}, because only relative paths are sent: {remedy}"
-            )
-        )
     return [*paths, *(path for path in listed_paths if path not in file_sizes)], summaries
 
 

@@ -148,9 +148,7 @@ def as_batch(
     ]
     # With `--in-place`, the job works in a folder that the machines share, so no input is sent.
     named_paths, sent_descriptions = (
-        ([], [])
-        if in_place
-        else inputs.find(program, input_paths, batch.directory, options, directives.notes)
+        ([], []) if in_place else inputs.find(program, input_paths, batch.directory, options)
     )
     if not program.is_python and "requirements" not in options and LOADS_MODULE.search(text):
         directives.notes.append(
