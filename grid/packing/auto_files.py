@@ -30,6 +30,7 @@ A string passes through three steps, each of which has a section in `FileCollect
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import itertools
 import os
@@ -39,6 +40,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from grid.ipc import patterns
+from grid.ipc.advice import contains
 from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size, plural
 from grid.packing import inputs
@@ -177,7 +179,7 @@ class FileCollector:
         If there are none, record the reason, so that the user can be warned. `is_input` is true if
         the script passes `text` to `grid.files` or `grid.sql`.
         """
-        self._note_words(text)
+        self.words.update(NAME.findall(text))
         self.note_named(text)
         paths = self._search(text, near)
         for path in paths:
@@ -197,23 +199,16 @@ class FileCollector:
                     self.outside[prefix] = None
                 elif self._matches_above(path):
                     self.outside[path] = None
+                if is_hidden(text.lstrip(ROOTED), is_file=True) and os.path.isfile(path):
+                    self.hidden[path] = None
             # The text may name an output, such as "out/new.csv", whose folder the job will need.
             self._take_folder(os.path.dirname(text), near)
-            if is_hidden(text.lstrip(ROOTED), is_file=True):
-                self.hidden.update(
-                    dict.fromkeys(
-                        path for path in self._candidate_paths(text, near) if os.path.isfile(path)
-                    )
-                )
         return bool(paths)
 
     def note_named(self, text: str) -> None:
         """Record `text` if it is an absolute path, or one from the home folder."""
         if text.startswith(("/", "~/")) and "\n" not in text:
             self.named[fixed_prefix(text)] = None
-
-    def _note_words(self, text: str) -> None:
-        self.words.update(NAME.findall(text))
 
     def _add(self, path: str, is_input: bool = False) -> Group:
         """Return the group for a path or pattern, and register it as a candidate if it is new."""
@@ -227,19 +222,14 @@ class FileCollector:
 
     def _take_mentioned_files(self, path: str) -> None:
         """If `path` is a small text file, such as a shell script, add the files it mentions."""
-        if (
-            # Python files are analysed more precisely by `path_literals`.
-            path.endswith(".py")
-            # A project's manifest names its tests and its docs, and those name all the rest.
-            or (path.endswith(MANIFESTS) and (self.module or self.code_folders))
-            or not os.path.isfile(path)
-            or os.path.getsize(path) > TEXT_BYTES_MAX
+        # Python files are analysed more precisely by `path_literals`. A project's manifest names
+        # its tests and its docs, and those name all the rest.
+        if path.endswith(".py") or (
+            path.endswith(MANIFESTS) and (self.module or self.code_folders)
         ):
             return
-        text = Path(path).read_text("utf-8", "replace")
-        if "\0" in text:
-            return
-        self._note_words(text)
+        text = text_of(path)
+        self.words.update(NAME.findall(text))
         for word in [*dict.fromkeys(WORDS.split(OWN_FOLDER_PREFIX.sub(" ", text)))][:WORDS_MAX]:
             self.note_named(word)
             is_name = path.endswith(SETTINGS) or "." in word or "/" in word
@@ -380,7 +370,7 @@ class FileCollector:
 
         An ancestor of a base folder does not count.
         """
-        within = any(_is_within(path, folder) for folder in (*self.bases, *self.argument_paths))
+        within = any(contains(str(folder), path) for folder in (*self.bases, *self.argument_paths))
         return not within and not self._contains_base(path) and os.path.exists(path)
 
     def _note_link(self, path: str) -> None:
@@ -414,7 +404,7 @@ class FileCollector:
 
     def _contains_base(self, path: str) -> bool:
         """Return whether `path` is a base folder or an ancestor of one."""
-        return any(_is_within(folder, path) for folder in self.bases)
+        return any(contains(path, str(folder)) for folder in self.bases)
 
     def _may_send(self, path: str) -> bool:
         """Return whether `path` is readable and may be sent.
@@ -571,6 +561,15 @@ class FileCollector:
         return chosen, included, omitted
 
 
+def text_of(path: str, bytes_max: int = TEXT_BYTES_MAX) -> str:
+    """Return the content of a small text file, or "" for any other path."""
+    with contextlib.suppress(OSError):
+        if os.path.isfile(path) and os.path.getsize(path) <= bytes_max:
+            text = Path(path).read_text("utf-8-sig", "surrogateescape")
+            return "" if "\0" in text else text
+    return ""
+
+
 def _is_covered(pattern: str, sent: Collection[str]) -> bool:
     """Return whether all files of a folder or an absolute pattern are in `sent`."""
     # `all` stops at the first match that is not sent. If a pattern has no match, though, it would
@@ -631,11 +630,6 @@ def fixed_prefix(path: str) -> str:
             break
         parts.append(part)
     return "/".join(parts) or ("/" if path.startswith("/") else ".")
-
-
-def _is_within(path: str | Path, folder: str | Path) -> bool:
-    """Do what `Path.is_relative_to` does for normalized paths, in a twentieth of the time."""
-    return f"{path}/".startswith(f"{folder}".rstrip("/") + "/")
 
 
 def _is_hidden_below(folder: str | Path, path: str) -> bool:

@@ -124,7 +124,7 @@ def pack(
     is_unseeded = "seed" not in submission.options and "as-is" not in submission.options
     if is_unseeded and script_header.seeds_generator(prepared.text):
         notes.append(script_header.UNSEEDED)
-    checks.check_dotenv(collector, submission.options | {"env": submission.env}, input_sizes)
+    checks.check_dotenv(collector, submission.options_with_env, input_sizes)
 
     # `oversized` has the paths that are too large to send at all.
     sent_descriptions: list[str] = []
@@ -145,7 +145,7 @@ def pack(
         tarball_contents,
         collector.bases,
         [*pack_files, *database_copies.superseded],
-        submission.options | {"env": submission.env},
+        submission.options_with_env,
         oversized=oversized,
         links=links,
     )
@@ -272,7 +272,7 @@ def prepare(
     script_imports.at_home = shipment.at_home
     name = str(merged_options.get("name") or (module or path).name)
     submission = assemble(name, str(script_path), list(args), merged_options, shipment, staging)
-    variables.check(merged_options | {"env": submission.env}, script_imports)
+    variables.check(submission.options_with_env, script_imports)
     submission.notes += script_imports.notes
     if not (script_imports.may_call or "as-is" in options):
         submission.makes_no_calls = True

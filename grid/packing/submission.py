@@ -89,6 +89,11 @@ class Submission:
     """The versions of the user's files that are sent. The peer gets neither these nor the next."""
     unsent_stamps: Versions = field(default_factory=dict)
 
+    @property
+    def options_with_env(self) -> JobOptions:
+        """The options, with all variables that the job gets under "env"."""
+        return self.options | {"env": self.env}
+
 
 def with_header(
     header: Header, line: JobOptions, folder: Path

@@ -23,7 +23,7 @@ from pathlib import Path
 
 from grid.ipc.errors import PackError
 from grid.packing import imports
-from grid.packing.auto_files import TEXT_BYTES_MAX
+from grid.packing.auto_files import text_of
 from grid.packing.own_code import runnable
 from grid.packing.path_literals import References
 from grid.packing.terms import JobOptions, top_level
@@ -158,8 +158,8 @@ def _with_started(shell_code: list[str], modules: list[References]) -> list[str]
                     modules += imports.of_script(module.script, module).imported.values()
                 elif path.endswith(".py"):
                     modules += imports.of_script(Path(path)).imported.values()
-                elif not os.path.isabs(path) and 0 < os.path.getsize(path) <= TEXT_BYTES_MAX:
-                    shell_code.append(Path(path).read_text("utf-8", "replace"))
+                elif not os.path.isabs(path):
+                    shell_code.append(text_of(path))
     return texts
 
 

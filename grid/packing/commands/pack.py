@@ -158,9 +158,7 @@ def pack_command(
     # Another program may name a `.env` only to exclude it.
     if command.program.is_python or _shell_scripts(command.program):
         sent_paths = [*files.in_tarball, *files.linked, *files.copied]
-        checks.check_dotenv(
-            prepared.collector, submission.options | {"env": submission.env}, sent_paths
-        )
+        checks.check_dotenv(prepared.collector, submission.options_with_env, sent_paths)
 
     calls = _find_own_files(command, template, files, submission)
     database_copies = _copy_databases(files, calls, staging)
@@ -302,7 +300,7 @@ def _write_tarball(
         snapshot,
         [collector.cwd],
         outside_tarball,
-        submission.options | {"env": submission.env},
+        submission.options_with_env,
         folders=own_folders,
         logs=command.logs,
         links=links,
@@ -509,7 +507,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     shell_code = [*_shell_scripts(program), "" if program.file else shlex.join(program.words)]
     if command.lines_file:
         shell_code += [line for (line,) in command.items or ()]
-    variables.check(job_options | {"env": submission.env}, script_imports, shell_code)
+    variables.check(submission.options_with_env, script_imports, shell_code)
     submission.kind = JobKind.COMMANDS
     source_words = [
         word for source, _ in command.sources for word in (source.option, *source.texts)

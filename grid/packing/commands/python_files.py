@@ -58,8 +58,7 @@ def foreign_imports(paths: Iterable[str]) -> ForeignImports:
     scripts = [Path(path) for path in paths if path.endswith(".py")]
     for script in scripts[:SCRIPTS_MAX]:
         with contextlib.suppress(PackError):
-            collector = FileCollector(Path.cwd(), script)
-            foreign |= imports.walk(imports.parse(script)[1], collector).foreign
+            foreign |= imports.of_script(script).foreign
     return ForeignImports(foreign, conditional={*foreign})
 
 

@@ -15,7 +15,6 @@ costs at most a file that is sent needlessly. Nothing outside the working folder
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 from collections.abc import Iterator
@@ -24,7 +23,7 @@ from typing import Final
 
 from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size
-from grid.packing.auto_files import SHOWN_MAX
+from grid.packing import auto_files
 from grid.packing.commands import python_files
 from grid.packing.commands.placeholders import paths_in, without_outputs
 from grid.packing.commands.programs import Program
@@ -44,11 +43,7 @@ ASSIGNMENT: Final = re.compile(r"""\b(\w+)=("[^"]*"|'[^']*'|[^\s;]*)""")
 
 def text_of(path: str) -> str:
     """Return the content of a small text file, or "" for any other path."""
-    with contextlib.suppress(OSError):
-        if os.path.isfile(path) and os.path.getsize(path) <= TEXT_BYTES_MAX:
-            text = Path(path).read_text("utf-8-sig", "surrogateescape")
-            return "" if "\0" in text else text
-    return ""
+    return auto_files.text_of(path, TEXT_BYTES_MAX)
 
 
 def is_inside(path: str) -> bool:
@@ -105,7 +100,7 @@ def find(
     if file_sizes:
         options["files"] = [*options.get("files", ()), *file_sizes]
         size = format_size(sum(file_sizes.values()))
-        summaries.append(f"{first_few([*file_sizes], SHOWN_MAX)} ({size})")
+        summaries.append(f"{first_few([*file_sizes], auto_files.SHOWN_MAX)} ({size})")
     return [*paths, *(path for path in listed_paths if path not in file_sizes)], summaries
 
 
