@@ -105,12 +105,12 @@ def test_tools_and_leftovers_are_neither_named_nor_listed(desk: Path) -> None:
 
 
 def test_slurm_script_has_one_line_without_its_own_logs(desk: Path) -> None:
-    fill(desk, "logs/fit-77_0003.out", "logs/fit-notes.out", "err.node1.77", "s/1.dat")
-    write(desk, "list.txt", "s/1.dat\n")
+    fill(desk, "logs/fit-77_0003.out", "logs/fit-notes.out", "err.node1.77", "samples/1.dat")
+    write(desk, "list.txt", "samples/1.dat\n")
     lines = "#SBATCH -J fit -a 1-3 -o logs/%x-%A_%4a.out -e err.%N.%j"
     submission = of_slurm(desk, f"{lines}\nxargs cat < list.txt")
     (line,) = submission.notes
-    assert line.startswith("sent with the job: s/1.dat (1 B), list.txt")
+    assert line.startswith("sent with the job: samples/1.dat (1 B), list.txt")
     assert names(submission) == {"logs/fit-notes.out"}
 
 
