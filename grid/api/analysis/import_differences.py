@@ -176,7 +176,9 @@ def expect(summary: tuple[Any, ...] | None) -> None:
 def report(text: str, targets: Iterable[Target] = ()) -> None:
     """Fail the call if it needs one of these variables, which differ here. Otherwise only warn."""
     global _failure
-    if set(targets).isdisjoint(_expected.needed):
+    # A function's default, such as `read.table`, is needed with that function.
+    variables = {(owner, name.partition(".")[0]) for owner, name in targets}
+    if variables.isdisjoint(_expected.needed):
         outside_writes.current.warn(text)
     else:
         _failure = _failure or text
