@@ -33,5 +33,6 @@ These modules explain why a job can't see a file:
 
 - `unsent_hooks.py` and `unsent_messages.py` cover files that were not sent with the job.
 - `unsent_list.py` knows the names of those files, and `unsent_stand_ins.py` answers for them.
+- `unsent_callers.py` decides whether the job, a library or an import has asked for one.
 - `sandbox_hooks.py` and `sandbox_messages.py` cover paths and hosts that the sandbox blocks.
 """

@@ -38,7 +38,7 @@ from collections.abc import Callable
 from io import FileIO
 from itertools import takewhile
 from os import lstat  # This is the function without the grid's patches.
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NoReturn
 
 from grid.api.folders import (
     observer,
@@ -50,23 +50,13 @@ from grid.api.folders import (
 )
 from grid.api.folders.merging import siblings, temporary
 from grid.api.folders.observer import Action, Event
+from grid.api.folders.unsent_callers import Caller, caller_of
 from grid.api.folders.unsent_list import Kind, Mark, Names
 from grid.api.folders.unsent_stand_ins import Entry, Listing, Status
 from grid.api.patches import exists
 from grid.ipc import advice, patterns, wire
 from grid.platform import open_log
 
-_HELPER_MODULES: Final = "os", "genericpath", "posixpath", "glob", "pathlib", "shutil"
-"""A lookup by one of these modules counts as that of the code which has called the module."""
-_IMPORTING_MODULES: Final = (
-    *("grid", "importlib", "importlib_metadata", "zipimport", "pkgutil", "pkg_resources"),
-    *("linecache", "inspect", "site"),
-)
-"""The lookups of these modules are steps of an import or of the grid's own work."""
-_CREATING_HELPERS: Final = {"makedirs", "copy", "copy2", "copyfile", "move"}
-"""These functions test for a path only in order to write it."""
-_MATCHING_HELPERS: Final = {"_iterdir", "_select_from", "select_wildcard", "select_recursive_step"}
-"""These functions list folders for a pattern, which `_before_matching` has checked."""
 _REMOVING_PROGRAMS: Final = {"rm", "rmdir", "unlink", "mv", "find"}
 _DATABASE_SUFFIXES: Final = ".db", ".sqlite", ".sqlite3"
 _FORKS_FAILURE: Final = f"{patterns.MARKS}/failure"
@@ -138,20 +128,13 @@ def lacked() -> list[str]:
     return [] if _unsent is None else [*filter(_unsent.names.lacked, _unsent.names.kinds)]
 
 
-class _Caller(NamedTuple):
-    """The code on whose behalf a call is made."""
-
-    is_job: bool
-    helpers: set[str]
-    """The names of the standard library's functions between that code and the call."""
-
-
 class _Unsent:
     """Answers Python's questions about unsent paths, and records its lookups for `opens`."""
 
     def __init__(self, setup: wire.Setup) -> None:
         self._setup = setup
         self.names = Names(setup)
+        self._caller = functools.partial(caller_of, setup=setup, names=self.names)
         self._pid = os.getpid()
         self._shown: set[str] = set()
         """The unsent files that this process has been told exist."""
@@ -181,32 +164,7 @@ class _Unsent:
             with contextlib.suppress(ImportError):
                 observer.subscribe(Action.CONNECT, before=self._before_open)
 
-    # ---- whose lookup it is ----
-
-    def _caller(self, event: Event) -> _Caller | None:
-        """Return the code that has made a call, or None if its lookups don't concern the user."""
-        helpers: set[str] = set()
-        for frame in event.call.callers():
-            if sandbox_messages.is_job_code(frame, self._setup):
-                return _Caller(is_job=True, helpers=helpers)
-            package = str(frame.f_globals.get("__name__")).partition(".")[0]
-            # A `DirEntry` that was passed to a task looks up its path anew.
-            if frame.f_code.co_qualname.startswith("DirEntry."):
-                continue
-            if package in _IMPORTING_MODULES:
-                return None
-            if package not in _HELPER_MODULES:
-                break
-            helpers.add(frame.f_code.co_name)
-        # A library's search counts only where the job has told it to look.
-        if self.names.to_name(event.path) in self.names.searched:
-            texts = filter(None, sandbox_messages.texts_from_job(event.call, self._setup))
-            given = (os.path.abspath(os.path.expanduser(text)) for text in texts)
-            if not any(advice.contains(each, event.path) for each in given):
-                return None
-        return _Caller(is_job=False, helpers=helpers)
-
-    def _searches_above(self, caller: _Caller, folder: str) -> bool:
+    def _searches_above(self, caller: Caller, folder: str) -> bool:
         """Return True if the job looks into the folder above the project, which is not listed."""
         is_root = folder == self._setup.code != self._setup.workdir
         return caller.is_job and is_root and not unsent_list.is_absent(folder, self._setup)
@@ -265,11 +223,10 @@ class _Unsent:
         # `Path.resolve` and `os.path.realpath` give the same result without the file.
         if "realpath" in caller.helpers:
             return
-        is_creating = not caller.helpers.isdisjoint(_CREATING_HELPERS)
-        is_for_job = caller.is_job and not is_creating
+        is_for_job = caller.is_job and not caller.is_creating
         if kind is Kind.UNKNOWN:
             # Libraries test for a file before they overwrite it. `review` sees whether they did.
-            if is_for_job or not (is_creating or self.names.is_inside(path)):
+            if is_for_job or not (caller.is_creating or self.names.is_inside(path)):
                 self._fail(path)
         elif kind:
             status = self._status(path)
@@ -284,9 +241,8 @@ class _Unsent:
         path, names = event.path, self.names
         if not path or not (caller := self._caller(event)):
             return
-        is_for_pattern = not caller.helpers.isdisjoint(_MATCHING_HELPERS)
         # Many libraries list the import path in search of plugins.
-        if not is_for_pattern and (caller.is_job or path not in sys.path):
+        if not caller.is_matching and (caller.is_job or path not in sys.path):
             opens.record(open_log.LISTED, path, open_log.BY_PYTHON)
             if names.is_unlisted(path) or self._searches_above(caller, path):
                 self._fail(path)
@@ -294,7 +250,7 @@ class _Unsent:
                 self._listed.add(path)
         self._create(path)
         if children := names.children(path):
-            is_search = caller.is_job and not is_for_pattern
+            is_search = caller.is_job and not caller.is_matching
             event.call.after.append(lambda _: self._complete(event, children, is_search))
 
     def _complete(self, event: Event, children: list[str], is_search: bool) -> None:

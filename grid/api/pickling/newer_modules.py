@@ -21,6 +21,7 @@ NEWER_MODULES = frozenset(
         "grid.api.as_is.short_calls",
         "grid.api.commands.input_copies",
         "grid.api.commands.resumable",
+        "grid.api.folders.unsent_callers",
         "grid.api.folders.unsent_list",
         "grid.api.folders.unsent_stand_ins",
         "grid.api.pickling.class_hooks",
