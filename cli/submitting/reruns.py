@@ -47,6 +47,8 @@ SHOWN_CHARS_MAX: Final = 7
 """A longer value of `--env` may be a secret, so it is neither saved nor shown."""
 INPUT: Final = "INPUT_FILE"
 """This word in a saved line stands for input that came from a pipe, and can't be read again."""
+_UNSENT = b"was not sent with it: "
+"""These words are part of the failure for an unsent file (see `unsent_messages.asked_for`)."""
 _RERUN_OPTIONS = ("--reuse", "--keep-results-of")
 _INPUT_OPTIONS = ("--stdin", "--each-line", "--each-row", "--commands")
 _DEPENDENCY_OPTIONS = ("--after", "--dependency")
@@ -173,7 +175,14 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
         return
     is_resumable = Trait.RESUMABLE in description.needs
     has_items = Trait.COMMANDS in description.needs and any(stage.total > 1 for stage in stages)
-    exported = _offer_retry(home, client, description) if has_items or is_resumable else []
+    may_retry = has_items or is_resumable
+    if may_retry and _has_lacked_files(client, job):
+        console.say("Submit the job again with the option that its failure names.")
+        # A retry has the same files. A snapshot may hold what was computed without the others.
+        if is_resumable:
+            return
+        may_retry = False
+    exported = _offer_retry(home, client, description) if may_retry else []
     # A job that a dependency has stopped has no stage. Its line would fail in the same way.
     is_stopped_by_dependency = description.after and not stages
     has_progress = is_resumable or any(stage.done for stage in stages)
@@ -190,6 +199,15 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
         )
     # The line is not wrapped, because it could then not be pasted.
     console.raw_stderr(os.fsencode(f"To resume with your current files: {line_of(home, job)}\n"))
+
+
+def _has_lacked_files(client: Client, job: str) -> bool:
+    """Return True if an ended job's stderr has the failure for a file that was not sent."""
+    with suppress(ControlError):
+        events = client.stream("follow", job=job, from_stdout=-1, prints=False)
+        # `sum` reads the stream to its end, which the next request on this connection needs.
+        return sum(_UNSENT in body for _, _, body in events) > 0
+    return False
 
 
 def _offer_retry(home: Home, client: Client, job: Description) -> list[str]:
