@@ -34,7 +34,7 @@ from typing import Any, Final, NamedTuple
 
 from grid.api import patches
 from grid.api.folders.watcher import Watch
-from grid.platform import open_filter, open_log, processes, signals
+from grid.platform import files, open_filter, open_log, processes, signals
 from grid.platform.open_log import Entry
 
 
@@ -83,6 +83,22 @@ class Event(NamedTuple):
         """The module that has made the call, directly or through helpers such as `shutil`."""
         modules = (str(frame.f_globals.get("__name__")) for frame in self.call.callers())
         return next((each for each in modules if each not in _HELPER_MODULES), "")
+
+    def below_descriptor(self) -> Event:
+        """Return the event with the `path` that a folder's descriptor implies, as in `os.fwalk`."""
+        options, name = self.call.kwargs, self.given
+        folder = options.get("dir_fd", options.get("src_dir_fd"))
+        if isinstance(name, int):
+            folder, name = name, os.curdir
+        if folder is None or not name:
+            return self
+        with contextlib.suppress(OSError, TypeError):
+            path = os.path.join(files.path_of(folder), os.fsdecode(name))
+            # `shutil.rmtree` has an event of its own, and a pipe or a socket has no path.
+            is_removal = self.call.frame and self.call.frame.f_globals.get("__name__") == "shutil"
+            if os.path.isabs(path) and "\0" not in path and not is_removal:
+                return self._replace(path=os.path.normpath(path))
+        return self
 
 
 Handler = Callable[[Event], object]

@@ -59,8 +59,8 @@ from grid.platform import open_log
 
 _REMOVING_PROGRAMS: Final = {"rm", "rmdir", "unlink", "mv", "find"}
 _DATABASE_SUFFIXES: Final = ".db", ".sqlite", ".sqlite3"
-_FORKS_FAILURE: Final = f"{patterns.MARKS}/failure"
-"""A forked process leaves its failure in this file of the job's folder."""
+_CHILD_FAILURE: Final = f"{patterns.MARKS}/failure"
+"""A fork or a child interpreter leaves its failure in this file of the job's folder."""
 TOLD_MAX: Final = 5
 """The number of unsent files about which one process warns."""
 
@@ -92,6 +92,11 @@ def guard(setup: wire.Setup) -> None:
         sandbox_messages.Lookups(setup, setup.sandbox).guard()
         sandbox_hooks.guard(setup)
         tmp_hooks.guard(setup)
+
+
+def guard_child(setup: wire.Setup) -> None:
+    """Answer for unsent files in a new interpreter that one of the job's processes has started."""
+    _Unsent(setup, is_child=True)
 
 
 def review() -> None:
@@ -128,14 +133,20 @@ def lacked() -> list[str]:
     return [] if _unsent is None else [*filter(_unsent.names.lacked, _unsent.names.kinds)]
 
 
+def _located(handler: observer.Handler) -> observer.Handler:
+    """Return a handler that also learns the path of a call with a folder's descriptor."""
+    return lambda event: handler(event.below_descriptor())
+
+
 class _Unsent:
     """Answers Python's questions about unsent paths, and records its lookups for `opens`."""
 
-    def __init__(self, setup: wire.Setup) -> None:
+    def __init__(self, setup: wire.Setup, *, is_child: bool = False) -> None:
         self._setup = setup
         self.names = Names(setup)
         self._caller = functools.partial(caller_of, setup=setup, names=self.names)
-        self._pid = os.getpid()
+        self._pid = 0 if is_child else os.getpid()
+        """The process that can make the job fail. Its forks and children must tell it."""
         self._shown: set[str] = set()
         """The unsent files that this process has been told exist."""
         self._told: set[str] = set()
@@ -144,20 +155,20 @@ class _Unsent:
         """The folders in the job's copy that this process has listed for the user's sake."""
         self._remedies: dict[str, list[str]] = {}
         """The results of `_needed_with`, by folder."""
-        observer.subscribe(Action.TEST, after=self._after_test)
-        observer.subscribe(Action.LIST, before=self._before_listing)
-        observer.subscribe(Action.MATCH, before=self._before_matching)
+        observer.subscribe(Action.TEST, after=_located(self._after_test))
+        observer.subscribe(Action.LIST, before=_located(self._before_listing))
+        observer.subscribe(Action.MATCH, before=_located(self._before_matching))
         if not setup.unsent:
             return
-        observer.subscribe(Action.PROBE, after=self._after_test)
+        observer.subscribe(Action.PROBE, after=_located(self._after_test))
         observer.subscribe(Action.OPEN, before=self._before_open)
-        observer.subscribe(Action.OPEN_DESCRIPTOR, before=self._before_open)
-        observer.subscribe(Action.MAKE_FOLDER, before=self._before_open)
+        observer.subscribe(Action.OPEN_DESCRIPTOR, before=_located(self._before_open))
+        observer.subscribe(Action.MAKE_FOLDER, before=_located(self._before_open))
         observer.subscribe(Action.ENTER, before=self._before_open)
-        observer.subscribe(Action.RENAME, before=self._before_rename)
-        observer.subscribe(Action.REMOVE, after=self._after_removal)
-        observer.subscribe(Action.REMOVE_FOLDER, before=self._before_rmdir)
-        observer.subscribe(Action.REMOVE_TREE, before=self._before_rmtree)
+        observer.subscribe(Action.RENAME, before=_located(self._before_rename))
+        observer.subscribe(Action.REMOVE, after=_located(self._after_removal))
+        observer.subscribe(Action.REMOVE_FOLDER, before=_located(self._before_rmdir))
+        observer.subscribe(Action.REMOVE_TREE, before=_located(self._before_rmtree))
         observer.subscribe(Action.START, before=self._before_program)
         # SQLite would create an empty database. Its module is loaded only if that can happen.
         if any(entry.endswith(_DATABASE_SUFFIXES) for entry in unsent_list.entries(setup)):
@@ -177,7 +188,7 @@ class _Unsent:
         text = unsent_messages.asked_for(path, self._setup, self._needed_with(path))
         if os.getpid() != self._pid:
             os.makedirs(f"{self._setup.code}/{patterns.MARKS}", exist_ok=True)
-            with FileIO(f"{self._setup.code}/{_FORKS_FAILURE}", "w") as file:
+            with FileIO(f"{self._setup.code}/{_CHILD_FAILURE}", "w") as file:
                 file.write(os.fsencode(text))
         outside_writes.current.fail(text)
 
@@ -258,7 +269,7 @@ class _Unsent:
         call = event.call
         if call.error is not None:
             return
-        given = os.fspath(event.given)
+        given = "" if isinstance(event.given, int) else os.fspath(event.given)
         spell: Callable[[str], Any] = os.fsencode if isinstance(given, bytes) else str
         is_of_names = isinstance(call.result, list)
         found = {each if is_of_names else each.name: each for each in call.result}
@@ -391,7 +402,7 @@ class _Unsent:
 
     def review(self) -> None:
         names = self.names
-        with contextlib.suppress(OSError), FileIO(f"{self._setup.code}/{_FORKS_FAILURE}") as file:
+        with contextlib.suppress(OSError), FileIO(f"{self._setup.code}/{_CHILD_FAILURE}") as file:
             outside_writes.current.fail_later(os.fsdecode(file.read()))
         for (action, path), number in list(opens.seen.items()):
             if action == open_log.SOUGHT and (kind := names.lacked(path)):

@@ -142,12 +142,70 @@ def test_a_caught_read_fails_the_job_and_either_printed_option_mends_it(peer, wa
         ("open(n('swor'), 'a').close(); open(n('swor'))", "rows"),
         ("os.path.exists(n('seton')) and subprocess.run(['cat', n('seton')])", "notes"),
         ("os.system('rm -rf ' + n('tuo')); os.path.exists(n('a/tuo'))", "out"),
+        ("os.open(n('seton'), os.O_RDONLY, dir_fd=os.open(os.curdir, os.O_RDONLY))", "notes"),
+        ("list(os.fwalk(n('tuo')))", "out"),
         ("os.fork() or (os.path.exists(n('seton')) and open(n('seton'))); os.wait()", "notes"),
     ],
 )
 def test_what_a_name_does_not_tell_fails_the_job(peer, line, name):
     done = submit(peer, "script", caught(line))
     assert (done.status != 0, f"add --file {name}" in done.err) == (True, True), done.err
+
+
+def test_a_lookup_below_a_descriptor_is_answered_as_at_home(peer):
+    body = """
+        folder = os.open(n("snur"), os.O_RDONLY)
+        print(sorted(os.listdir(folder)), os.access(n("tp.ledom/0"), os.R_OK, dir_fd=folder))
+        os.remove(n("tp.ledom/1"), dir_fd=folder)
+        print(os.path.exists(n("tp.ledom/1/snur")))
+        print(sorted(next(os.fwalk(n("tuo")))[2]))
+    """
+    runs(submit(peer, "script", body, "--file", "out/a"), "['0', '1'] True\nFalse\n['a', 'b']\n")
+
+
+CHILD = """
+import contextlib, multiprocessing, os, subprocess, sys
+def look():
+    print(os.path.exists("0/snur"[::-1]), {"PYTHONPATH", "GRID_GUARDS"} & {*os.environ}, flush=True)
+    with contextlib.suppress(Exception):
+        open("seton"[::-1])
+def start(method):
+    process = multiprocessing.get_context(method).Process(target=look)
+    process.start()
+    process.join()
+def run(**options):
+    subprocess.run([sys.executable, "-c", "import child; child.look()"], **options)
+"""
+
+
+@pytest.mark.parametrize(
+    ("way", "call"),
+    [
+        ("script", "start('spawn')"),
+        ("script", "start('forkserver')"),
+        ("script", "run(close_fds=False, env={})"),
+        ("task", "run()"),
+        ("resumable", "start('spawn')"),
+        ("item", "run()"),
+    ],
+)
+def test_an_interpreter_that_the_job_starts_is_watched_too(peer, way, call):
+    (peer.folder / "child.py").write_text(CHILD)
+    last_line, options = WAYS[way]
+    text = program(f"import child\nchild.{call}", "if __name__ == '__main__':\n")
+    (peer.folder / "job.py").write_text(text + textwrap.indent(last_line, "    "))
+    done = peer("submit", *options, "job.py")
+    assert (done.status != 0, "add --file notes" in done.err) == (True, True), done.err
+    runs(peer("submit", *options, "--file", "notes", "job.py"), "True set()\n")
+
+
+@pytest.mark.parametrize("options", [["--resumable"], ["--array", "1-2"]])
+def test_no_retry_is_offered_after_such_a_failure_but_after_another(peer, options):
+    body = "open(n('seton'))\nraise ValueError"
+    done = submit(peer, "script", body, *options)
+    assert "Submit the job again with the option that its failure names" in done.err
+    assert "grid retry" not in done.err
+    assert "grid retry" in submit(peer, "script", body, *options, "--file", "notes").err
 
 
 def test_the_failure_names_each_file_that_the_job_has_missed(peer):

@@ -9,10 +9,11 @@ is a new interpreter, which a worker starts, so the hooks must be brought into i
   `__main__`, its tracebacks and its exit status. The hooks come in through `sitecustomize`, which
   then restores the environment, the import path and the names of modules.
 
-A process that the program forks keeps the hooks. A new interpreter that it starts has none, as with
-a script.
+A process that the program forks keeps the hooks. A new interpreter that it starts gets only those
+for unsent files, as does one that a script or a task starts.
 
 - `host.py` runs in the worker. It prepares the start, and collects the warnings.
+- `children.py` gives a new interpreter the variables that load the hooks.
 - `startup/sitecustomize.py` loads `hooks.py` into the program, and removes the traces of that.
 - `hooks.py` installs the guards, and answers `grid stack`.
 """

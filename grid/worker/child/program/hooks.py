@@ -31,6 +31,7 @@ from grid.api.folders.private import Private
 from grid.ipc import wire
 from grid.platform import signals
 from grid.worker.child import network_use, stacks, unread_stdin
+from grid.worker.child.program import children
 
 LOOK_S: Final = 0.2
 """The interval at which the program checks whether the peer has asked for its stack."""
@@ -58,14 +59,22 @@ class _Warnings(outside_writes.Outside):
             self.warn(outside_writes.FAILURE + text)
 
 
-def install(encoded_setup: bytes, log: str, stack_fd: int) -> None:
-    """Install the guards, which append their warnings to `log`, and start the watching thread."""
-    os.set_inheritable(stack_fd, False)
+def install(encoded_setup: bytes, log: str = os.devnull, stack_fd: int | None = None) -> None:
+    """Install the guards, which append their warnings to `log`, and start the watching thread.
+
+    A process without a `stack_fd` is no command, but a child. It only answers for unsent files.
+    """
     setup = msgspec.msgpack.decode(encoded_setup, type=wire.Setup)
     outside = outside_writes.current = _Warnings(log)
     outside.begin(setup, Private(setup, setup.sandbox) if setup.sandbox else None, None)
+    if stack_fd is None:
+        unsent_hooks.guard_child(setup)
+        children.guard(setup)
+        return
+    os.set_inheritable(stack_fd, False)
     opens.begin_program(setup.code)
     unsent_hooks.guard(setup)
+    children.guard(setup)
     if setup.foreign_ports is not None:
         network_use.watch(setup, setup.foreign_ports)
     atexit.register(_at_exit, setup, outside)

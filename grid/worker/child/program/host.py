@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import marshal
 import os
 import signal
 from collections.abc import Iterator, Mapping
 from typing import Any, BinaryIO, Final
 
-import cloudpickle
 import msgspec
 
 from grid.api import patches
@@ -18,8 +16,8 @@ from grid.api.folders import unsent_hooks
 from grid.api.scratch import scratch
 from grid.ipc import wire
 from grid.worker.child import stacks
+from grid.worker.child.program.children import guarded
 
-STARTUP: Final = os.path.dirname(__file__) + "/startup"
 STACK_FD_MIN: Final = 200
 """The program gets the stack file at a high descriptor, so that its own files keep their numbers.
 Some systems allow only 256.
@@ -42,24 +40,17 @@ class Host:
         """Yield the variables with which Python installs the guards. Raises OSError."""
         # This worker sees the program's listings too, but not that they have had the right answer.
         unsent_hooks.end_reviews()
-        orders = scratch()
         self._log = scratch().open("ab+")
         # A resumable program's folder has moved, and has left a link in its place.
         code = os.path.realpath(self._setup.code)
         workdir = os.getcwd()
         # The modules beside `script` count as the job's own code, also with `--in-place`.
         setup = msgspec.structs.replace(
-            self._setup, role=wire.PROGRAM, code=code, workdir=workdir, script=workdir + "/", env={}
+            self._setup, code=code, workdir=workdir, script=workdir + "/"
         )
-        user_path = os.environ.get("PYTHONPATH")
-        libraries = [os.path.dirname(module.__path__[0]) for module in (msgspec, cloudpickle)]
         stack_fd = fcntl.fcntl(stacks.descriptor, fcntl.F_DUPFD, STACK_FD_MIN)
         try:
-            arguments = msgspec.msgpack.encode(setup), self._log.name, stack_fd
-            orders.write_bytes(marshal.dumps((user_path, libraries, arguments)))
-            others = {name: env[name] for name in env if os.fsdecode(name) != "PYTHONPATH"}
-            path = os.pathsep.join(filter(None, [STARTUP, user_path]))
-            yield others | {"PYTHONPATH": path, "GRID_GUARDS": orders}
+            yield guarded(env, setup, self._log.name, stack_fd)
         finally:
             self.pid = 0
             os.close(stack_fd)

@@ -1,6 +1,6 @@
 """Loads `../hooks.py` into a program, before Python runs the program's first line.
 
-The worker has put this folder first on PYTHONPATH, and has named a file with its orders in
+The process that starts the program has put this folder first on PYTHONPATH, and its orders into
 GRID_GUARDS. Both variables are restored here, so the program and its children don't see them.
 
 The program may have modules with any names, such as `grid` or `token`, also in folders that it adds
@@ -78,12 +78,11 @@ class _Loader:
 
 
 def _install() -> None:
-    with open(os.environ.pop("GRID_GUARDS"), "rb") as file:
-        user_path, libraries, arguments = marshal.load(file)
+    user_path, libraries, arguments = marshal.loads(bytes.fromhex(os.environ.pop("GRID_GUARDS")))
     if user_path is None:
         del os.environ["PYTHONPATH"]
     else:
-        os.environ["PYTHONPATH"] = user_path
+        os.environb[b"PYTHONPATH"] = user_path
     sys.path.remove(os.path.dirname(__file__))
     path = sys.path
     earlier_modules = set(sys.modules)
