@@ -204,7 +204,7 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
 def _has_lacked_files(client: Client, job: str) -> bool:
     """Return True if an ended job's stderr has the failure for a file that was not sent."""
     with suppress(ControlError):
-        events = client.stream("follow", job=job, from_stdout=-1, prints=False)
+        events = client.stream("logs", job=job, from_stdout=-1)
         # `sum` reads the stream to its end, which the next request on this connection needs.
         return sum(_UNSENT in body for _, _, body in events) > 0
     return False

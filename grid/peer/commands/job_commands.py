@@ -322,7 +322,8 @@ class Commands:
             elif note := task_log.note:
                 await call.note(note)
             return Logs()
-        stream = OutputStream(call, self.queries, job, stdout=0, stderr=0)
+        start = params.get("from_stdout", 0)  # With -1, only stderr is sent.
+        stream = OutputStream(call, self.queries, job, stdout=start, stderr=0)
         return Logs(await (stream.to_end() if params.get("follow") else stream.now()))
 
     async def wait(self, call: Call) -> Ending:

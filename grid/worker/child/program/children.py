@@ -36,7 +36,7 @@ _ENV_POSITION: Final = 3
 """The position of the environment among the arguments of `fork_exec` that follow the program."""
 
 
-def guarded(env: Mapping[Any, Any], setup: wire.Setup, *arguments: object) -> dict[bytes, bytes]:
+def guarded(env: Mapping[Any, Any], setup: wire.Setup, *arguments: str | int) -> dict[bytes, bytes]:
     """Return `env` with the variables that make Python call `hooks.install` at its start."""
     variables = {os.fsencode(name): os.fsencode(value) for name, value in env.items()}
     user_path = variables.get(b"PYTHONPATH")
