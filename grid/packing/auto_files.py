@@ -144,6 +144,8 @@ class FileCollector:
     """
     is_encrypted: Callable[[str], bool] = lambda path: False
     """Says whether Git encrypts a file, which then stays here even if its own path is mentioned."""
+    is_meant_to_lack: Callable[[str], bool] = lambda path: False
+    """Says whether `--without` covers a file, which then stays here however it is mentioned."""
     is_command: bool = False
     """True if the code runs as a command, and not as the job's script."""
     show: Show = lambda text: None
@@ -457,7 +459,9 @@ class FileCollector:
             )
         if os.path.isdir(path):
             return Group(path, label + "/", self._matching(path, "**"), is_input=is_input)
-        is_sent = os.path.isfile(path) and not self.is_encrypted(path)
+        is_sent = os.path.isfile(path) and not (
+            self.is_encrypted(path) or self.is_meant_to_lack(path)
+        )
         files = {path: os.path.getsize(path)} if is_sent else {}
         return Group(path, label, files, is_input=is_input)
 
@@ -486,6 +490,8 @@ class FileCollector:
             candidates = _glob_files(folder, pattern)
         # `_may_send` is slow, so a readable file that is no link takes the verdict on its folder.
         for examined_count, (path, size) in enumerate(candidates):
+            if self.is_meant_to_lack(path):
+                continue
             is_readable_non_link = not os.path.islink(path) and os.access(path, os.R_OK)
             folder_of_file = path.rpartition("/")[0]
             if (is_readable_non_link and self._may_send(folder_of_file)) or self._may_send(path):

@@ -41,8 +41,10 @@ class NamedFolders:
     ) -> Iterator[tuple[str, os.DirEntry[str]]]:
         """Do what `patterns.walk` does, but with the folder's dotfiles. Raises PackError."""
         if advice.contains(os.path.abspath(folder), os.getcwd()):
-            return patterns.walk(folder, skipped)
-        return patterns.walk(folder, skipped, admits=self._admits)
+            found = patterns.walk(folder, skipped)
+        else:
+            found = patterns.walk(folder, skipped, admits=self._admits)
+        return (each for each in found if not self._without.covers(os.path.abspath(each[1])))
 
     def complete(self, collector: FileCollector, folders: Container[Path]) -> None:
         """Add their dotfiles to the collector's groups for these folders. Raises PackError."""

@@ -239,6 +239,7 @@ def prepare(
         Path.cwd(), script_path, module.name if module and not launcher else ""
     )
     collector.show = recipient.show
+    collector.is_meant_to_lack = Without(merged_options).covers
     for value in merged_options["env"].values():
         collector.note_named(value)
     if "as-is" in options:
@@ -419,12 +420,11 @@ def _divide_files(
     # Tell the user what is sent and what is not.
     if included:
         sent_descriptions.append(auto_files.listed(included))
-    without = Without(submission.options)
     for group in omitted:
         # `is_listed` means that the script lists the files, as with `glob`. Opening a missing file
         # fails, but a listing would just be empty, and the script would silently give a wrong
         # result.
-        if group.is_listed and not without.covers(group.path):
+        if group.is_listed and not collector.is_meant_to_lack(group.path):
             raise PackError(
                 f"the script lists the files in {auto_files.listed([group])}, "
                 "which is too large to send automatically",

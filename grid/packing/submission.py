@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from grid.ipc.errors import PackError
 from grid.ipc.script_header import Header
+from grid.packing import without
 from grid.packing.packages.shipment import Shipment
 from grid.packing.terms import FileSpec, JobOptions, Notes, OptionValues
 from grid.packing.versions import Versions
@@ -107,11 +107,8 @@ def with_header(
     """
     merged = header.options | {key: value for key, value in line.items() if value is not None}
     merged["env"] = {**header.options.get("env", {}), **(line.get("env") or {})}
-    # A word of the header may be a variable's name, or else a path from the script's folder.
-    meant = header.options.get("without", [])
-    paths = (str(folder / os.path.expanduser(word)) for word in meant)
-    if meant:
-        merged["without"] = [*meant, *paths, *line.get("without", ())]
+    if meant := without.in_settings(header.options.get("without", []), folder):
+        merged["without"] = [*meant, *line.get("without", ())]
     if merged.get("cache") and merged.get("verify", "none") != "none":
         raise PackError(
             "--verify can't check a job with --cache, whose machines have different files",

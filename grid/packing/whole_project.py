@@ -16,7 +16,7 @@ import functools
 import os
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterator
-from itertools import islice
+from itertools import filterfalse, islice
 from pathlib import Path
 from typing import Final
 
@@ -49,15 +49,18 @@ def choose(
         return {}, [warning]
     project = _Project(start)
     paths = [*islice(project.paths(), auto_files.LOOKED_AT_MAX)]
-    sizes = {
-        path: os.path.getsize(path) for path in paths if path not in sent and os.path.isfile(path)
-    }
+    wanted = filterfalse(collector.is_meant_to_lack, filter(os.path.isfile, paths))
+    sizes = {path: os.path.getsize(path) for path in wanted if path not in sent}
 
     def rank(path: str) -> tuple[int, int, str]:
         return -len(os.path.commonpath([start, path])), sizes[path], path
 
     # Settings come first, because a tool that lacks them gives another result without an error.
-    found = project.dotfiles(sent)
+    found = {
+        path: in_git
+        for path, in_git in project.dotfiles(sent).items()
+        if not collector.is_meant_to_lack(str(path))
+    }
     collector.explained.update(map(str, found))
     settings, withheld, dotfiles_line = dotfiles.choose(found, room)
     chosen = tarball.sizes_of(settings)

@@ -1,14 +1,18 @@
 """Interprets `--without PATH|NAME`, by which the user says that a job is meant to lack something.
 
 A job that asks for one of its user's files or variables, and has not been given it, is refused or
-fails. With `--without`, the job finds that the file or variable doesn't exist, and goes on.
+fails. With `--without`, nothing sends it unasked, and the job finds that the file or variable
+doesn't exist, and goes on.
 """
 
 from __future__ import annotations
 
 import os
+from pathlib import Path
 
 from grid.ipc import patterns
+from grid.ipc.errors import PackError
+from grid.packing import project
 from grid.packing.terms import JobOptions
 
 
@@ -26,4 +30,26 @@ class Without:
 
     def has_variable(self, name: str) -> bool:
         """Return whether the job is meant to lack this environment variable."""
-        return name in self._words
+        return name in self._words or f"{name}=" in self._words
+
+
+def in_settings(of_header: list[str], script_folder: Path) -> list[str]:
+    """Return the words of a script's header and of its project's `pyproject.toml`.
+
+    Each word may be a variable's name, or else a path from its file's folder. It is therefore
+    returned twice, as "NAME=" and as an absolute path. Raises PackError if the project's table
+    `[tool.grid]` is invalid.
+    """
+    words = [(word, script_folder) for word in of_header]
+    nearest = project.find(script_folder / project.PYPROJECT)
+    for each in nearest.outwards if nearest else ():
+        match each.pyproject:
+            case {"tool": {"grid": {"without": [*listed], **others}}} if not others:
+                words += [(str(word), each.root) for word in listed]
+            case {"tool": {"grid": _}}:
+                raise PackError(
+                    f"[tool.grid] in {each.pyproject_path} may hold only the list 'without'",
+                    'write it as in without = ["data"], and move other options to the script',
+                )
+    paths = [str(root / os.path.expanduser(word)) for word, root in words]
+    return [*(f"{word}=" for word, _ in words), *paths]

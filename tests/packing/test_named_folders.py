@@ -14,6 +14,7 @@ from grid.packing.commands import items, shell_lines
 from grid.packing.commands.pack import pack_command
 from grid.packing.commands.sources import Source
 from grid.packing.pack import pack
+from grid.packing.packages.shipment import Shipment
 from tests.packing.test_commands import folder, read, write
 
 __all__ = ["folder"]
@@ -106,3 +107,43 @@ def test_folder_that_shell_code_reads_is_never_left_empty(monkeypatch):
     with pytest.raises(PackError, match="too large"):
         sent(read("sh", "-c", "find site"))
     assert sent(read("sh", "-c", "find site"), without=["site"])[0] == set()
+
+
+@pytest.mark.parametrize("without", ["site/b.txt", "site/b*", "./site/../site/b.txt"])
+@pytest.mark.parametrize(
+    ("script", "command", "options"),
+    [
+        ("open('site/a.txt'), open('site/b.txt')", None, {}),
+        ("import glob; glob.glob('site/*')", None, {}),
+        ("", None, {"arguments": ["site"]}),
+        ("", None, {"files": ["site"]}),
+        ("", None, {"as-is": True}),
+        ("", ["cat", "site/a.txt", "site/b.txt"], {}),
+        ("", ["ls", "site"], {}),
+        ("", ["true"], {"as-is": True}),
+    ],
+)
+def test_nothing_sends_a_file_that_the_job_is_meant_to_lack(
+    script, command, options, without, monkeypatch
+):
+    monkeypatch.setattr("grid.packing.pack.pack_packages", lambda *_, **__: Shipment("3.11"))
+    monkeypatch.setattr(
+        "grid.packing.commands.pack.pack_packages", lambda *_, **__: Shipment("3.11")
+    )
+    write("site/a.txt", "site/b.txt")
+    write("job.py", text=script)
+    assert sent(command and read(*command), without=[without], **options)[0] == {"site/a.txt"}
+
+
+def test_project_says_what_all_its_jobs_are_meant_to_lack(monkeypatch):
+    write("site/a.txt", "site/b.txt", "sub/site/b.txt")
+    write("pyproject.toml", text='[tool.grid]\nwithout = ["site/b.txt", "RATE"]')
+    monkeypatch.setenv("RATE", "3")
+    assert sent(read("sh", "-c", "ls site $RATE"))[0] == {"site/a.txt"}
+    # Its paths begin at its own folder.
+    monkeypatch.chdir("sub")
+    Path("../staging").mkdir()
+    assert sent(read("ls", "site"))[0] == {"site/b.txt"}
+    write("../pyproject.toml", text="[tool.grid]\nretries = 2")
+    with pytest.raises(PackError, match="may hold only the list 'without'"):
+        sent(read("true"))

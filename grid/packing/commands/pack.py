@@ -462,6 +462,9 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     if program.is_python:
         text, tree = imports.parse(script)
         header = script_header.read(script, text)
+    job_options, specs = with_header(header, options, script.parent)
+    collector.is_meant_to_lack = Without(job_options).covers
+    if program.is_python:
         script_imports = imports.walk(tree, collector, declared_by(header, options))
         if script_imports.uses_grid and "resumable" in options:
             raise PackError(
@@ -473,7 +476,6 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
                 f"{script.name} imports grid, so it can't run once for each item",
                 "have the script call grid.map, and submit it by itself",
             )
-    job_options, specs = with_header(header, options, script.parent)
     if "resumable" in options and job_options.get("verify", "none") != "none":
         raise PackError(
             "--verify can't check a program with --resumable, whose result depends on where it "
