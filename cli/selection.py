@@ -266,6 +266,7 @@ class Selection:
                     earlier_jobs = self.client.ask(Description, "show", job=job).after
                     others -= {each.id for each in earlier_jobs or ()}
             newest = self.resolve(name)
+            self.names[name] = [job for job in rest if job in others]
             if len(others) > 1 or any(self._overlap(job, newest) for job in others):
                 raise UsageError(
                     f"{name} is the name of a sweep of {len(rest) + 1} jobs",
