@@ -51,7 +51,7 @@ _OWN: Final = re.compile(
     r"|perf_counter|monotonic|process_time|\b(id|hash)\(|isatty|terminal_size|ImportError"
 )
 _CHANGED: Final = re.compile(
-    r"\breturn\b|\w+(?=\.(?:append|extend|add|update|insert)\()|(?<=shuffle\()\w+"
+    r"\b(?:return|default_factory)\b|\w+(?=\.(?:append|extend|add|update|insert)\()|(?<=shuffle\()\w+"
 )
 _WORD: Final = re.compile(r"\w+")
 _Definition = ast.ClassDef | ast.FunctionDef
@@ -139,7 +139,9 @@ def _slice(source: str, scope: _Scope, names: list[str]) -> list[str]:
     for name in names:
         for statement in index.pop(name, ()):
             if isinstance(statement, ast.ClassDef):
-                found = _slice(source, statement, [*names, "__init__", "__post_init__"])
+                found = _slice(
+                    source, statement, [*names, "__init__", "__post_init__", "default_factory"]
+                )
             elif isinstance(statement, ast.FunctionDef):
                 found = _slice(source, statement, ["return", "self"])
             else:

@@ -134,14 +134,22 @@ def test_paths_are_each_machines_own_and_a_drawn_value_is_the_scripts(
 
 
 def test_a_module_that_only_tasks_import_gets_the_drawn_value(one: Peer) -> None:
-    one.script("import uuid\nRUN = uuid.uuid4().hex\ndef run(): return RUN\n", "naming.py")
+    naming = """
+import dataclasses, uuid
+@dataclasses.dataclass
+class Run:
+    name: str = dataclasses.field(default_factory=lambda: uuid.uuid4().hex)
+RUN = Run()
+def run(): return RUN.name
+"""
+    one.script(naming, "naming.py")
     one.script("from naming import run\ndef name(): return run()\n", "later.py")
     script = """
 import grid, naming
 def work():
     import later
     return later.name()
-print(grid.submit(work).result() == naming.RUN)
+print(grid.submit(work).result() == naming.RUN.name)
 """
     done = one.job(script)
     assert (done.out, done.status) == ("True\n", 0), done.err

@@ -76,7 +76,8 @@ def judge(program: Program, serial: Run, run: Run) -> Judgement:
         differences.append(Difference("needless load", needless[0].split()[1], text))
     # The grid names one failure at the job's end, which may be that of another program.
     failure = "".join(run.messages[-1:])
-    if run.status and not differences and _may_concern(failure, program):
+    has_other_cause = differences or " failed " in run.out
+    if run.status and not has_other_cause and _may_concern(failure, program):
         text = f"status {run.status}: {run.err[-500:]}"
         differences.append(Difference("failed job", "any", text))
     return Judgement(tuple(differences), messages)

@@ -30,8 +30,8 @@ other as `--earlier`. They are the told and wrong ones without "but right on".
 PROGRAMS_CRC = 0xA5D911B8
 """The checksum of the programs for which `NEVER_RIGHT` was recorded."""
 WIDE_SEEDS = [*range(201, 233), 528, 828]
-"""Most of these have library types, hashed fields, weak references or relative imports. A value that
-differs is reached in 528 through a module that only tasks import, and in 828 through a default.
+"""Most of these have library types, hashed fields, weak references or relative imports. A call
+reaches a differing value in 528 through a module that only tasks import, and in 828 by a default.
 """
 
 
