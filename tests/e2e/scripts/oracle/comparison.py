@@ -79,7 +79,10 @@ def judge(program: Program, serial: Run, run: Run) -> Judgement:
     has_other_cause = differences or " failed " in run.out
     if run.status and not has_other_cause and _may_concern(failure, program):
         text = f"status {run.status}: {run.err[-500:]}"
-        differences.append(Difference("failed job", "any", text))
+        # A task that imports a module by itself learns only then that a value differs.
+        used = (column.variables for step in program.steps for column in step.columns)
+        is_told = _names([failure], frozenset().union(*used))
+        differences.append(Difference("failed job", "any", text, is_told))
     return Judgement(tuple(differences), messages)
 
 
