@@ -105,6 +105,38 @@ def test_script_that_reads_nothing_hidden_is_accepted(text, logs):
     assert packed(script(text.replace("LOGS", logs))).linked == []
 
 
+@pytest.mark.parametrize(
+    ("text", "path"),
+    [
+        ("[ -f .trainrc ] && . ./.trainrc", ".trainrc"),
+        ('cd "$(dirname "$0")"; n=$(cat <.trainrc)', ".trainrc"),
+        ("for f in .conf/*.sh; do . $f; done", "'.conf/*.sh'"),
+    ],
+)
+def test_script_that_reads_an_unsent_file_of_the_project_is_refused(text, path):
+    write(".trainrc", ".conf/a.sh")
+    with pytest.raises(PackError) as refusal:
+        packed(script(text))
+    assert refusal.value.hint.startswith(f"add --file {path}.")
+    assert refusal.value.hint.endswith(f"add --without {path}")
+    packed(script(text), files=shlex.split(path))
+    packed(script(text), without=shlex.split(path))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        ". ./.env; . .venv/bin/activate; . env/bin/activate; cat .git/HEAD .cache/a .missing",
+        "rm -f .done; tool; [ -f .done ]",
+        "find . ! -name .done; tar cf a.tar --exclude .done sub; cat .$X",
+    ],
+)
+def test_script_that_needs_no_unsent_file_of_the_project_is_accepted(text):
+    write(".venv/bin/activate", "env/bin/activate", "env/pyvenv.cfg", ".git/HEAD", ".cache/a")
+    write(".env", ".done", text="A=1")
+    assert packed(script(text), env={"A": "1"}).linked == []
+
+
 def test_arguments_items_and_lines_are_checked(logs):
     lines = items.Items([("true",)] * 500 + [("wc ~/logs/a.log",)], ("",))
     for command in (

@@ -6,6 +6,8 @@ runs zero times, and succeeds. So we decide at the submission, from the paths of
 - An absolute path must be shared by a machine that could run the job, or such a machine must have
   no sandbox. The job then runs only where the path is shared.
 - A relative path that leaves the working folder, also through a link, must be sent.
+- So must a file or a dot folder of the project that shell code reads, as in `[ -f .rc ] && . .rc`.
+  Version control, caches, environments and a `.env` whose names were all passed are exempt.
 
 A path counts only if there are files at it here. The system's folders, the shell's startup files,
 and /tmp with the files directly in it don't count. Nor does a Python program, whose own lookups
@@ -27,7 +29,7 @@ from grid.api.commands.slurm import Batch
 from grid.ipc import patterns
 from grid.ipc.advice import contains
 from grid.ipc.errors import PackError
-from grid.packing import credentials
+from grid.packing import checks, credentials, dotfiles
 from grid.packing.auto_files import SHOWN_MAX, fixed_prefix
 from grid.packing.commands import shell_reads
 from grid.packing.shared_links import SharedLinks
@@ -44,18 +46,18 @@ UNCOUNTED: Final = re.compile(
     r"|~/\.(cache|profile|bash\w*|z(sh\w*|profile|login)|t?cshrc|kshrc)(/|\Z)"
 )
 """Matches the paths that every machine has for itself, besides those that a sandbox shows."""
-MAY_LEAVE: Final = re.compile(r"(?<![\w.}])/|~|\.\.|\$")
-"""Matches the arguments that may name a path outside the job's folder."""
+MAY_BE_UNSENT: Final = re.compile(r"(?<![\w.}])/|~|\.\.|\$|(?<![\w}*])\.\w")
+"""Matches the arguments that may name a dotfile, or a path outside the job's folder."""
 MATCHES_MAX: Final = 100
 """This many of a pattern's matches are examined."""
 
 
-def _reads(calls: list[Call], env: Variables) -> list[str]:
+def _reads(calls: list[Call], env: Variables) -> dict[str, bool]:
     """Return what the first call reads, and those of the others that may read something else."""
-    leaving = (call for call in calls[1:] if any(map(MAY_LEAVE.search, call.argv[1:])))
+    others = (call for call in calls[1:] if any(map(MAY_BE_UNSENT.search, call.argv[1:])))
     commands = (
         (call.argv, Batch(*call.slurm).directory if call.slurm else ".")
-        for call in chain(calls[:1], leaving)
+        for call in chain(calls[:1], others)
     )
     return shell_reads.read_by(commands, env)
 
@@ -73,7 +75,7 @@ def check(
     without = Without(options)
     installed = [*visible.SYSTEM, *visible.on_path(), *([cwd] if "in-place" in options else [])]
     missed: list[str] = []
-    for pattern in _reads(calls, prepared.submission.env):
+    for pattern, is_in_code in _reads(calls, prepared.submission.env).items():
         path = os.path.abspath(pattern)
         if os.path.isabs(pattern) or "in-place" in options:
             is_provided = any(contains(folder, path) for folder in installed)
@@ -85,11 +87,24 @@ def check(
             is_outside = not contains(cwd, os.path.realpath(fixed_prefix(path)))
             # A folder of the project may hold links that lead out of it.
             inner_links = [link for link in prepared.collector.links if contains(path, link)]
-            for each in [path] if is_outside else inner_links if path != cwd else []:
+            is_needed = is_outside or (is_in_code and _must_be_sent(pattern, prepared))
+            for each in [path] if is_needed else inner_links if path != cwd else []:
                 found = _found(each, without)
                 missed += [os.path.relpath(each)] if found and all(map(lacks, found)) else []
     if missed:
         raise _refusal(missed)
+
+
+def _must_be_sent(pattern: str, prepared: Prepared) -> bool:
+    """Return whether shell code needs this relative path or pattern in the working folder."""
+    options = prepared.submission.options_with_env
+    # The user of `grid shell` sees at once what it lacks.
+    is_shell = not options.get("checks-variables", True)
+    if is_shell or checks.is_passed_on(os.path.abspath(pattern), options):
+        return False
+    # A wildcard may stand for a variable, so it proves a read only below a dot folder.
+    is_certain = os.path.isfile(pattern) or patterns.is_hidden(fixed_prefix(pattern), is_file=False)
+    return is_certain and not dotfiles.UNREAD.search(pattern)
 
 
 def _counts(path: str, has_conda: bool) -> bool:

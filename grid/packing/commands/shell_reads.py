@@ -6,7 +6,7 @@ and therefore leaves a path out when in doubt. Each operand counts as read, exce
 - in comments, here-documents and assignments, and after `echo` and the like;
 - what is written: the target of `>`, of `cp` or of an option such as `--output`;
 - the pattern of `grep`, and the script of `sed` and `awk`;
-- what the command has written before, or lies in a folder that it creates.
+- what the command has written or removed before, or lies in a folder that it creates.
 
 Variables have the value that was last assigned above. Whatever is known only at run time becomes
 `*`, and a path that begins with it is dropped. For example, this script reads /data/logs/*.log:
@@ -51,11 +51,12 @@ PREFIX: Final = re.compile(
 )
 """Matches the words that may stand before a program's name."""
 READS_NOTHING: Final = re.compile(
-    r"echo|printf|basename|dirname|case|rm|rmdir|mktemp|trap|alias|tr|df|chmod|ssh|module"
+    r"echo|printf|basename|dirname|case|rmdir|mktemp|trap|alias|tr|df|chmod|ssh|module"
 )
 """Matches the programs that read no operand."""
 NO_INPUT_OPTION: Final = re.compile(
-    r"-[oO]|of|==?|!=|--?(out|dest|save|prefix|target|te?mp|exclude|log-?(file|dir))[\w-]*"
+    r"-[oO]|of|==?|!=|-i?(name|path)"
+    r"|--?(out|dest|save|prefix|target|te?mp|exclude|ignore|log-?(file|dir))[\w-]*"
 )
 """Matches the options whose value is written or only compared."""
 OWN_FOLDER: Final = re.compile(r"[^.]*dirname[^.]*\$\{?(0|BASH_SOURCE)[^.]*")
@@ -68,8 +69,8 @@ DEPTH_MAX: Final = 4
 """Scripts and substitutions are followed to this depth, because a script may start itself."""
 
 
-def read_by(commands: Iterable[tuple[Words, str]], env: Variables) -> list[str]:
-    """Return the normalized paths and patterns that the commands read.
+def read_by(commands: Iterable[tuple[Words, str]], env: Variables) -> dict[str, bool]:
+    """Map the normalized paths and patterns that the commands read to whether shell code has run.
 
     Each command comes with the folder in which it starts. That and the relative results are seen
     from the job's folder. `env` has the job's own variables.
@@ -80,24 +81,26 @@ def read_by(commands: Iterable[tuple[Words, str]], env: Variables) -> list[str]:
         shell.run(words, depth=0)
         if shell.chars > CHARS_MAX:
             break
-    return [path for path in shell.reads if not _is_among(path, shell.created)]
+    return {path: shell.reads[path] for path in shell.reads if not _is_among(path, shell.created)}
 
 
 class _Shell:
     """Goes through commands as a shell would, and notes the paths that they use."""
 
     def __init__(self, env: Variables) -> None:
-        self.reads: OrderedSet = {}
+        self.reads: dict[str, bool] = {}
         self.created: OrderedSet = {}
         self.folder = "."
         """The shell's working folder, or `*` if it is unknown."""
         self.chars = 0
+        self._has_run_code = False
         self._written: OrderedSet = {}
         self._variables = {"HOME": "~", "USER": os.environ.get("USER", "*"), **env}
         self._variables |= {"PWD": ".", "SLURM_SUBMIT_DIR": ".", "SLURM_ARRAY_TASK_ID": "*"}
 
     def _script(self, text: str, depth: int) -> None:
         """Go through shell code. A subshell's change of folder ends with it."""
+        self._has_run_code = True
         code = HERE_DOCUMENT.sub(r"\2", text.replace("\r\n", "\n").replace("\\\n", ""))
         words: Words = []
         outer_folders = []
@@ -148,7 +151,7 @@ class _Shell:
             self._variables |= dict.fromkeys(operands[:1], "*")
         if name == "mkdir":
             self.created |= dict.fromkeys(map(self._path, operands))
-        elif name in ("tee", "touch"):
+        elif name in ("tee", "touch", "rm"):
             self._written |= dict.fromkeys(map(self._path, operands))
         elif name in ("cd", "pushd", "popd"):
             self.folder = self._path([*operands, "*"][0])
@@ -194,7 +197,7 @@ class _Shell:
     def _read(self, word: str) -> None:
         path = self._path(word)
         if path != "*" and not _is_among(path, self._written):
-            self.reads[path] = None
+            self.reads[path] = self._has_run_code
 
     def _path(self, word: str) -> str:
         path = os.path.join(self.folder, os.path.expanduser(word.replace("\0", "")))
