@@ -90,6 +90,29 @@ def test_first_row_that_looks_like_data_is_refused(grid, data):
 
 
 @pytest.mark.parametrize(
+    "data",
+    [
+        "Plate 7, run by Ann\nwell,dose,unit\nA,1,mg\nB,2,mg\n",
+        "Exported,2027-01-05,\nwell,dose,unit\nA,1,mg\nB,2,mg\n",
+        "Samples, January\nwell\tdose\nA\t1\nB\t2\n",
+        "My samples\nsample\nA\nB\n",
+        "# made by tool, v2\nwell,dose\nA,1\nB,2\n",
+        "Results, final\nwell;dose\nA;1,5\nB;2,5\n",
+    ],
+)
+def test_title_that_resembles_a_header_is_refused_until_it_is_removed(grid, data):
+    done = dry(grid, "--each-row t x {1}", data)
+    assert done.returncode == 2
+    assert all(text in done.stderr.lower() for text in ("line 1", "a title", "remove"))
+    assert commands(grid, "--each-row t x {1}", data.partition("\n")[2]) == ["x A", "x B"]
+
+
+def test_word_in_place_of_a_number_is_no_heading(grid):
+    data = "method,decay\nadam,none\nsgd,0.1\n"
+    assert commands(grid, "--each-row t x {2}", data) == ["x none", "x 0.1"]
+
+
+@pytest.mark.parametrize(
     ("line", "data"),
     [
         ("--each-row t x {1}", "x1,x2\n7,8\n"),

@@ -5,7 +5,8 @@ commas. Anything that could shift a value into another column is refused, with t
 
 No row of data may be mistaken for the header, because its command would never run. A first row that
 resembles the others is therefore refused, unless the command uses one of its cells as a heading. A
-*title*, which is a row with only its first cell above the header of a wider table, is skipped.
+*title*, which is a row with only its first cell above the header of a wider table, is skipped. Any
+other title can't be told from a header for sure, so the user is asked to remove it.
 """
 
 from __future__ import annotations
@@ -33,6 +34,9 @@ NAMED: Final = re.compile(r"(?:([^\W\d][\w-]*)=)?(.*)", re.DOTALL)
 NUMBER: Final = re.compile(r"[-+.]*\d[-+\d.,:/eETZ %]*")
 """Matches a number, a date or a time."""
 NOT_A_WORD: Final = re.compile(r"[\d./]")
+USUAL_HEADING: Final = re.compile(r"(?i)(sample|subject|file|path|url|name|id)([_ ]?(id|name))?")
+NO_HEADING: Final = re.compile(r"(?i).*\d.*|\W*|none|null|n/?a|nan|inf|auto|default|all|off|full")
+"""Matches a cell that has a digit, or that may stand in for a number."""
 SAMPLE_ROWS_MAX: Final = 1_000
 """The first row is compared with this many others, since each comparison may ask the disk."""
 
@@ -57,6 +61,7 @@ def table(
             raise PackError(
                 f"{source}, line {line}: this row has {plural(len(row), 'column')}, "
                 f"but the first has {len(rows[0])}",
+                f"if line {numbered_rows[start][0]} is a title, remove it. Otherwise "
                 "give each row all columns, and put quotes round a value that has a separator",
             )
         if has_headings and not rows:
@@ -79,11 +84,17 @@ def table(
         rows = [row[:-1] for row in rows]
     headings = rows.pop(0) if has_headings else ("",) * len(rows[0])
     if has_headings and not is_sure and used.isdisjoint(headings):
+        first_line = numbered_rows[start][0]
+        if _begins_with_header(rows, used):
+            raise PackError(
+                f"{source}, line {first_line}: this row looks like a title above the header",
+                "remove that line. If it is the header, add --header",
+            )
         # A title without separators may be the heading of one column whose values lack quotes.
         needs_proof = len(numbered_rows[0][1]) < len(headings)
         if _may_be_data(headings, rows, needs_proof):
             raise PackError(
-                f"{source}, line {numbered_rows[start][0]}: this row looks like data, not headings",
+                f"{source}, line {first_line}: this row looks like data, not headings",
                 "if the table has no header, add --no-header. If this is the header, add --header. "
                 "If an earlier row is, put quotes round each value that has a separator",
             )
@@ -94,6 +105,17 @@ def used_headings(words: Sequence[str]) -> set[str]:
     """Return the names by which a command selects columns, as "file" for `{file/.}`."""
     names = {name for text in BRACES.findall(" ".join(words)) for name in (text, text.rstrip("./"))}
     return {name for name in names if name.strip("./#") and not name.rstrip("./").isdigit()}
+
+
+def _begins_with_header(rows: list[Row], used: set[str]) -> bool:
+    """Return whether the first of these rows has headings, by their names or by numbers below."""
+    first_row, *others = rows[:SAMPLE_ROWS_MAX]
+    if not used.isdisjoint(first_row):
+        return True
+    return not any(map(NO_HEADING.fullmatch, first_row)) and any(
+        USUAL_HEADING.fullmatch(heading) or all(map(NUMBER.fullmatch, column))
+        for heading, column in zip(first_row, zip(*others, strict=True), strict=False)
+    )
 
 
 def _may_be_data(first_row: Row, rows: list[Row], needs_proof: bool) -> bool:

@@ -178,7 +178,8 @@ class Directives:
             name = NAMES[matches[0]] if len(matches) == 1 else ""
             try:
                 if len(matches) != 1:
-                    raise PackError("sbatch has no such option", "correct or remove it")
+                    hint = "correct or remove it. A value must have no blank, or be in quotes"
+                    raise PackError("sbatch has no such option", hint)
                 # A template may leave a value empty, as in `--dependency=`, which then isn't set.
                 if READERS.get(name) is _text and written == f"{spelling}=":
                     continue
