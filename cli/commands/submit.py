@@ -641,7 +641,10 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
         if _reads_stdin(job):
             stdin = "-"
         elif not command_jobs.is_stdin_exhausted():
-            options["stdin-path"] = wire.UNREAD_STDIN
+            if _python_script(job):
+                options["stdin-path"] = wire.UNREAD_STDIN
+            elif job.command:
+                command_jobs.check_unread_stdin(job.command)
     if job.after:
         _send_replaceable(job, options)
     if stdin is not None and "stdin-path" not in options:
@@ -725,8 +728,7 @@ def _send_replaceable(job: Job, options: OptionValues) -> None:
 
 def _may_take_stdin(job: Job) -> bool:
     """Return whether this command's stdin is a file or a pipe that may be meant for the job."""
-    has_items = job.command and job.command.items is not None
-    if "dry-run" in job.options or has_items or job.is_shell:
+    if "dry-run" in job.options or job.is_shell:
         return False
     with contextlib.suppress(OSError, ValueError):
         if (script := _python_script(job)) and HEADER_STDIN.search(script.read_bytes()):
@@ -735,9 +737,14 @@ def _may_take_stdin(job: Job) -> bool:
 
 
 def _reads_stdin(job: Job) -> bool:
-    """Return whether the job may read its stdin. Only Python code can be seen not to."""
+    """Return whether the job may read its stdin. Only Python code can be seen not to.
+
+    Commands with items don't count, because they are often submitted in a `while read` loop.
+    """
     from grid.packing import stdin
 
+    if job.command and job.command.items is not None:
+        return False
     script = _python_script(job)
     arguments = job.command.program.words if job.command else job.arguments
     try:

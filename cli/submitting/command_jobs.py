@@ -170,6 +170,19 @@ def _is_stray_match(match: str, word: str) -> bool:
     return not is_marked(word) or Path(word).suffix == Path(match).suffix != ""
 
 
+def check_unread_stdin(command: Command) -> None:
+    """Raise UsageError if the command's shell code reads the stdin that it will not be sent."""
+    from grid.packing.commands.pack import shell_scripts_of
+    from grid.packing.stdin import SHELL_READS
+
+    # Slurm gives a script no input either.
+    if not command.adjust and any(map(SHELL_READS.match, shell_scripts_of(command.program))):
+        raise UsageError(
+            "the script reads its stdin, which is not sent to commands with items",
+            "add --stdin - to give each command all of it, or </dev/null for no input",
+        )
+
+
 def is_stdin_redirected() -> bool:
     """Return whether this process's stdin is a file or a pipe."""
     try:

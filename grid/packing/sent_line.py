@@ -16,6 +16,7 @@ import re
 from collections.abc import Container, Sequence
 from typing import Final
 
+from grid.ipc.phrases import format_size
 from grid.packing import credentials, dotfiles, downloads, unsent
 from grid.packing.auto_files import FileCollector
 from grid.packing.submission import Submission
@@ -51,6 +52,7 @@ def describe(
     collector: FileCollector,
     submission: Submission,
     item_lists: Container[str] = (),
+    stdin: str | None = None,
 ) -> Notes:
     """Return the line as a list of notes, which is empty if there is nothing to say.
 
@@ -59,6 +61,7 @@ def describe(
     - `collector` has searched the job's code, and knows which names it mentions (`words`).
     - `item_lists` has the absolute paths of files that only list the job's items, such as that of
       `--each-line`. The job doesn't need them.
+    - `stdin` is the path of the job's input, if the options no longer have it.
 
     `--as-is` has lines of its own for what is sent, and for the project's dotfiles. For
     `--dry-run`, the notes list all files that would be sent.
@@ -66,7 +69,11 @@ def describe(
     if "dry-run" in submission.options:
         return sorted(f"  {collector.shown(path)}" for path in scan.sent)
     is_whole_project = "as-is" in submission.options
-    parts = [f"sent with the job: {', '.join(sent)}"] if sent and not is_whole_project else []
+    sent = [] if is_whole_project else sent
+    stdin = submission.options.get("stdin", stdin)
+    if stdin and os.path.isfile(stdin) and (size := os.path.getsize(stdin)):
+        sent = [*sent, f"stdin ({format_size(size)})"]
+    parts = [f"sent with the job: {', '.join(sent)}"] if sent else []
     paths = [
         path for path in _likeliest(scan, collector, is_whole_project) if path not in item_lists
     ]

@@ -4,14 +4,18 @@ Taking the pipe from a job that doesn't read it would end a loop such as `while 
 ever. Leaving it is the safer mistake, because a job that then reads it fails (see
 `grid.worker.child.unread_stdin`). Of an imported module, we therefore count only what may run: not
 its block for `__main__`, and no function or class whose name the job's code never uses.
+Nor do we count `default=sys.stdin` for an option that was given.
+
+A command with items gets no pipe unasked. Its shell code is examined only to refuse the job.
 """
 
 from __future__ import annotations
 
 import ast
+import os
 import re
 from collections.abc import Sequence
-from itertools import filterfalse
+from itertools import filterfalse, pairwise
 from pathlib import Path
 
 from grid.packing import imports
@@ -29,12 +33,26 @@ USED_NAME = re.compile(r"(?<!def )(?<!class )\b(?!(?<!\.)main\()\w+")
 """Matches a name where it isn't defined. A bare `main()` is the caller's own function."""
 READS_DASH = re.compile(r"\bFileType\b|\bclick\.(File|open_file)\b")
 """Matches code that treats the argument "-" as stdin."""
+SHELL_READS = re.compile(
+    r"""(?xms) (?! .*? (?: << | \|\s*(?:while|read|[{(]) | (?:\bdone|\bexec|[})])[ \t]*< ) )
+    .*? ^(?: (?:while[ ]+)?(?:IFS=\S*[ ]+)?read\b(?![^\n]*(?:<|[ ]-\w*[ut])) | \w+="?\$\(cat\) )"""
+)
+"""Matches shell code that certainly reads its stdin. An unindented line uses `read` or `$(cat)`,
+and no loop or group has another input.
+"""
 
 
 def is_read(script: Path, module: Runnable | None, arguments: Sequence[str]) -> bool:
     """Return whether the job reads its stdin. Raises PackError or OSError."""
+    given = [word.partition("=")[0] for word in arguments if word.startswith("-")]
+    # A file that is no option's value is taken for the operand that has `nargs="?"`.
+    for previous, word in pairwise(["", *arguments]):
+        if os.path.isfile(word) and not previous.startswith("-") and not script.samefile(word):
+            given.append("?")
 
     def reads(code: str) -> bool:
+        for word in given:
+            code = re.sub(rf"('{re.escape(word)}'.*default=)sys\.stdin", r"\1", code)
         return any(READS.findall(code)) or ("-" in arguments and bool(READS_DASH.search(code)))
 
     if "/dev/stdin" in " ".join(arguments):

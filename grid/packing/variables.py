@@ -78,7 +78,18 @@ EMBEDDED = re.compile(
 """Matches a read in code that a shell hands to another language, as with `python -c` or awk."""
 FUNCTION = re.compile(r"(?ms)^[ \t]*(function [\w-]+|[\w-]+ *\(\))[ ()\n]*\{([^\n]*\}$|.*?^\s*\})")
 """Matches the definition of a shell function, whose reads happen only when it is called."""
-READ = r"(?<!\\)\$\{?#?NAME\b|\bprintenv +NAME\b|\(\((?:[^()\n]*\W)?NAME\b(?! *=[^=])"
+READ = r"""(?x)
+    (?<!\\)\$\{?\#?NAME\b | (?:\bprintenv|(?:[\[!&|]|\btest)[ ]+-v)[ ]+"?NAME\b
+    | \(\((?:[^()\n]*\W)?NAME\b(?![ ]*=[^=])"""
+"""Matches the shell code that reads the variable NAME, or tests whether it is set."""
+BRANCH = r"""(?xs)
+    (?: [;\n][ \t]*then\b (?:(?!\bif\b|\belse\s+NAME=|\$\{?NAME\b).)*? \bfi\b
+      | \bcase[ ]\S+[ ]in\b (?:(?!\*\)\s*NAME=|\$\{?NAME\b).)*? \besac\b
+      | (?:&&|\|\|)[ ]*(?:export[ ]+)?NAME=(?![^\n;]*\$\{?NAME\b)[^\n;|&]*(?=[\n;]) )
+    (?= .*? \$\{NAME:?[-=+?] )"""
+"""Matches shell code that may not run, above a read of NAME that has a default. An assignment in it
+doesn't count. Code that reads NAME, or assigns it as a last resort, doesn't match.
+"""
 ASSIGNMENT = r"""(?xm)
     (?:^|[;&|({)]|\b(?:then|do|else|export|local|declare|typeset|readonly|env|let)\b)
     [ \t]*(?:(?:-\w+|\w+=(?:"[^"]*"|[^\s"])*)[ \t]+)* NAME= (?:"[^"]*"|\$\([^)]*\)|[^\s;])*
@@ -165,6 +176,7 @@ def _with_started(shell_code: list[str], modules: list[References]) -> list[str]
 
 def _shell_reads_first(code: str, name: str) -> bool | None:
     """Return True if shell code reads a variable first, False if it assigns it, and else None."""
+    code = re.sub(BRANCH.replace("NAME", name), "", code)
     read = re.compile(READ.replace("NAME", name))
     if assignment := re.search(ASSIGNMENT.replace("NAME", name), code):
         return bool(read.search(FUNCTION.sub("", code[: assignment.end()])))

@@ -122,6 +122,12 @@ def test_python_that_does_not_depend_on_a_variable_is_accepted(code: str) -> Non
         "echo $((2 * RATE))",
         "cat <<END\nit's $RATE, isn't it\nEND",
         "printenv RATE",
+        "if [[ -v RATE ]]; then fit; fi",
+        "[ ! -v RATE ] || fit",
+        'if [ "$1" = quick ]; then RATE=1; fi\necho "${RATE:-10}"',
+        "if quick\nthen\n  export RATE=1\nfi\nif true; then fit ${RATE-10}; fi",
+        "quick && RATE=1\nfit ${RATE:-10}",
+        "case $1 in -r) RATE=$2;; esac; fit ${RATE:-10}",
         "python -c 'import os; print(os.environ[\"RATE\"])'",
         "srun python -u reader.py",
         'python "$SLURM_SUBMIT_DIR/reader.py"',
@@ -141,6 +147,11 @@ def test_shell_code_that_reads_a_variable_is_refused(code: str) -> None:
     [
         "echo '$RATE' \\$RATE \"\\$RATE\" $RATES RATE # $RATE",
         "RATE=1\nfit $RATE",
+        "RATE=$1\nif quick; then RATE=1; fi\nfit ${RATE:-10}",
+        "if quick; then RATE=$1; else RATE=$2; fi; fit ${RATE:-10}",
+        "if quick; then RATE=$1; if a; then b; fi; fit ${RATE:-10}; fi",
+        "quick && RATE=$1 || RATE=$2\nfit ${RATE:-10}",
+        "grep -v RATE log; printf -v RATE 1",
         "A=1 RATE=2 python reader.py",
         "export A=1 RATE=2; python reader.py",
         "for RATE in 1 2; do fit $RATE; done",
@@ -259,3 +270,44 @@ def test_open_pipe_is_left_unread_and_is_waited_for_only_by_a_reader(
         monkeypatch.setattr(submitting, "SILENT_S", 0)
         monkeypatch.setattr(submitting.console, "say", answer)
         assert Path(options_with_stdin("input()")["stdin"]).read_text() == "late"
+
+
+@pytest.mark.parametrize(
+    ("name", "line", "is_read"),
+    [
+        ("'-i', '--input'", "job.py a", True),
+        ("'-i', '--input'", "a --input list", False),
+        ("'-i', '--input'", "--input=list", False),
+        ("'-i', '--input'", "-i -", True),
+        ("'input', nargs='?'", "list", False),
+        ("'input', nargs='?'", "job.py --settings list", True),
+    ],
+)
+def test_stdin_as_a_default_counts_unless_the_option_is_given(
+    name: str, line: str, is_read: bool
+) -> None:
+    write("list", "a")
+    code = f"parser.add_argument({name}, type=argparse.FileType(), default=sys.stdin)"
+    assert stdin.is_read(write("job.py", code), None, line.split()) == is_read
+
+
+@pytest.mark.parametrize(
+    ("code", "is_read"),
+    [
+        ('#!/bin/sh\nwhile IFS= read -r line; do echo "$line" | wc; done', True),
+        ("read first", True),
+        ('text="$(cat)"', True),
+        ("while read line; do :; done <list", False),
+        ("ls |\n  while read line; do :; done", False),
+        ("read a b <<<$1", False),
+        ("first() {\n  read line\n}\nls | first # while read", False),
+    ],
+)
+def test_shell_code_reads_stdin_unless_it_has_another_input(code: str, is_read: bool) -> None:
+    assert bool(stdin.SHELL_READS.match(code)) == is_read
+
+
+def test_sent_line_names_the_stdin_of_a_python_job() -> None:
+    options = {"stdin": str(write("../piped", "abc").resolve())}
+    submission = pack(write("job.py", "input()"), [], options, Path("../staging").resolve())
+    assert submission.notes == ["sent with the job: stdin (3 B)"]

@@ -43,7 +43,7 @@ from typing import Final
 from grid.api.commands import plan
 from grid.ipc import advice, patterns, script_header
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import format_size, warning_note
+from grid.ipc.phrases import warning_note
 from grid.packing import (
     auto_files,
     borders,
@@ -156,14 +156,12 @@ def pack_command(
 
     files = _divide_shared_files(command, template, prepared)
     # Another program may name a `.env` only to exclude it.
-    if command.program.is_python or _shell_scripts(command.program):
+    if command.program.is_python or shell_scripts_of(command.program):
         sent_paths = [*files.in_tarball, *files.linked, *files.copied]
         checks.check_dotenv(prepared.collector, submission.options_with_env, sent_paths)
 
     calls = _find_own_files(command, template, files, submission)
     database_copies = _copy_databases(files, calls, staging)
-    if (stdin := submission.options.get("stdin")) and (size := os.path.getsize(stdin)):
-        files.labels.append(f"stdin ({format_size(size)})")
     plan_files = write_plan(command, calls, submission, staging)
 
     links = SharedLinks(prepared.collector, submission, recipient.members)
@@ -315,7 +313,7 @@ def _write_tarball(
     item_source_files = {os.path.abspath(source.file) for source, _ in command.sources}
     submission.notes += prepared.folders.notes(collector, scan)
     submission.notes += sent_line.describe(
-        files.labels, scan, collector, submission, item_source_files
+        files.labels, scan, collector, submission, item_source_files, plan_files.get(plan.STDIN)
     )
 
     add_script(snapshot, staging)
@@ -506,7 +504,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     )
     submission.notes += [*script_imports.notes, *_about_environment(program, shipment.lock)]
     # The words of an installed program, such as `env`, may set variables and start scripts.
-    shell_code = [*_shell_scripts(program), "" if program.file else shlex.join(program.words)]
+    shell_code = [*shell_scripts_of(program), "" if program.file else shlex.join(program.words)]
     if command.lines_file:
         shell_code += [line for (line,) in command.items or ()]
     variables.check(submission.options_with_env, script_imports, shell_code)
@@ -536,7 +534,7 @@ def _collect_mentions(
     A word for which `has_placeholder` is true names own files, and is skipped.
     """
     program = command.program
-    shell_scripts = _shell_scripts(program)
+    shell_scripts = shell_scripts_of(program)
     # The first word is a path only if the program is sent. Otherwise it is an installed program.
     fixed_words = [
         word for word in program.words[0 if program.file else 1 :] if not has_placeholder(word)
@@ -565,7 +563,7 @@ def _collect_mentions(
     return shell_scripts
 
 
-def _shell_scripts(program: Program) -> list[str]:
+def shell_scripts_of(program: Program) -> list[str]:
     """Return the texts after `sh -c`, and that of the program if it is a shell script."""
     texts = [*shells.scripts(program.words)]
     if is_shell_script(program) and os.path.getsize(program.file) <= auto_files.TEXT_BYTES_MAX:

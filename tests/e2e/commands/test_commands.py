@@ -37,6 +37,18 @@ def test_shell_script_gets_its_arguments_stdin_and_files(peer: Peer) -> None:
 
 
 @pytest.mark.slow
+def test_command_with_items_gets_the_pipe_that_it_reads_or_does_not_succeed(peer: Peer) -> None:
+    peer.script('while read line; do echo "$1 $line"; done', "job.sh")
+    peer.script("print(input())", "job.py")
+    for name in "job.sh", "job.py":
+        done = peer("submit", "--each-value", "x", name, stdin="1\n2\n")
+        assert done.status != 0
+        assert "add --stdin -" in done.err.lower()
+    done = peer("submit", "--stdin", "-", "--each-value", "x", "job.sh", stdin="1\n2\n")
+    assert (done.status, done.out) == (0, "x 1\nx 2\n"), done.err
+
+
+@pytest.mark.slow
 def test_compiled_program_is_sent_and_its_binary_output_is_exact(peer: Peer) -> None:
     shutil.copyfile(shutil.which("cat"), peer.folder / "cat")
     data = os.urandom(3 << 20)
