@@ -8,6 +8,7 @@ import pytest
 
 from grid.ipc.answers.machines import Members
 from grid.ipc.errors import PackError
+from grid.packing import downloads, tarball
 from grid.packing.commands import items, shell_lines
 from grid.packing.commands.pack import pack_command
 from grid.packing.commands.sources import Source
@@ -171,3 +172,13 @@ def test_job_in_place_sees_its_own_folder_only(logs):
     assert packed(script(f"cat {os.getcwd()}/sub/x sub/x"), **in_place).in_place
     with pytest.raises(PackError, match=logs):
         packed(script("cat ../logs/a.log"), **in_place)
+
+
+def test_large_output_of_an_earlier_run_is_needed_only_before_any_program(monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    with open("model.pt", "wb") as file:
+        file.truncate(tarball.BYTES_MAX + 1)
+    downloads.record(["model.pt"])
+    assert packed(script("set -e; train; ls -l model.pt")).linked == []
+    with pytest.raises(PackError, match=r"reads model\.pt"):
+        packed(script("[ -f model.pt ] && wc model.pt; train"))

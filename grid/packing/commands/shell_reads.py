@@ -25,6 +25,7 @@ from itertools import dropwhile, pairwise
 from pathlib import Path
 from typing import Final
 
+from grid.packing import downloads
 from grid.packing.auto_files import TEXT_BYTES_MAX
 from grid.packing.commands import programs, shells
 from grid.packing.tarball import first_bytes
@@ -70,7 +71,7 @@ DEPTH_MAX: Final = 4
 
 
 def read_by(commands: Iterable[tuple[Words, str]], env: Variables) -> dict[str, bool]:
-    """Map the normalized paths and patterns that the commands read to whether shell code has run.
+    """Map the normalized paths and patterns that the commands read to whether shell code needs them.
 
     Each command comes with the folder in which it starts. That and the relative results are seen
     from the job's folder. `env` has the job's own variables.
@@ -94,6 +95,8 @@ class _Shell:
         """The shell's working folder, or `*` if it is unknown."""
         self.chars = 0
         self._has_run_code = False
+        self._has_run_program = False
+        self._outputs = downloads.recorded()
         self._written: OrderedSet = {}
         self._variables = {"HOME": "~", "USER": os.environ.get("USER", "*"), **env}
         self._variables |= {"PWD": ".", "SLURM_SUBMIT_DIR": ".", "SLURM_ARRAY_TASK_ID": "*"}
@@ -163,6 +166,7 @@ class _Shell:
             if depth and "/" in program and "*" not in program:
                 self._read(program)
             self._operands(command, _no_inputs(name, arguments, operands))
+            self._has_run_program |= name not in ("[", "[[", "test", "set", "for")
 
     def _operands(self, command: Words, no_inputs: Words) -> None:
         for previous, word in pairwise(command):
@@ -197,7 +201,9 @@ class _Shell:
     def _read(self, word: str) -> None:
         path = self._path(word)
         if path != "*" and not _is_among(path, self._written):
-            self.reads[path] = self._has_run_code
+            # As in `train; ls -l model.pt`, an earlier program probably writes that file again.
+            is_output = self._has_run_program and downloads.key_of(path) in self._outputs
+            self.reads[path] = self.reads.get(path) or (self._has_run_code and not is_output)
 
     def _path(self, word: str) -> str:
         path = os.path.join(self.folder, os.path.expanduser(word.replace("\0", "")))
