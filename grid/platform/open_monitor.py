@@ -480,8 +480,9 @@ class _Process:
         """Return True if a call should get the shared copy of an input, and leave its stub empty.
 
         Sharing begins once the task has read more than a limit. It can break programs that inspect
-        the descriptor. For example, gzip refuses a file with several links. Two rules protect them:
+        the descriptor. For example, gzip refuses a file with several links. These rules protect them:
 
+        - A file that the job has given a second name is never shared, since the two must match.
         - Programs that care about a file's identity, such as gzip, tar and SQLite, open it with
           O_NOFOLLOW. Such a call gets the higher limit, `copy_bytes_max`.
         - Programs other than Python seldom read many files in one task. They share only a file that
@@ -492,9 +493,11 @@ class _Process:
         bytes_max = watched.copy_bytes_max if call.flags & os.O_NOFOLLOW else watched.share_bytes
         if not _only_reads(call) or self._read_bytes <= bytes_max:
             return False
+        if (status := os.fstat(file)).st_nlink > 1:
+            return False
         if call.program.startswith("python"):
             return True
-        return os.fstat(file).st_size > 2 * bytes_max and call.program not in COPYING_PROGRAMS
+        return status.st_size > 2 * bytes_max and call.program not in COPYING_PROGRAMS
 
     def _answer_with_shared(self, call: PausedCall, stub_path: str, shared_path: str) -> str:
         """Answer a call with the file at `shared_path`, or return that path if it is still a stub.

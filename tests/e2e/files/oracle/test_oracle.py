@@ -29,6 +29,8 @@ with signals run where a filter pauses calls.
 """
 SLOTS = {"sandbox": 64}
 """The set-ups whose helping peer has more than two slots."""
+FOUND_FAULTS = {"sandbox": [744]}
+"""Further seeds for a set-up. In 744, `find -samefile` opens a large input that has a hard link."""
 SEEDS_PER_BLOCK = 12
 SEEDS_PER_SIGNAL_BLOCK = 6
 """Programs with signals take longer, and a few of them are enough to interrupt a paused call."""
@@ -64,6 +66,6 @@ def test_random_programs_use_files_as_in_a_serial_run(
     ]
     with setups.started(setup, product, tmp_path / "peers", SLOTS.get(name, 2)) as peer:
         search = Search(setup, peer, tmp_path)
-        for result in search.check(seeds):
+        for result in search.check([*seeds, *FOUND_FAULTS.get(name, ())]):
             if result.judgement.verdict == "wrong":
                 pytest.fail(search.report(result), pytrace=False)
