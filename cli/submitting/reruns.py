@@ -178,10 +178,7 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
     may_retry = has_items or is_resumable
     if may_retry and _has_lacked_files(client, job):
         console.say("Submit the job again with the option that its failure names.")
-        # A retry has the same files. A snapshot may hold what was computed without the others.
-        if is_resumable:
-            return
-        may_retry = False
+        may_retry = False  # A retry has the same files.
     exported = _offer_retry(home, client, description) if may_retry else []
     # A job that a dependency has stopped has no stage. Its line would fail in the same way.
     is_stopped_by_dependency = description.after and not stages

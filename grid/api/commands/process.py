@@ -77,6 +77,10 @@ FILES_LOOK_S: Final = 60.0
 """The interval at which a long command's folder is checked for files, until it has some."""
 GUARDS_FAILURE: Final = f"(?m)^grid: {outside_writes.FAILURE}".encode()
 """Matches the line in a guarded program's stderr that makes its command fail."""
+WENT_ON: Final = "the program has gone on without files that it needs"
+"""The `Ended.why` of a command that has exited with status 0 after such a line."""
+INHERITED_LOG: Final = "This log also has the earlier job's output"
+"""In a resumable program's stderr, these words follow what it has printed in a reused job."""
 STOPPED: Final = "stopped before its end"
 """The `Ended.why` of a command that was stopped because its job was cancelled or ran out of
 time.
@@ -388,7 +392,12 @@ def execute(
         err = _Capture(2, stack, logs[1], copies[1])
 
         def said() -> Any:
-            return changes.read(attempt.streams[1].name) if attempt else err.take()
+            """Return the stderr of this job's attempts. A reused job may have had other files."""
+            if attempt is None:
+                return err.take()
+            data = changes.read(attempt.streams[1].name)
+            borders = (match.end() for match in re.finditer(INHERITED_LOG.encode(), data))
+            return memoryview(data)[max(borders, default=0) :]
 
         def add_warnings() -> None:
             for line in guards.warnings() if guards else ():
@@ -412,7 +421,7 @@ def execute(
         elif status < 0:
             status, why = 128 - status, f"killed by signal {-status} ({signal.strsignal(-status)})"
         elif guards and not status and re.search(GUARDS_FAILURE, said()):
-            status, why = 1, "the program has gone on without files that it needs"
+            status, why = 1, WENT_ON
         return Ended(status, why, out.take(), err.take())
 
 

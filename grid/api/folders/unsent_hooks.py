@@ -59,8 +59,6 @@ from grid.platform import open_log
 
 _REMOVING_PROGRAMS: Final = {"rm", "rmdir", "unlink", "mv", "find"}
 _DATABASE_SUFFIXES: Final = ".db", ".sqlite", ".sqlite3"
-_CHILD_FAILURE: Final = f"{patterns.MARKS}/failure"
-"""A fork or a child interpreter leaves its failure in this file of the job's folder."""
 TOLD_MAX: Final = 5
 """The number of unsent files about which one process warns."""
 
@@ -147,6 +145,8 @@ class _Unsent:
         self._caller = functools.partial(caller_of, setup=setup, names=self.names)
         self._pid = 0 if is_child else os.getpid()
         """The process that can make the job fail. Its forks and children must tell it."""
+        self._failure_file = f"{setup.code}/{patterns.MARKS}/failure-{setup.job}"
+        """They do so in this file. A job that inherits it with a snapshot must ignore it."""
         self._shown: set[str] = set()
         """The unsent files that this process has been told exist."""
         self._told: set[str] = set()
@@ -188,7 +188,7 @@ class _Unsent:
         text = unsent_messages.asked_for(path, self._setup, self._needed_with(path))
         if os.getpid() != self._pid:
             os.makedirs(f"{self._setup.code}/{patterns.MARKS}", exist_ok=True)
-            with FileIO(f"{self._setup.code}/{_CHILD_FAILURE}", "w") as file:
+            with FileIO(self._failure_file, "w") as file:
                 file.write(os.fsencode(text))
         outside_writes.current.fail(text)
 
@@ -402,7 +402,7 @@ class _Unsent:
 
     def review(self) -> None:
         names = self.names
-        with contextlib.suppress(OSError), FileIO(f"{self._setup.code}/{_CHILD_FAILURE}") as file:
+        with contextlib.suppress(OSError), FileIO(self._failure_file) as file:
             outside_writes.current.fail_later(os.fsdecode(file.read()))
         for (action, path), number in list(opens.seen.items()):
             if action == open_log.SOUGHT and (kind := names.lacked(path)):

@@ -208,6 +208,23 @@ def test_no_retry_is_offered_after_such_a_failure_but_after_another(peer, option
     assert "grid retry" in submit(peer, "script", body, *options, "--file", "notes").err
 
 
+@pytest.mark.parametrize(("is_caught", "output"), [(False, "True old\n"), (True, "False old\n")])
+def test_a_resumable_job_keeps_its_snapshot_unless_it_went_on_without_the_file(
+    peer, is_caught, output
+):
+    body = f"""
+        has_resumed = os.path.exists(n("devas"))
+        Path(n("devas")).write_text("1")
+        with contextlib.suppress({"Exception" if is_caught else ""}):
+            print(has_resumed, open(n("seton")).read(), end="")
+    """
+    failed = submit(peer, "resumable", body)
+    [job] = re.findall(r"To resume with your current files: .*--reuse (\w+)", failed.err)
+    (peer.folder / "saved").unlink(missing_ok=True)
+    done = submit(peer, "resumable", body, "--reuse", job, "--file", "notes")
+    assert (done.status, done.out) == (0, output), done.err
+
+
 def test_the_failure_names_each_file_that_the_job_has_missed(peer):
     done = submit(peer, "script", caught("open(n('seton'))") + "\nopen(n('swor'))")
     assert ("add --file notes" in done.err, "add --file rows" in done.err) == (True, True)

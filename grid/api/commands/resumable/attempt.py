@@ -83,7 +83,8 @@ def execute(
                 record.has_given_up = not ended.why
                 if record.search is not None and record.search.is_exhausted:
                     streams[1].write(ALL_HAVE_FAILED)
-        record.has_succeeded = not ended.status
+        # No job may resume from what a program has computed to its end without some of its files.
+        record.has_succeeded = not ended.status or ended.why == process.WENT_ON
         saver.finish()
     if record.has_fallen_back:
         # The peer queues the task of such a worker again, and counts no failure.

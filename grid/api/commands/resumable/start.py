@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
 
+from grid.api.commands.process import INHERITED_LOG
 from grid.api.commands.resumable import trial
 from grid.api.commands.resumable.saver import SAVE_S, Saver
 from grid.api.errors import GridError
@@ -46,7 +47,7 @@ def begin(root: str, command: list[str]) -> tuple[Saver, int, bytes]:
         if record.command != command:
             record, loss = Progress(), "the reused job had another command in its place"
         elif record.has_succeeded and record.job != setup.job:
-            record, loss = Progress(), "the program has succeeded in the reused job"
+            record, loss = Progress(), "the program has run to its end in the reused job"
     is_from_earlier_job = record.job != setup.job
     if is_from_earlier_job:
         trial.take_over(record)
@@ -68,7 +69,7 @@ def begin(root: str, command: list[str]) -> tuple[Saver, int, bytes]:
         sentences.append(record.unsaved_because)
         record.unsaved_because = ""
     if is_from_earlier_job and (record.out or record.err):
-        sentences.append("This log also has the earlier job's output")
+        sentences.append(INHERITED_LOG)
     line = ". ".join(sentences) + "\n"
     # A progress bar leaves its line open.
     if record.err and not saver.pieces.read(record.err[-1]).endswith(b"\n"):
