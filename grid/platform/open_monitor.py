@@ -480,7 +480,7 @@ class _Process:
         """Return True if a call should get the shared copy of an input, and leave its stub empty.
 
         Sharing begins once the task has read more than a limit. It can break programs that inspect
-        the descriptor. For example, gzip refuses a file with several links. These rules protect them:
+        the descriptor. For example, gzip refuses a file with several links. Three rules help:
 
         - A file that the job has given a second name is never shared, since the two must match.
         - Programs that care about a file's identity, such as gzip, tar and SQLite, open it with

@@ -71,7 +71,7 @@ DEPTH_MAX: Final = 4
 
 
 def read_by(commands: Iterable[tuple[Words, str]], env: Variables) -> dict[str, bool]:
-    """Map the normalized paths and patterns that the commands read to whether shell code needs them.
+    """Map each normalized path or pattern that the commands read to whether shell code needs it.
 
     Each command comes with the folder in which it starts. That and the relative results are seen
     from the job's folder. `env` has the job's own variables.
