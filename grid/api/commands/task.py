@@ -24,7 +24,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from shutil import which
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from grid.api.commands import plan, process
 from grid.api.commands.input_copies import InputCopies
@@ -47,7 +47,15 @@ from grid.platform.host import is_macos
 ERROR_BYTES_MAX: Final = 8 << 10
 """The cause of a failure is sought in this many bytes at the end of the command's stderr."""
 
-guards: process.Guards | None = None
+
+class Host(process.Guards, Protocol):
+    """The guards of a Python command, which also provide those of other commands."""
+
+    def for_wrapper(self, argv: list[str]) -> process.Guards | None:
+        """Return the guards for the Python programs that a command starts, if it needs any."""
+
+
+guards: Host | None = None
 """The worker assigns this when it starts."""
 
 
@@ -98,8 +106,10 @@ def run(settings: plan.Settings, line: str) -> Result:
             execute = partial(execute, _under_shell_server([program, *words]), None, 0)
         else:
             execute = partial(execute, [program, *words], stdin, settings.timeout_s)
-        if not is_shell and _can_be_guarded(call, program):
-            execute = partial(execute, guards=guards)
+        if guards is not None and not is_shell:
+            is_python = _can_be_guarded(call, program)
+            chosen = guards if is_python else guards.for_wrapper([program, *words])
+            execute = partial(execute, guards=chosen)
         if current().setup.is_resumable:
             from grid.api.commands.resumable import attempt
 

@@ -92,9 +92,12 @@ def guard(setup: wire.Setup) -> None:
         tmp_hooks.guard(setup)
 
 
-def guard_child(setup: wire.Setup) -> None:
-    """Answer for unsent files in a new interpreter that one of the job's processes has started."""
-    _Unsent(setup, is_child=True)
+def guard_child(setup: wire.Setup, opens_log: str, unwatched: str, *, has_log: bool) -> None:
+    """Answer for unsent files in a new interpreter that one of the job's processes has started.
+
+    That process reads `opens_log`. With `has_log`, it also gets this one's warnings and failures.
+    """
+    _Unsent(setup, opens_log, unwatched, is_child=not has_log)
 
 
 def review() -> None:
@@ -139,9 +142,12 @@ def _located(handler: observer.Handler) -> observer.Handler:
 class _Unsent:
     """Answers Python's questions about unsent paths, and records its lookups for `opens`."""
 
-    def __init__(self, setup: wire.Setup, *, is_child: bool = False) -> None:
+    def __init__(
+        self, setup: wire.Setup, opens_log: str = "", unwatched: str = "", *, is_child: bool = False
+    ) -> None:
         self._setup = setup
-        self.names = Names(setup)
+        self._opens_log = opens_log
+        self.names = Names(setup, unwatched)
         self._caller = functools.partial(caller_of, setup=setup, names=self.names)
         self._pid = 0 if is_child else os.getpid()
         """The process that can make the job fail. Its forks and children must tell it."""
@@ -263,6 +269,12 @@ class _Unsent:
         if children := names.children(path):
             is_search = caller.is_job and not caller.is_matching
             event.call.after.append(lambda _: self._complete(event, children, is_search))
+            # A child's parent sees the listing too, and must not warn that it was incomplete.
+            if self._opens_log and (caller.is_job or path not in sys.path):
+                name = os.path.relpath(path, self._setup.code)
+                entry = open_log.Entry(open_log.LISTED, name, open_log.BY_PYTHON)
+                with contextlib.suppress(OSError):
+                    open_log.add(self._opens_log, entry)
 
     def _complete(self, event: Event, children: list[str], is_search: bool) -> None:
         """Add the unsent `children` to the result of a listing."""

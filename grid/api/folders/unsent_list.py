@@ -13,6 +13,7 @@ import enum
 import functools
 import json
 import os
+import re
 from collections.abc import Collection, Iterator
 from itertools import takewhile
 
@@ -75,8 +76,10 @@ class Mark(enum.StrEnum):
 class Names:
     """The user's unsent files and folders, by the absolute paths that they would have here."""
 
-    def __init__(self, setup: wire.Setup) -> None:
+    def __init__(self, setup: wire.Setup, unwatched: str = "") -> None:
         self._setup = setup
+        self._unwatched = unwatched and f"(?<![^/]){unwatched}(?![^/])"
+        """A regular expression for the names that a shell may have removed, or ""."""
         self._marks = f"{setup.code}/{patterns.MARKS}"
         self.kinds: dict[str, Kind] = {}
         self.unlisted: dict[str, None] = {}
@@ -133,6 +136,8 @@ class Names:
             if is_unlisted and not is_absent(path, self._setup):
                 kind = Kind.UNKNOWN
         if kind is None or self.has_mark(path, Mark.REMOVED):
+            return None
+        if self._unwatched and re.search(self._unwatched, path.removeprefix(self._setup.code)):
             return None
         return Kind.UNKNOWN if self.has_mark(path, Mark.DOUBTFUL) else kind
 

@@ -33,7 +33,7 @@ from grid.api.settings import locales, pinned, process
 from grid.api.settings.import_hook import OWN_BUILTINS
 from grid.ipc import umask, wire
 from grid.ipc.channel import Channel
-from grid.platform import proxies, signals
+from grid.platform import open_log, proxies, signals
 from grid.worker.child import import_path, network_use
 from grid.worker.child.program import children
 
@@ -128,7 +128,7 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     )
     outside_writes.current.begin(setup, private_folders, journal)
     unsent_hooks.guard(setup)
-    children.guard(setup)
+    children.guard(setup, open_log.path_for(setup.code))
     for warning in setup.sandbox.warnings if setup.sandbox else ():
         outside_writes.current.warn_about_machine(setup.name, warning)
     # `foreign_ports` has the ports of this machine's own servers. It is given only if the process

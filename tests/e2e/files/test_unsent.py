@@ -208,6 +208,56 @@ def test_no_retry_is_offered_after_such_a_failure_but_after_another(peer, option
     assert "grid retry" in submit(peer, "script", body, *options, "--file", "notes").err
 
 
+TRAIN = """
+import itertools, os, sys
+run = next(n for n in itertools.count() if not os.path.exists(f"{'snur'[::-1]}/{n}"))
+print(run, sorted(os.listdir("snur"[::-1])), os.path.exists("tuo"[::-1]))
+print(os.environ.get("PYTHONPATH"), "GRID_GUARDS" in os.environ, sys.path.count(os.getcwd()))
+"""
+
+
+@pytest.mark.parametrize(
+    ("script", "command", "path"),
+    [
+        ("{}", "launch.sh", "None False 1"),
+        ("{}", "--resumable launch.sh", "None False 1"),
+        ("{}", "--env PYTHONPATH=lib -- sh -c '. ./launch.sh'", "lib False 1"),
+        ("export PYTHONPATH=lib:$PYTHONPATH\n{}", "launch.sh", "lib: False 2"),
+        ("#SBATCH --time=5\nsrun {} >&2", "launch.sh", ""),
+    ],
+)
+def test_a_python_that_shell_code_starts_is_watched_too(peer, script, command, path):
+    (peer.folder / "train.py").write_text(TRAIN)
+    (peer.folder / "launch.sh").write_text(f"#!/bin/bash\n{script.format('python3 train.py')}\n")
+    done = peer("submit", *shlex.split(command))
+    output = "".join([done.out, *map(Path.read_text, peer.folder.glob("slurm-*.out"))])
+    assert (done.status, f"2 ['0', '1'] True\n{path}" in output) == (0, True), output + done.err
+    assert "a program listed" not in done.err
+
+
+def test_a_shell_script_fails_if_its_python_has_missed_a_file(peer):
+    (peer.folder / "job.py").write_text(program("open(n('seton'))"))
+    command = "--", "sh", "-c", "python3 job.py; true"
+    done = peer("submit", *command)
+    assert (done.status, "add --file notes" in done.err) == (1, True), done.err
+    runs(peer("submit", "--file", "notes", *command), "")
+
+
+def test_what_a_shell_may_have_removed_is_not_said_to_exist(peer):
+    (peer.folder / "train.py").write_text(TRAIN)
+    (peer.folder / "launch.sh").write_text("#!/bin/sh\nA=ou; rm -rf ${A}t\npython3 train.py\n")
+    runs(peer("submit", "launch.sh"), "2 ['0', '1'] False\nNone False 1\n")
+    assert (peer.folder / "out/a").exists()
+
+
+@pytest.mark.parametrize("way", ["script", "task"])
+def test_a_listing_by_a_watched_child_causes_no_warning(peer, way):
+    (peer.folder / "train.py").write_text(TRAIN)
+    body = "import sys\nsubprocess.run([sys.executable, 'train.py'])"
+    done = submit(peer, way, body, "--file", "train.py")
+    assert ("2 ['0', '1']" in done.out, "a program listed" in done.err) == (True, False), done.err
+
+
 @pytest.mark.parametrize(("is_caught", "output"), [(False, "True old\n"), (True, "False old\n")])
 def test_a_resumable_job_keeps_its_snapshot_unless_it_went_on_without_the_file(
     peer, is_caught, output

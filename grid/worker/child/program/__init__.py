@@ -10,10 +10,12 @@ is a new interpreter, which a worker starts, so the hooks must be brought into i
   then restores the environment, the import path and the names of modules.
 
 A process that the program forks keeps the hooks. A new interpreter that it starts gets only those
-for unsent files, as does one that a script or a task starts.
+for unsent files, as does one that a script, a task or a command's shell code starts.
 
 - `host.py` runs in the worker. It prepares the start, and collects the warnings.
 - `children.py` gives a new interpreter the variables that load the hooks.
-- `startup/sitecustomize.py` loads `hooks.py` into the program, and removes the traces of that.
+- `wrappers.py` finds the paths that a command's shell code may remove.
+- `startup/sitecustomize.py` restores the variables, in any version of Python.
+- `startup/_peergrid_guards.py` loads `hooks.py` into the program, and removes the traces of that.
 - `hooks.py` installs the guards, and answers `grid stack`.
 """

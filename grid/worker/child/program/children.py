@@ -4,8 +4,7 @@
 program is this process's own Python, the patches here add the variables of `guarded`. The child
 removes those before its first line runs.
 
-A Python that another program starts is not reached. A shell would see the variables, and the guard
-could not know which unsent files that shell has removed.
+A shell that Python code starts gets no such variables.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from importlib.machinery import EXTENSION_SUFFIXES
 from itertools import takewhile
 from typing import Any, Final
 
@@ -42,15 +42,18 @@ def guarded(env: Mapping[Any, Any], setup: wire.Setup, *arguments: str | int) ->
     user_path = variables.get(b"PYTHONPATH")
     # The variable must stay short, and must not hold the job's secrets.
     setup = msgspec.structs.replace(setup, role=wire.PROGRAM, env={}, argv=(), inherited=b"")
-    orders = marshal.dumps((user_path, LIBRARIES, (msgspec.msgpack.encode(setup), *arguments)))
+    orders = marshal.dumps((LIBRARIES, (msgspec.msgpack.encode(setup), *arguments)))
     path = b":".join(filter(None, [os.fsencode(STARTUP), user_path]))
-    return variables | {b"PYTHONPATH": path, b"GRID_GUARDS": orders.hex().encode()}
+    state = "unset" if user_path is None else "filled" if user_path else "empty"
+    value = f"{state} {EXTENSION_SUFFIXES[0]} {orders.hex()}"
+    return variables | {b"PYTHONPATH": path, b"GRID_GUARDS": value.encode()}
 
 
-def guard(setup: wire.Setup) -> None:
+def guard(setup: wire.Setup, *orders: str) -> None:
     """Guard the interpreters that this process starts from now on, if the job has unsent files.
 
-    The guard for those files must be installed already, because it loads `subprocess`.
+    The guard for those files must be installed already, because it loads `subprocess`. The `orders`
+    are the further arguments of `hooks.install`.
     """
     if not (setup.base_snapshot and setup.unsent):
         return
@@ -60,17 +63,18 @@ def guard(setup: wire.Setup) -> None:
             arguments = [*others]
             lines = arguments[_ENV_POSITION]
             env = os.environb if lines is None else dict(line.split(b"=", 1) for line in lines)
-            if _can_be_guarded(next(filter(exists, programs), b""), argv, env):
-                arguments[_ENV_POSITION] = [*map(b"=".join, guarded(env, setup).items())]
+            if _can_be_guarded(next(filter(exists, programs), b""), argv):
+                arguments[_ENV_POSITION] = [*map(b"=".join, guarded(env, setup, *orders).items())]
             return fork_exec(argv, programs, *arguments)
 
         return start
 
     def guarding_spawn(spawn: Callable[..., int]) -> Callable[..., int]:
         def start(program: Any, argv: Any, given: Any, /, **options: Any) -> int:
-            env = os.environb if given is None else given
-            is_guarded = _can_be_guarded(program, argv, env)
-            return spawn(program, argv, guarded(env, setup) if is_guarded else given, **options)
+            env: Any = os.environb if given is None else given
+            is_guarded = _can_be_guarded(program, argv)
+            env = guarded(env, setup, *orders) if is_guarded else given
+            return spawn(program, argv, env, **options)
 
         return start
 
@@ -78,16 +82,13 @@ def guard(setup: wire.Setup) -> None:
     patches.replace("os.posix_spawn", guarding_spawn)
 
 
-def _can_be_guarded(program: Any, argv: Sequence[Any], env: Mapping[Any, Any]) -> bool:
+def _can_be_guarded(program: Any, argv: Sequence[Any]) -> bool:
     """Return True if `program` is this process's Python, and will load `sitecustomize`."""
     # An invalid argument is left to the patched function.
     with contextlib.suppress(OSError, TypeError, ValueError):
         words = map(os.fsdecode, argv[1:])
         options = takewhile(lambda word: word not in ("-c", "-m") and ".py" not in word, words)
-        return (
-            os.path.samefile(program, sys.executable)
-            and not any(map(_UNGUARDED_OPTION.fullmatch, options))
-            # The guards could not carry out a lazy import while the program runs.
-            and "PYTHON_LAZY_IMPORTS" not in map(os.fsdecode, env)
+        return os.path.samefile(program, sys.executable) and not any(
+            map(_UNGUARDED_OPTION.fullmatch, options)
         )
     return False

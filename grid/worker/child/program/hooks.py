@@ -59,22 +59,29 @@ class _Warnings(outside_writes.Outside):
             self.warn(outside_writes.FAILURE + text)
 
 
-def install(encoded_setup: bytes, log: str = os.devnull, stack_fd: int | None = None) -> None:
+def install(
+    encoded_setup: bytes,
+    opens_log: str,
+    log: str = os.devnull,
+    unwatched: str = "",
+    stack_fd: int | None = None,
+) -> None:
     """Install the guards, which append their warnings to `log`, and start the watching thread.
 
-    A process without a `stack_fd` is no command, but a child. It only answers for unsent files.
+    A process without a `stack_fd` is no command, but a child. It only answers for unsent files,
+    except the `unwatched` ones (see `wrappers.py`), and notes its listings in `opens_log`.
     """
     setup = msgspec.msgpack.decode(encoded_setup, type=wire.Setup)
     outside = outside_writes.current = _Warnings(log)
     outside.begin(setup, Private(setup, setup.sandbox) if setup.sandbox else None, None)
     if stack_fd is None:
-        unsent_hooks.guard_child(setup)
-        children.guard(setup)
+        unsent_hooks.guard_child(setup, opens_log, unwatched, has_log=log != os.devnull)
+        children.guard(setup, opens_log, log, unwatched)
         return
     os.set_inheritable(stack_fd, False)
     opens.begin_program(setup.code)
     unsent_hooks.guard(setup)
-    children.guard(setup)
+    children.guard(setup, opens_log)
     if setup.foreign_ports is not None:
         network_use.watch(setup, setup.foreign_ports)
     atexit.register(_at_exit, setup, outside)

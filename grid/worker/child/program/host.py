@@ -15,6 +15,7 @@ from grid.api import patches
 from grid.api.folders import unsent_hooks
 from grid.api.scratch import scratch
 from grid.ipc import wire
+from grid.platform import open_log
 from grid.worker.child import stacks
 from grid.worker.child.program.children import guarded
 
@@ -24,23 +25,19 @@ Some systems allow only 256.
 """
 
 
-class Host:
-    """Implements `grid.api.commands.process.Guards` in a worker that runs commands."""
+class _Guards:
+    """Implements `grid.api.commands.process.Guards` for the Python programs that a shell starts."""
 
-    def __init__(self, setup: wire.Setup) -> None:
+    def __init__(self, setup: wire.Setup, unwatched: str = "") -> None:
         self._setup = setup
+        self._unwatched = unwatched
         self._log: BinaryIO
-        """The file to which the program and its forks append their warnings, one on each line."""
+        """The file to which the programs append their warnings, one on each line."""
         self.pid = 0
-        patches.original("_signal.signal")(stacks.DUMP_SIGNAL, self._pass_on)
-        signal.siginterrupt(stacks.DUMP_SIGNAL, False)  # noqa: FBT003
 
     @contextlib.contextmanager
-    def prepared(self, env: Mapping[Any, Any]) -> Iterator[Mapping[Any, Any]]:
+    def prepared(self, env: Mapping[Any, Any], *orders: int) -> Iterator[Mapping[Any, Any]]:
         """Yield the variables with which Python installs the guards. Raises OSError."""
-        # This worker sees the program's listings too, but not that they have had the right answer.
-        unsent_hooks.end_reviews()
-        self._log = scratch().open("ab+")
         # A resumable program's folder has moved, and has left a link in its place.
         code = os.path.realpath(self._setup.code)
         workdir = os.getcwd()
@@ -48,17 +45,43 @@ class Host:
         setup = msgspec.structs.replace(
             self._setup, code=code, workdir=workdir, script=workdir + "/"
         )
-        stack_fd = fcntl.fcntl(stacks.descriptor, fcntl.F_DUPFD, STACK_FD_MIN)
-        try:
-            yield guarded(env, setup, self._log.name, stack_fd)
-        finally:
-            self.pid = 0
-            os.close(stack_fd)
-            self._log.close()
+        opens_log = open_log.path_for(self._setup.code)
+        with scratch().open("ab+") as self._log:
+            yield guarded(env, setup, opens_log, self._log.name, self._unwatched, *orders)
 
     def warnings(self) -> Iterator[bytes]:
         """Yield the lines of the warnings that have arrived since the last call."""
         yield from self._log
+
+
+class Host(_Guards):
+    """Implements `grid.api.commands.task.Host`. It also guards a command that is itself Python."""
+
+    def __init__(self, setup: wire.Setup) -> None:
+        super().__init__(setup)
+        patches.original("_signal.signal")(stacks.DUMP_SIGNAL, self._pass_on)
+        signal.siginterrupt(stacks.DUMP_SIGNAL, False)  # noqa: FBT003
+
+    @contextlib.contextmanager
+    def prepared(self, env: Mapping[Any, Any], *_: int) -> Iterator[Mapping[Any, Any]]:
+        # This worker sees the program's listings too, but not that they have had the right answer.
+        unsent_hooks.end_reviews()
+        stack_fd = fcntl.fcntl(stacks.descriptor, fcntl.F_DUPFD, STACK_FD_MIN)
+        try:
+            with super().prepared(env, stack_fd) as variables:
+                yield variables
+        finally:
+            self.pid = 0
+            os.close(stack_fd)
+
+    def for_wrapper(self, argv: list[str]) -> _Guards | None:
+        """Return the guards for the Python programs that a command starts, if it needs any."""
+        if not (self._setup.base_snapshot and self._setup.unsent):
+            return None
+        from grid.worker.child.program import wrappers  # Other jobs' workers start sooner without.
+
+        unwatched = wrappers.unwatched_paths(argv)
+        return None if unwatched is None else _Guards(self._setup, unwatched)
 
     def answer(self) -> None:
         """Handle a `wire.DumpStack`. A guarded program answers by itself, and others can't."""
