@@ -456,7 +456,9 @@ def make(root: str, change: Change | FileChange) -> None:
             remove(path)
         descriptor = os.open(path, _FLAGS[change.kind] | os.O_CREAT | os.O_CLOEXEC, 0o666)
         with open(descriptor, "wb") as file:
-            file.write(change.data)
+            # A task that has taken its append back has still changed the file's time.
+            if not file.write(change.data):
+                os.utime(descriptor)
             if change.kind == EDIT:
                 file.truncate()
             if stat.S_IMODE(os.fstat(file.fileno()).st_mode) != permissions:

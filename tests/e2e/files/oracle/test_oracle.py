@@ -29,8 +29,10 @@ with signals run where a filter pauses calls.
 """
 SLOTS = {"sandbox": 64}
 """The set-ups whose helping peer has more than two slots."""
-FOUND_FAULTS = {"sandbox": [744]}
-"""Further seeds for a set-up. In 744, `find -samefile` opens a large input that has a hard link."""
+FOUND_FAULTS = {"sandbox": [744, 1446]}
+"""Further seeds for a set-up. In 744, `find -samefile` opens a large input that has a hard link. In
+1446, a task appends to a file, and truncates it to its old size.
+"""
 SEEDS_PER_BLOCK = 12
 SEEDS_PER_SIGNAL_BLOCK = 6
 """Programs with signals take longer, and a few of them are enough to interrupt a paused call."""
