@@ -6,6 +6,8 @@ and in the peer's log. `units.py` parses the amounts that users write.
 
 from __future__ import annotations
 
+import os
+import shlex
 import time
 from collections.abc import Iterable, Sequence
 
@@ -30,6 +32,22 @@ LINE_CHARS_MAX = 300
 def warning_note(text: str) -> str:
     """Return a `WarningNote` that begins with "warning:"."""
     return WarningNote(f"warning: {text}")
+
+
+def command(*words: object) -> str:
+    """Return a command, or some of its options, for the user to paste into a shell.
+
+    Every printed command comes from here. Each word reaches the program as it is, whatever a
+    colleague has put into a name, and the result is a single line without control characters.
+    """
+    return " ".join(_quoted(str(word)) for word in words)
+
+
+def _quoted(word: str) -> str:
+    if word.isprintable():
+        return shlex.quote(word)
+    # The added double quote makes `repr` use single quotes, and escape those in the text.
+    return "$'" + repr(os.fsencode(word) + b'"')[2:-2] + "'"
 
 
 def series(words: Iterable[str], most: int | None = None, conjunction: str = "and") -> str:

@@ -23,6 +23,21 @@ of all its secrets whenever it asks for tasks.
 """
 
 
+_SECRET_WORD = re.compile(
+    r"(api|access|secret|private)?key|\w*(secrets?|token|passw(or)?d|passphrase)|pass|pwd|pat|auth"
+    r"|credentials?|cookie|dsn|webhook"
+)
+
+
+def is_secret_variable(name: str) -> bool:
+    """Return True if a whole word of an environment variable's name marks it as a secret.
+
+    That holds for HF_TOKEN, apiKey and PGPASSWORD, but not for MAX_TOKENS or KEYBOARD.
+    """
+    words = re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)
+    return name != "PWD" and any(_SECRET_WORD.fullmatch(word.lower()) for word in words)
+
+
 def folder(home: str | os.PathLike[str]) -> Path:
     """Return the folder in which the peer with this home keeps its secrets."""
     return Path(home, "secrets")
