@@ -13,7 +13,6 @@ from __future__ import annotations
 import filecmp
 import itertools
 import os
-import shlex
 import shutil
 import stat
 from collections import defaultdict
@@ -28,6 +27,7 @@ from cli.display.console import console
 from cli.display.text import clean, listed
 from cli.staging import is_ours
 from grid.ipc.answers.following import File
+from grid.ipc.phrases import command
 from grid.ipc.sweeps import names_inside
 from grid.packing import credentials, databases
 from grid.packing.versions import Version, is_at
@@ -175,7 +175,7 @@ def _advice(purpose: str, files: dict[str, str]) -> str:
     """Return a further sentence with the options that send these files, except any with secrets."""
     harmless = (name for path, name in files.items() if not credentials.objection(path))
     shown = itertools.islice(harmless, OPTIONS_SHOWN_MAX + 1)
-    options = [f"--file {clean(shlex.quote(name))}" for name in shown]
+    options = [command("--file", name) for name in shown]
     if len(options) > OPTIONS_SHOWN_MAX:
         options[OPTIONS_SHOWN_MAX:] = ["and so on"]
     return f". {purpose}, add {' '.join(options)}" if options else ""

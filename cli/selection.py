@@ -11,7 +11,6 @@ script can therefore rely on that form even if its pattern matches only one job.
 from __future__ import annotations
 
 import glob
-import shlex
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
@@ -23,6 +22,7 @@ from cli.display.text import listed, one_line, short
 from cli.errors import UsageError, status_of
 from cli.parameters import Repeated
 from cli.records import Failed, OfJob
+from grid.ipc import phrases
 from grid.ipc.answers.following import Note, Problem
 from grid.ipc.answers.jobs import Description, JobBatch, JobRow
 from grid.ipc.control_client import Client, ControlError, typed
@@ -270,8 +270,8 @@ class Selection:
             if len(others) > 1 or any(self._overlap(job, newest) for job in others):
                 raise UsageError(
                     f"{name} is the name of a sweep of {len(rest) + 1} jobs",
-                    f"to wait for all, write {shlex.quote(glob.escape(name) + '*')} in place of "
-                    f"the name. For the newest alone, write {short(newest)}",
+                    f"to wait for all, write {phrases.command(glob.escape(name) + '*')} in place "
+                    f"of the name. For the newest alone, write {short(newest)}",
                 )
 
     def _overlap(self, earlier: str, later: str) -> bool:
@@ -284,13 +284,19 @@ class Selection:
         for name, rest in self.names.items():
             if (count := len(set(rest).difference(chosen))) and not self._is_shell(rest[0]):
                 if self._command == AFTER:
-                    advice = f"write {shlex.quote(glob.escape(name) + '*')} in place of the name"
+                    advice = (
+                        f"write {phrases.command(glob.escape(name) + '*')} in place of the name"
+                    )
                 else:
-                    advice = f"type: grid {self._command} --all {shlex.quote(name)}"
+                    advice = f"type: {self._for_all(name)}"
                 yield (
                     f"only the newest job named {name} is selected, and not the "
                     f"{plural(count, 'other job')} of its sweep. For all of yours, {advice}"
                 )
+
+    def _for_all(self, name: str) -> str:
+        """Return the command for all of the user's jobs with a name, which is then no pattern."""
+        return phrases.command("grid", self._command, "--all", operands=[name])
 
     def _is_shell(self, job: str) -> bool:
         """Return True for a shell. Shells share a name, but have nothing to do with each other."""
@@ -316,7 +322,7 @@ class Selection:
             if count and row.id in chosen and row.name in self.names:
                 console.alert(
                     f"{what}: {plural(count, 'other job')} named {row.name}. For all of yours, "
-                    f"type: grid {self._command} --all {shlex.quote(row.name)}"
+                    f"type: {self._for_all(row.name)}"
                 )
 
     def label(self, job: str) -> str:

@@ -11,7 +11,6 @@ folder stays if a download is interrupted, and the next download of the job cont
 from __future__ import annotations
 
 import os
-import shlex
 import shutil
 import stat
 from collections.abc import Mapping
@@ -25,7 +24,7 @@ from cli.display.progress import Transfer
 from cli.display.text import clean, short
 from grid.ipc.answers.following import Copying
 from grid.ipc.control_client import Client, ControlError, typed
-from grid.ipc.phrases import format_size
+from grid.ipc.phrases import command, format_size
 
 BLOBS_PER_REQUEST: Final = 5_000
 """The number of blobs that one request names. They take about a third of the largest request."""
@@ -40,7 +39,7 @@ class Staging:
         self._job = job
         self._into = into
         option, suffix = (" --now", "-now") if is_early else ("", "")
-        self.resume = f"grid result {short(job)} -o {clean(shlex.quote(str(into)))}{option}"
+        self.resume = command("grid", "result", short(job), "-o", into) + option
         """The command that continues the download."""
         # `into` is not created yet, because a new folder may receive files that an existing one may
         # not. The staging folder of an earlier attempt can therefore lie in any folder above it.

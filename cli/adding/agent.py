@@ -44,6 +44,7 @@ from cli.peer_process.setting_flags import SettingFlags
 from grid import __version__
 from grid.ipc.answers.machines import Trust
 from grid.ipc.control_client import Client, ControlError, NoPeer
+from grid.ipc.phrases import command
 from grid.ipc.release import order
 from grid.peer.home import NEVER, SAVED, Home, JoinOptions
 from grid.peer.members.membership import identity_of, read
@@ -140,7 +141,7 @@ def _why_no_service(home: Home) -> str:
         ""
         if lingers or service.unit_path(home).exists()
         else "lingering is off, so a service would stop at logout. For a service, type there: "
-        f"sudo loginctl enable-linger {user}; grid leave; grid join --service"
+        f"sudo loginctl enable-linger {command(user)}; grid leave; grid join --service"
     )
 
 

@@ -28,6 +28,7 @@ from typing import Any, Final
 from cli.adding import bootstrap
 from cli.adding.bootstrap import MARK
 from grid.ipc.control_client import ControlError
+from grid.ipc.phrases import command
 from grid.ipc.units import STOP_S_MAX
 
 CONNECT_S, CONNECT_ASKED_S = 20, 60
@@ -121,7 +122,7 @@ def converse(host: str, python: str | None, answer: _Answer) -> Any:
             process.kill()
             message = f"it has not answered for {incoming.gettimeout():.0f} s"
             raise ControlError(
-                "silent", message, f"check that this works: ssh {host} true"
+                "silent", message, f"check that this works: {command('ssh', host, 'true')}"
             ) from None
         finally:
             outgoing.close()
@@ -135,7 +136,9 @@ def converse(host: str, python: str | None, answer: _Answer) -> Any:
         last_error = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
     last_error = last_error or f"the session ended with status {process.returncode}"
     if process.returncode == SSH_FAILED:
-        raise ControlError("ssh", last_error, f"check that this works: ssh {host} true")
+        raise ControlError(
+            "ssh", last_error, f"check that this works: {command('ssh', host, 'true')}"
+        )
     hint = "check that it runs sh for you, or name another Python with --python"
     raise ControlError("host-failed", last_error, hint)
 

@@ -29,7 +29,7 @@ from cli.peer_process import shutdown
 from cli.records import Diagnosis
 from grid.ipc.answers.machines import Check, Checks
 from grid.ipc.control_client import Client, ControlError, NoPeer
-from grid.ipc.phrases import format_size
+from grid.ipc.phrases import command, format_size
 from grid.peer.home import ConfigError, Home
 from grid.platform import features
 from grid.platform.memory import has_memfd
@@ -180,7 +180,8 @@ def _unreadable(home: Home) -> Iterator[Unreadable]:
                 yield Unreadable(
                     str(path),
                     f"it can't be read ({error})",
-                    f"repair the file, or define the view again: grid view {path.stem} QUERY",
+                    "repair the file, or define the view again: "
+                    + command("grid", "view", operands=[path.stem, "QUERY"]),
                 )
 
 

@@ -24,7 +24,7 @@ from grid.ipc import file_requests
 from grid.ipc.answers.files import CutOff, FileReport, Store
 from grid.ipc.control_client import ControlError, typed
 from grid.ipc.patterns import has_magic, matcher
-from grid.ipc.phrases import format_size, plural
+from grid.ipc.phrases import command, format_size, plural
 
 URLS = argument(metavar="grid://PATH...", help="Paths or patterns, such as 'grid://logs/*.txt'.")
 NO_CLOBBER = option("--no-clobber", "--if-absent", "-n", help="Fail rather than replace a file.")
@@ -40,7 +40,9 @@ def remote(url: str) -> str:
     shell expands `*` to local names.
     """
     if not fs.is_url(url):
-        raise UsageError(f"{url} is not a path on the grid", f"write: grid://{url.lstrip('/')}")
+        raise UsageError(
+            f"{url} is not a path on the grid", f"write: {command('grid://' + url.lstrip('/'))}"
+        )
     return fs.normal(url)
 
 

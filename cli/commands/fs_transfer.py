@@ -34,7 +34,7 @@ from cli.parameters import argument
 from cli.records import Transferred
 from grid.api.remote_files import fs, fs_link
 from grid.ipc import file_requests
-from grid.ipc.phrases import bar, format_size, plural
+from grid.ipc.phrases import bar, command, format_size, plural
 from grid.packing.hash_cache import FileState, HashCache
 from grid.peer.home import Home
 from grid.storage.blobs.blob import BLOB_ID_BYTES, blob_id
@@ -118,7 +118,8 @@ def put(
     target = fs.normal(url)
     if sources == ["-"]:
         if url.endswith("/"):
-            raise UsageError("stdin has no name", f"give the file a name: grid put - {url}NAME")
+            line = command("grid", "put", "-", f"{url}NAME")
+            raise UsageError("stdin has no name", f"give the file a name: {line}")
         _warn_of_absent(target)
         with fs.Upload(target, not no_clobber) as file:
             shutil.copyfileobj(sys.stdin.buffer, file, READ_BYTES)

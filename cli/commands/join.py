@@ -34,6 +34,7 @@ from cli.peer_process.migrating import open_migrated
 from cli.peer_process.setting_flags import SettingFlags, network, rare
 from cli.peer_process.spawn import detach
 from grid.ipc.control_client import ControlError
+from grid.ipc.phrases import command
 from grid.peer.home import ALWAYS, IF_ALONE, NEVER, Home, JoinOptions
 from grid.peer.rest.times import in_words
 from grid.transport.codes.code import resembles_code
@@ -102,7 +103,7 @@ def join(flags: JoinFlags) -> None:
         with home.lock():
             check_ports(home, JoinOptions(metrics=options.metrics))
     if (flags.via or flags.wait) and not (invite or home.joined):
-        option_text = f"--via {flags.via[0]}" if flags.via else "--wait"
+        option_text = command("--via", flags.via[0]) if flags.via else "--wait"
         raise UsageError(
             f"this machine is in no grid yet, so {option_text} needs an invite",
             f"type grid invite on a member, and then here: grid join -d {option_text} - <<<INVITE",

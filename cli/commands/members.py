@@ -31,7 +31,7 @@ from grid.ipc.answers.members import (
     ShortCode,
 )
 from grid.ipc.control_client import Client, ControlError, NoPeer, plain, typed
-from grid.ipc.phrases import format_duration, plural
+from grid.ipc.phrases import command, format_duration, plural
 from grid.peer.home import Home, parse_duration
 
 HAS_LEFT = "this machine had already left the grid. To come back, type: grid join -d"
@@ -165,14 +165,15 @@ def _invite_short(uses: int, expires: str, role: RoleName, same_owner: bool) -> 
 
 
 def _show_code(offer: ShortCode) -> None:
-    via = f"--via {offer.address}"
+    via = command("--via", offer.address)
     if is_terminal(sys.stdout):
         console.note("On the other machine, type:")
         console.data(f"grid join -d {offer.code}" + ("" if offer.announced else f" {via}"))
     else:
         console.data(offer.code)
+    public_via = command("--via", offer.public_address or "PUBLIC_ADDRESS")
     advice = (
-        f"From another network, add --via {offer.public_address or 'PUBLIC_ADDRESS'}, if this "
+        f"From another network, add {public_via}, if this "
         "machine can be dialled from outside. If it can't, use an ordinary invite: grid invite "
         "here, and grid join -d --wait there."
     )

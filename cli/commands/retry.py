@@ -21,7 +21,7 @@ from pathlib import Path
 from cli.commands.results import logs, point_to_results
 from cli.commands.submit import Job, detached, say_how_to_fetch
 from cli.display.console import console, is_terminal
-from cli.display.text import clean, short
+from cli.display.text import short
 from cli.errors import DETACHED, Exit, UsageError, status_of_outcome
 from cli.options import ALL, LAST_JOBS, STATE
 from cli.parameters import Repeated, option
@@ -33,7 +33,7 @@ from cli.submitting.submit_options import environment
 from grid.ipc.answers.following import Ending
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, plain
-from grid.ipc.phrases import first_few
+from grid.ipc.phrases import command, first_few
 from grid.peer.home import Home
 from grid.protocol.traits import Trait
 
@@ -75,7 +75,7 @@ def retry(
         }
         needed_names = {name for names in variables.values() for name in names}
         if missing := sorted(needed_names - env_values.keys()):
-            options = " ".join(f"--env {clean(name)}=VALUE" for name in missing)
+            options = " ".join(command("--env", f"{name}=VALUE") for name in missing)
             raise UsageError(
                 "the values of the jobs' --env variables are not stored", f"add: {options}"
             )

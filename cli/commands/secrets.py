@@ -59,7 +59,9 @@ def secret(
             else sys.stdin.read().removesuffix("\n")
         )
         if not value:
-            raise UsageError("the password is empty", f"type it, or: grid secret {name} < FILE")
+            raise UsageError(
+                "the password is empty", f"type it, or: {secrets.how_to_set(name)} < FILE"
+            )
         _change(name, value)
         console.say(
             f"The secret {name} is stored on this machine. "

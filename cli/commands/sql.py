@@ -35,6 +35,7 @@ from grid.data.sql.writing import targets
 from grid.ipc.answers.following import Result
 from grid.ipc.control_client import Client, ControlError, NoPeer
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import command
 from grid.ipc.temporary import TemporaryFolder
 from grid.packing.terms import OptionValues
 from grid.peer.home import Home, parse_size
@@ -234,7 +235,8 @@ def _format(form: Format | None, output: str | None) -> str:
             return form.value
         return "preview" if is_terminal(sys.stdout) else "csv"
     if os.path.isdir(output):
-        hint = f"name a file, as in -o {output}/result.parquet, or write a table with -o {output}/"
+        to_folder = command("-o", output)
+        hint = f"name a file, as in {to_folder}/result.parquet, or write a table with {to_folder}/"
         raise UsageError(f"{output} is a folder", hint)
     if "://" in output and not fs.is_url(output):
         raise UsageError(f"can't write to {output}", "name a file on this machine or in grid://")

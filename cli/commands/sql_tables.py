@@ -180,7 +180,9 @@ class Tables:
                     )
                 options["secret"] = self._temporary_secrets[value]
             elif name:
-                raise UsageError(f"this machine has no secret {name}", f"type: grid secret {name}")
+                raise UsageError(
+                    f"this machine has no secret {name}", f"type: {secrets.how_to_set(name)}"
+                )
         return replace(place, options=options)
 
     def _backup(self, path: str) -> str:

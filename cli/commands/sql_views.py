@@ -24,6 +24,7 @@ from grid.data.sql import text
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import views
 from grid.data.sql.sources.views import View, Views
+from grid.ipc.phrases import command
 from grid.peer.home import Home
 from grid.replication import aside
 
@@ -69,7 +70,7 @@ def view(
             console.record(_record(key, definition))
         else:
             table_comments = [
-                f"-- --table {alias}={location}"
+                "-- " + command("--table", f"{alias}={location}")
                 for alias, locations in definition.tables.items()
                 for location in locations
                 # A table that the query names by its path needs no `--table`.
@@ -183,7 +184,7 @@ def _drop(store: Views, name: str) -> None:
         raise Failure(
             "view-used",
             f"{name} is used by {', '.join(dependents)}",
-            f"drop the views that use it first: grid view {dependents[0]} --drop",
+            f"drop the views that use it first: {command('grid', 'view', dependents[0], '--drop')}",
             status=FAILED,
         )
     store.drop(name)

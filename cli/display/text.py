@@ -36,8 +36,16 @@ CELL_CHARS_MAX = 2_000
 """The maximum width of a column, which is enough for a path. Without a limit, one huge name from
 another machine would make every row of the table huge.
 """
-_WORDS = re.compile(r"( *)((?:^|(?<=[: ] ))grid .*|[^ ]+)")
-"""Matches spaces (group 1), and then a word or a `grid` command that ends the line (group 2)."""
+_WORDS = re.compile(
+    r"""([ ]*)(
+        (?:^|(?<=[:\ ]\ ))(?:grid|cd|cat|pip|sqlite3|ssh|sudo|uv|PYTHONPATH=\S*)\ .*
+        | (?:grid\ [a-z]+\ (?=-))? (?:--[a-z-]+\ )? (?:(?<!\w)'[^']*'|"'"|[^ ])+
+    )""",
+    re.VERBOSE,
+)
+"""Matches spaces (group 1), and then text that must stay on one line (group 2). That is a command
+that ends the line, an option with its value, or a word, which may have spaces between quotes.
+"""
 _ESCAPES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])")
 Cells = dict[str, str | Cell]
 """A row of a table, by the titles of its columns."""
@@ -94,7 +102,8 @@ def fit_line(line: Line, width: int) -> Line:
 def wrap_line(line: Line, width: int) -> Lines:
     """Wrap a line at spaces to `width`.
 
-    A `grid` command at the end of the line is not broken, so that the user can copy it.
+    A command at the end of the line, an option and a quoted word are not broken, so that the user
+    can copy them.
     """
     text = "".join(part for part, _ in line)
     starts = [0]

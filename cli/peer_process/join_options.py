@@ -13,7 +13,7 @@ from cli.display.console import console
 from cli.errors import UsageError
 from dht.address import DEFAULT_PORT, format_address
 from grid.ipc.control_client import ControlError
-from grid.ipc.phrases import format_size
+from grid.ipc.phrases import command, format_size
 from grid.ipc.units import too_little_memory
 from grid.peer.home import (
     ALWAYS,
@@ -185,7 +185,9 @@ def checked_keep(text: str) -> float:
     """
     keep_s = parse_duration(text)
     if text.strip()[-1].isdigit():
-        raise UsageError(f"--keep {text} has no unit", f"for days, write: --keep {text.strip()}d")
+        raise UsageError(
+            f"--keep {text} has no unit", f"for days, write: --keep {command(text.strip())}d"
+        )
     return keep_s
 
 

@@ -25,6 +25,7 @@ from cli.display.console import console
 from grid.ipc.answers.machines import Trust
 from grid.ipc.answers.status import Ready, Status
 from grid.ipc.control_client import Client, ConnectionLost, ControlError, NoPeer
+from grid.ipc.phrases import command
 from grid.peer.home import NEVER, Home, JoinOptions
 from grid.platform import loader, progress, proxies
 from grid.platform.host import machine_id
@@ -258,7 +259,7 @@ def install(home: Home, options: JoinOptions) -> Ready:
     if not _run("loginctl", "enable-linger"):
         console.say(
             "The service runs only while you are logged in. To run it from boot on: "
-            f"sudo loginctl enable-linger {getpass.getuser()}"
+            f"sudo loginctl enable-linger {command(getpass.getuser())}"
         )
     # 3. Do through the running peer what the saved options don't cover: ask for the invite to
     # print, and apply `--trust`.

@@ -20,6 +20,7 @@ from cli.display.text import clean
 from cli.records import WaitingToJoin
 from dht.address import DEFAULT_PORT, Address, format_address, hosts_served
 from dht.network import Listener, Network, RealNetwork
+from grid.ipc.phrases import command
 from grid.peer.home import Home, JoinOptions, parse_advertised
 from grid.peer.members.invite_addresses import useful
 from grid.peer.members.membership import enrol, identity_of
@@ -97,7 +98,7 @@ def _announce(reason: str, addresses: list[Address], until_expiry: bool) -> None
     how_long = "until the invite expires" if until_expiry else "for ten minutes"
     console.say(f"{reason[0].upper()}{clean(reason[1:])}.")
     console.say(f"Waiting {how_long} (Ctrl-C stops). On the machine that made the invite, type:")
-    console.say(f"  grid admit {first}", "bold")
+    console.say(f"  {command('grid', 'admit', first)}", "bold")
     others_note = f" This one also has {', '.join(others)}." if others else ""
     console.note(
         "Give any address at which that machine reaches this one, such as a cloud VM's public "

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -24,7 +23,7 @@ from cli.selection import AFTER, UNSUCCESSFUL, Selection
 from cli.submitting import folders
 from grid.ipc.answers.jobs import Description, JobRow
 from grid.ipc.control_client import Client
-from grid.ipc.phrases import plural, warning_note
+from grid.ipc.phrases import command, plural, warning_note
 from grid.ipc.sweeps import folder_name
 from grid.packing.terms import Notes
 from grid.peer.home import Home
@@ -146,7 +145,7 @@ def _list_of_matches(pattern: str, rows: Sequence[JobRow], left_out: str, in_pla
         state = f"({row.state})" if row.state in UNSUCCESSFUL else ""
         lines.append("  " + one_line(f"{label} {row.arguments or ''} {state}"))
     if more := rows[MATCHES_SHOWN_MAX:]:
-        lines.append(f"  and {len(more):,} more: grid jobs {shlex.quote(pattern)}")
+        lines.append(f"  and {len(more):,} more: {command('grid', 'jobs', operands=[pattern])}")
     return "\n".join(lines)
 
 

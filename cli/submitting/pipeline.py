@@ -10,7 +10,6 @@ from __future__ import annotations
 import functools
 import os
 import posixpath
-import shlex
 import time
 from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
@@ -23,6 +22,7 @@ from cli.display.text import clean, short
 from cli.errors import UsageError
 from cli.options import job_rows, listed_jobs
 from cli.selection import LIVE, UNSUCCESSFUL
+from grid.ipc import phrases
 from grid.ipc.answers.jobs import Description, EarlierJob, Retryable
 from grid.ipc.control_client import Client, ControlError
 from grid.ipc.sweeps import folder_name, is_own_folder
@@ -193,7 +193,7 @@ class Pipeline:
         if changed:
             line.append("--keep-finished")
         unknown = sorted(name for name, setting in settings.items() if setting == name)
-        return RetryCommand(shlex.join(line), unknown, changed)
+        return RetryCommand(phrases.command(*line), unknown, changed)
 
     def _line(self, job: Description) -> str:
         """Return the `grid retry` line for a hint that sends the user to another job."""

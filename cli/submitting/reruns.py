@@ -16,7 +16,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import pairwise
@@ -29,6 +28,7 @@ from cli.options import job_rows
 from cli.selection import UNSUCCESSFUL
 from cli.submitting.pipeline import Pipeline, label
 from dht.core.identity import short_id
+from grid.ipc import phrases
 from grid.ipc.answers.jobs import Description, JobRow
 from grid.ipc.control_client import Client, ControlError
 from grid.protocol.traits import Trait
@@ -247,9 +247,9 @@ def line_of(home: Home, job: str) -> str:
     """Return the command that submits a job again with `--reuse`, or "" if that is unknown."""
     if (saved := _offers(home).get(job)) is None:
         return ""
-    line = shlex.join(["grid", *saved.before, "--reuse", short(job), *saved.after])
+    line = phrases.command("grid", *saved.before, "--reuse", short(job), *saved.after)
     is_elsewhere = os.path.realpath(".") != saved.folder
-    return f"cd {shlex.quote(saved.folder)} && {line}" if is_elsewhere else line
+    return f"cd {phrases.command(saved.folder)} && {line}" if is_elsewhere else line
 
 
 def _repeatable(options: Sequence[str], last_job: str) -> tuple[list[str], list[str]]:

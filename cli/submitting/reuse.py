@@ -7,12 +7,12 @@ batch job reuses nothing without it, because the grid can't tell what a program 
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from cli.display.text import short
 from cli.errors import UsageError
+from grid.ipc import phrases
 from grid.ipc.answers.jobs import Description
 from grid.ipc.phrases import warning_note
 from grid.packing.terms import Notes
@@ -27,7 +27,8 @@ def check_options(reuse: str | None, kept: Sequence[str] | None, local: int | No
     if kept and reuse is None:
         raise UsageError(
             "--keep-results-of needs --reuse, which names the job that has the results",
-            f"for your latest job, write: --reuse last --keep-results-of {shlex.quote(kept[0])}",
+            "for your latest job, write: "
+            + phrases.command("--reuse", "last", "--keep-results-of", kept[0]),
         )
     if reuse == "" or "" in (kept or ()):
         raise UsageError("--reuse and --keep-results-of need a name", "list jobs with: grid jobs")
@@ -66,12 +67,12 @@ def check_programs(
             warning_note(
                 "all commands run again, because --reuse can't tell what a program depends "
                 "on. To keep the finished ones, add: "
-                f"--keep-results-of {shlex.quote(command.program_name)}"
+                f"--keep-results-of {phrases.command(command.program_name)}"
             )
         )
     for name in kept:
         if not runs(command.program.words, name):
             raise UsageError(
                 f"the command doesn't run {name}",
-                f"write: --keep-results-of {shlex.quote(command.program_name)}",
+                f"write: --keep-results-of {phrases.command(command.program_name)}",
             )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from functools import partial
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from cli.options import complete_job, parse_grace, requirements_option
 from cli.parameters import Flags, Repeated, argument, option
 from cli.submitting import notify
 from cli.submitting.reuse import check_options
+from grid.ipc.phrases import command
 from grid.ipc.units import GPUS_MAX, PRIORITY_MAX, checked_gpus, too_little_memory
 from grid.ipc.verification import parse_mode
 from grid.packing.terms import JobOptions, OptionValues
@@ -225,7 +225,7 @@ class SubmitFlags(Flags, frozen=True):
         if self.dependency and self.dependency[1:]:
             raise UsageError(
                 "--dependency is given more than once",
-                f"write: --dependency {shlex.quote(','.join(self.dependency))}",
+                f"write: --dependency {command(','.join(self.dependency))}",
             )
         if self.seed is not None and not 0 <= self.seed <= SEED_MAX:
             raise UsageError(
@@ -295,7 +295,7 @@ class SubmitFlags(Flags, frozen=True):
         if self.commands and self.commands[1:]:
             raise UsageError(
                 "--commands is given more than once",
-                f"write: cat {shlex.join(self.commands)} | grid submit --commands -",
+                f"write: cat {command(*self.commands)} | grid submit --commands -",
             )
         if self.null and not self.each_line and self.commands is None:
             raise UsageError("-0 needs --each-line or --commands", "write: -0 --each-line -")
@@ -455,7 +455,8 @@ def environment(words: list[str]) -> dict[str, str] | None:
             )
         if not equals and name not in os.environ:
             raise UsageError(
-                f"the environment variable {name} is not set here", f"write --env {name}=VALUE"
+                f"the environment variable {name} is not set here",
+                f"write --env {command(name)}=VALUE",
             )
         variables[name] = value if equals else os.environ[name]
     return variables or None

@@ -85,6 +85,7 @@ _HOMES = {
     # Warnings and errors use the same words as the rest of the grid, also for the sandbox's limits.
     "warn": "grid.api.errors",
     "tell": "grid.api.errors",
+    "command": "grid.ipc.phrases",
     "plural": "grid.ipc.phrases",
     "series": "grid.ipc.phrases",
     "hides": "grid.api.folders.sandbox_messages",
@@ -155,6 +156,7 @@ if TYPE_CHECKING:
     from grid.ipc.patterns import has_magic as has_magic
     from grid.ipc.patterns import matcher as matcher
     from grid.ipc.patterns import split as split
+    from grid.ipc.phrases import command as command
     from grid.ipc.phrases import plural as plural
     from grid.ipc.phrases import series as series
     from grid.ipc.wire import RESERVED_BYTES as RESERVED_BYTES

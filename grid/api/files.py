@@ -34,7 +34,6 @@ import os
 import pathlib
 import posixpath
 import re
-import shlex
 import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, TypeAlias
@@ -69,6 +68,7 @@ from grid.ipc.patterns import (
     split,
     walk,
 )
+from grid.ipc.phrases import command
 
 HOLDERS_KNOWN_MAX = 200_000
 """The length above which `_holders` is cleared. `grid://` can hold about this many blobs."""
@@ -428,7 +428,7 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
         }
     if not files_by_path:
         remedy = advice.objection(re.sub(r"/\*+\Z", "", text)) or (
-            f"submit with --file {shlex.quote(text)}, "
+            f"submit with {command('--file', text)}, "
             "or correct the pattern, which is relative to the script's folder and skips dotfiles"
         )
         raise FileNotFoundError(f"no file matches {text!r}: {remedy}")

@@ -7,6 +7,7 @@ and in the peer's log. `units.py` parses the amounts that users write.
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import time
 from collections.abc import Iterable, Sequence
@@ -34,20 +35,28 @@ def warning_note(text: str) -> str:
     return WarningNote(f"warning: {text}")
 
 
-def command(*words: object) -> str:
+def command(*words: object, operands: Sequence[str] = ()) -> str:
     """Return a command, or some of its options, for the user to paste into a shell.
 
     Every printed command comes from here. Each word reaches the program as it is, whatever a
-    colleague has put into a name, and the result is a single line without control characters.
+    colleague has put into a name. `operands` are the names that end the command and are no option's
+    value. They follow "--" if one of them would be read as an option.
+
+    The result has no control characters and no two spaces in a row, so it stays the same when a
+    message is cleaned, put on one line or shown in a browser.
     """
-    return " ".join(_quoted(str(word)) for word in words)
+    if any(name.startswith("-") for name in operands):
+        words += ("--",)
+    return " ".join(_quoted(str(word)) for word in (*words, *operands))
 
 
 def _quoted(word: str) -> str:
     if word.isprintable():
-        return shlex.quote(word)
-    # The added double quote makes `repr` use single quotes, and escape those in the text.
-    return "$'" + repr(os.fsencode(word) + b'"')[2:-2] + "'"
+        return re.sub("(?<= ) ", "'' ", shlex.quote(word))
+    # A shell that lacks $'...', such as dash, would end the word at a quote after a backslash and
+    # run the rest. Quotes are therefore written as numbers.
+    escaped = os.fsencode(word).decode("latin-1").encode("unicode_escape").decode()
+    return "$'" + escaped.replace("'", r"\x27").replace("  ", r" \x20") + "'"
 
 
 def series(words: Iterable[str], most: int | None = None, conjunction: str = "and") -> str:

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Final
 
 import grid
+from grid.ipc.phrases import command
 
 FIRST: Final = "0.1.0"
 """The version of the first two releases, whose peers can't be asked for it."""
@@ -39,9 +40,7 @@ def can_talk(one: str, other: str) -> bool:
 
 def upgrade_command(names: Sequence[str]) -> str:
     """Return the command that upgrades these machines, if `ssh` knows them by their names."""
-    import shlex
-
-    return shlex.join(["grid", "add", *names])
+    return command("grid", "add", operands=names)
 
 
 def refusal(version: str) -> tuple[str, str] | None:

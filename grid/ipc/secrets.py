@@ -16,6 +16,8 @@ import os
 import re
 from pathlib import Path
 
+from grid.ipc.phrases import command
+
 NAME = re.compile(r"\w[\w-]{0,63}", re.ASCII)
 SECRETS_MAX = 64
 """The maximum number of secrets on one machine. The limit exists because the peer sends the names
@@ -72,3 +74,8 @@ def tags(home: str | os.PathLike[str], peer: str) -> frozenset[str]:
     return frozenset(
         {f"peer:{peer[:16]}", f"machine:{machine()}", *(f"secret:{name}" for name in names(home))}
     )
+
+
+def how_to_set(name: str) -> str:
+    """Return the command that stores the secret `name` on a machine."""
+    return command("grid", "secret", operands=[name])

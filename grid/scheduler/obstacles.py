@@ -10,7 +10,7 @@ and none lists it. The offer of a machine that is silent is unknown.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from textwrap import shorten
 from typing import Final, TypeAlias
@@ -19,7 +19,8 @@ from dht.core.callbacks import NameOf, PeerPredicate
 from dht.core.identity import PeerId, short_id
 from grid.ipc import gpu_memory
 from grid.ipc.answers.jobs import Holding, Reason
-from grid.ipc.phrases import format_duration, format_limit, plural, series
+from grid.ipc.phrases import command, format_duration, format_limit, plural, series
+from grid.ipc.secrets import how_to_set
 from grid.protocol.job import JobId, JobSpec
 from grid.protocol.occupancy import DeviceUse, Holder, Occupancy
 from grid.protocol.resources import Resources
@@ -95,7 +96,7 @@ class Machines:
             if missing
             else f"{in_words(needs)} together"
         )
-        remedy = ". ".join(dict.fromkeys(map(_remedy, missing or parts)))
+        remedy = ". ".join(dict.fromkeys(_remedies(missing or parts)))
         if unknown := [peer for peer in self.occupancies if self._is_unknown(peer, needs)]:
             text = (
                 f"no machine is known to have {what}, but {self.names(unknown)} may: a machine "
@@ -273,17 +274,30 @@ def _parts(needs: Resources) -> list[Resources]:
     return [part for part in parts if part != NOTHING]
 
 
-def _remedy(part: Resources) -> str:
-    """Return a sentence that says how to provide the one thing that `part` needs."""
-    if part.gpus and part.tags:
-        return "Ask for less with --gpu-memory, or on a machine with such GPUs: grid set --gpus all"
-    if part.gpus:
-        return "On a machine with GPUs, type: grid set --gpus all"
-    if part.memory_bytes:
-        return "Ask for less memory, or on a machine that has more, raise: grid set --memory SIZE"
-    (tag,) = part.tags
-    if tag.startswith("secret:"):
-        return f"On a suitable machine, type: grid secret {tag.removeprefix('secret:')}"
-    if tag.startswith(("peer:", "machine:")):
-        return f"The tag {tag} belongs to one machine: start its peer, without --no-work"
-    return f"On a suitable machine, type: grid set --add-tag {tag}"
+def _remedies(parts: Sequence[Resources]) -> Iterator[str]:
+    """Yield the sentences that say how to provide the things that `parts` need.
+
+    One command adds all tags. It comes last, so that no full stop is copied with a tag.
+    """
+    options: list[str] = []
+    for part in parts:
+        tag = min(part.tags, default="")
+        if part.gpus and tag:
+            yield (
+                "Ask for less with --gpu-memory, or on a machine with such GPUs: "
+                "grid set --gpus all"
+            )
+        elif part.gpus:
+            yield "On a machine with GPUs, type: grid set --gpus all"
+        elif part.memory_bytes:
+            yield (
+                "Ask for less memory, or on a machine that has more, raise: grid set --memory SIZE"
+            )
+        elif tag.startswith("secret:"):
+            yield f"On a suitable machine, type: {how_to_set(tag.removeprefix('secret:'))}"
+        elif tag.startswith(("peer:", "machine:")):
+            yield f"The tag {tag} belongs to one machine: start its peer, without --no-work"
+        else:
+            options += "--add-tag", tag
+    if options:
+        yield f"On a suitable machine, type: {command('grid', 'set', *options)}"

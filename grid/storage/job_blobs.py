@@ -59,7 +59,7 @@ from dht.core.identity import PeerId, peer_from_hex, short_hash
 from grid import msgpack
 from grid.ipc import frames, wire
 from grid.ipc.attempts import Cause
-from grid.ipc.phrases import format_limit
+from grid.ipc.phrases import command, format_limit
 from grid.ipc.reuse.book import GRID_FILES
 from grid.protocol import limits
 from grid.protocol.errors import BlobLostError, NoRoomError, RefusedError
@@ -612,7 +612,9 @@ class JobData:
 
     async def _input(self, name: str) -> Path:
         if self.inputs is None:
-            raise FileNotFoundError(f"the job was submitted without input files: add --file {name}")
+            raise FileNotFoundError(
+                f"the job was submitted without input files: add {command('--file', name)}"
+            )
         return await self.inputs.materialize(name)
 
     def release(self, needed: Container[bytes]) -> None:

@@ -42,6 +42,7 @@ import trio
 
 from dht.core.identity import short_id
 from grid.ipc import patterns, wire
+from grid.ipc.phrases import command
 from grid.ipc.reuse import book
 from grid.platform import executables, notifications, open_filter, resources
 from grid.platform.stubs import Table, can_exist_in
@@ -547,8 +548,9 @@ async def check_runnable(
     for folder in unshared(spec.linked, [share.text for share in services.shares]):
         if services.sandbox or not await trio.Path(folder).exists():
             raise RefusedError(
-                f"the job needs the shared folder {folder}: type there grid set --share {folder}, "
-                f"or submit with --without {folder}"
+                f"the job needs the shared folder {folder}: type there "
+                f"{command('grid', 'set', '--share', folder)}, "
+                f"or submit with {command('--without', folder)}"
             )
     if marker := services.marker(job, spec):
         await marker.holders()

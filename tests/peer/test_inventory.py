@@ -137,7 +137,12 @@ def test_a_laptop_is_told_who_holds_the_tagged_machine_and_since_when(play):
             "the tag big. On a suitable machine, type: grid set --add-tag big",
         ),
         ({"gpus": 2}, "no-gpu", "2 GPUs. On a machine with GPUs, type: grid set --gpus all"),
-        ({"gpus": 1, "tags": ["ssd"]}, "no-gpu", "the tag ssd and 1 GPU together. On a suitable"),
+        (
+            {"gpus": 1, "tags": ["ssd"]},
+            "no-gpu",
+            "the tag ssd and 1 GPU together. On a machine with GPUs, type: grid set --gpus all. "
+            "On a suitable machine, type: grid set --add-tag ssd",
+        ),
         ({"memory": 1 << 50}, "no-memory", "1024 TiB of memory. Ask for less memory"),
     ],
 )

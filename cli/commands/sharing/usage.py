@@ -12,6 +12,7 @@ from cli.errors import UsageError
 from cli.options import JSON, call_peer, unless_json
 from cli.parameters import option
 from grid.ipc.answers.usage import OwnerUsage, Uncounted, Usage
+from grid.ipc.phrases import command
 from grid.peer.home import parse_duration
 
 TITLES = "owner", "core-hours given", "core-hours used", "GPU-hours given", "GPU-hours used"
@@ -27,7 +28,8 @@ def usage(
     period_s = parse_duration(since)
     if since.strip()[-1].isdigit():
         raise UsageError(
-            f"--since {since} has no unit", f"for days, type: grid usage --since {since.strip()}d"
+            f"--since {since} has no unit",
+            f"for days, type: grid usage --since {command(since.strip())}d",
         )
     report = unless_json(Usage, call_peer("usage", period_s=period_s))
     start = time.strftime("%Y-%m-%d %H:%M", time.localtime(report.since_s))

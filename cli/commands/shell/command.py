@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -20,6 +19,7 @@ from cli.parameters import argument, options_of
 from cli.selection import ENDED
 from cli.submitting import folders
 from cli.submitting.submit_options import IDLE_TIMEOUT, NEW_SHELL, TASK, ShellFlags, SubmitFlags
+from grid.ipc import phrases
 from grid.ipc.answers.jobs import Description
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client
@@ -41,10 +41,11 @@ def shell(flags: ShellFlags, line: Sequence[str]) -> None:
     command = line[line.index("--") + 1 :] if "--" in line else []
     jobs = words[: len(words) - len(command)]
     if len(jobs) > 1:
+        in_job = phrases.command("grid", "shell", jobs[0], "--", *jobs[1:])
         raise UsageError(
             f"grid shell takes one job, and {jobs[1]!r} is a second word",
-            f"put -- before a command: grid shell {jobs[0]} -- {shlex.join(jobs[1:])}, or for a "
-            f"new shell: grid shell -- {shlex.join(jobs)}",
+            f"put -- before a command: {in_job}, "
+            f"or for a new shell: {phrases.command('grid', 'shell', '--', *jobs)}",
         )
     ports = forwarding.parse(flags.port or ())
     if jobs:
@@ -84,7 +85,8 @@ def _enter(flags: ShellFlags, job: str, command: Sequence[str], ports: forwardin
     if not is_shell and (flags.file or flags.output):
         raise UsageError(
             f"--file and --output are only for a job of grid shell, and {job} is none",
-            f"submit the job again with its edited files, or type: grid result {job} -o DIR",
+            "submit the job again with its edited files, or type: "
+            + phrases.command("grid", "result", job, "-o", "DIR"),
         )
     if flags.output:
         folders.remember_output(home, job_id, str(flags.output))

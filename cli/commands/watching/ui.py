@@ -13,6 +13,7 @@ from cli.interrupts import handled, termination_raises
 from cli.options import JSON, open_client
 from cli.parameters import option
 from cli.records import PageLink
+from grid.ipc.phrases import command
 from grid.platform.host import has_screen
 
 SIGNAL_CHECK_S = 0.5
@@ -93,7 +94,7 @@ def _forwarding(port: int) -> str:
     """Return the command that forwards `port` from another machine to this one."""
     from grid.peer.members.profile import user
 
-    return f"ssh -N -L {port}:127.0.0.1:{port} {user()}"
+    return command("ssh", "-N", "-L", f"{port}:127.0.0.1:{port}", user())
 
 
 def _open(link: str) -> None:

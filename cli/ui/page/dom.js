@@ -134,5 +134,6 @@ function sentence(text) {
   const opened = text.replace(/^(a|an|the|this|that|there|one|no|it)\b(?= )/, (word) => {
     return word[0].toUpperCase() + word.slice(1);
   });
-  return /[.!?]$/.test(opened) ? opened : `${opened}.`;
+  // A full stop after a command would be copied with it.
+  return /[.!?]$|: grid (?!.*\. [A-Z])/.test(opened) ? opened : `${opened}.`;
 }

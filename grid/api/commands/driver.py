@@ -21,7 +21,6 @@ import fnmatch
 import glob
 import os
 import re
-import shlex
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -37,7 +36,7 @@ from grid.api.folders.merging.arrivals import Arrivals
 from grid.api.session.current import current
 from grid.api.stages import input_reads
 from grid.ipc.patterns import REMOVED_INPUTS, plain_name, unfinished_folder
-from grid.ipc.phrases import plural
+from grid.ipc.phrases import command, plural
 from grid.ipc.reuse.book import EVERY_PROGRAM, Book
 
 FAILED: Final = 1
@@ -140,7 +139,7 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         conflicts.clear()
         if status and settings.has_items:
             item = plan.read_call(lines[position]).item
-            failures.append(f"  {_quoted(item)}: {why or f'exit status {status}'}")
+            failures.append(f"  {command(item)}: {why or f'exit status {status}'}")
         elif why:
             tell(why)
 
@@ -210,11 +209,3 @@ def _reusable_item(known: Book, line: str) -> str | None:
         return None
     is_kept = any(each == EVERY_PROGRAM or plan.runs(call.argv, each) for each in known.kept)
     return call.item if is_kept else None
-
-
-def _quoted(text: str) -> str:
-    """Return `text` on one line, in a form that bash reads as the same bytes."""
-    if text.isprintable() and "'" not in text:
-        return shlex.quote(text)
-    # The added double quote makes `repr` use single quotes, and escape those in the text.
-    return "$'" + repr(os.fsencode(text) + b'"')[2:-2] + "'"

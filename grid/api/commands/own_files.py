@@ -22,7 +22,6 @@ import functools
 import glob
 import os
 import re
-import shlex
 from collections.abc import Iterable
 from typing import Any, Final
 
@@ -32,6 +31,7 @@ from grid.api.folders import outside_writes, unsent_hooks, unsent_messages
 from grid.api.folders.changes import Key
 from grid.api.session.current import current
 from grid.ipc import advice
+from grid.ipc.phrases import command
 
 WARNINGS_MAX: Final = 3
 """The number of files that get a warning."""
@@ -114,7 +114,7 @@ class OwnFiles:
             else:
                 tell(
                     f"the job can't see {folder}. If that {kind}, add it to "
-                    f"each machine's shares: grid set --share {shlex.quote(folder)}"
+                    f"each machine's shares: grid set --share {command(folder)}"
                 )
         # 3. The text names another command's own file. `check_miss` reads only `key[1]`, so the 0
         # in the key is a placeholder.

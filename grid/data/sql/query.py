@@ -29,7 +29,7 @@ from dataclasses import replace
 from typing import Any
 
 import grid
-from grid.api.extension import Cause, cause_of, current, is_embedded, tell
+from grid.api.extension import Cause, cause_of, command, current, is_embedded, tell
 from grid.data.sql import (
     DATAFUSION,
     PARTITIONS_VARIABLE,
@@ -235,7 +235,7 @@ def _check_installed() -> None:
         version = ""
     if not version.startswith(f"{DATAFUSION}."):
         run_advice = (
-            f"grid run {sys.argv[0]} (which installs it), or "
+            f"{command('grid', 'run', sys.argv[0])} (which installs it), or "
             if sys.argv[0].endswith(".py")
             else ""
         )

@@ -43,6 +43,7 @@ from msgspec.structs import replace
 from dht.core.identity import PeerId, peer_from_hex, short_id
 from dht.core.membership import Membership
 from grid.ipc.control_client import ControlError
+from grid.ipc.phrases import command
 from grid.ipc.reuse import book
 from grid.ipc.verification import parse_mode
 from grid.peer.archive import folders, keeping
@@ -404,7 +405,7 @@ def _check_kept_functions(
             raise ControlError(
                 "not-reusable",
                 f"job {short_id(job)} made no calls of {function}",
-                f"give --keep-results-of one of: {', '.join(names[:20])}"
+                f"give --keep-results-of one of: {', '.join(map(command, names[:20]))}"
                 if names
                 else WITHOUT_REUSE_HINT,
             )

@@ -31,7 +31,6 @@ from __future__ import annotations
 import glob
 import json
 import posixpath
-import shlex
 import stat
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -41,7 +40,7 @@ from typing import Final, NamedTuple
 from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import Description
 from grid.ipc.patterns import STDLIB, manifest_name, plain_name
-from grid.ipc.phrases import first_few
+from grid.ipc.phrases import command, first_few
 from grid.ipc.sweeps import is_own_folder, names_inside, without_ids
 from grid.protocol.job import JobSpec, Step
 from grid.storage.blobs.blob import BlobId, blob_id_from_hex
@@ -185,7 +184,7 @@ class Inheritance:
             name = posixpath.relpath(f"/{path}", f"/{self._spec.cwd}")
             for writer, file in versions:
                 names = writer.name, self._writers[path].name
-                patterns = dict.fromkeys(shlex.quote(f"{glob.escape(each)}*") for each in names)
+                patterns = dict.fromkeys(command(f"{glob.escape(each)}*") for each in names)
                 text = DIFFERENT.format(*names, name, " --after ".join(patterns))
                 yield text, file, self._files[path]
 

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import shutil
 import stat
 from collections.abc import Callable, Iterator, Sequence
@@ -34,6 +33,7 @@ from dht.core.identity import PeerId, peer_from_hex
 from grid.ipc import patterns
 from grid.ipc.advice import objection
 from grid.ipc.attempts import Cause
+from grid.ipc.phrases import command
 from grid.protocol.job import InPlace, JobId
 from grid.storage import trees
 from grid.worker.processes.fork_server import WorkerStartError
@@ -226,7 +226,7 @@ class Marker:
             return f"the folder {path} is not shared for writing, and shouldn't be: {reason}"
         # `grid set --share` replaces the whole list.
         shares = [*(share.text for share in self._shares if share.text != path), f"{path}:rw"]
-        options = " ".join(f"--share {shlex.quote(share)}" for share in shares)
+        options = " ".join(command("--share", share) for share in shares)
         return (
             f"the folder {path} is not shared for writing. Once it is, every member's jobs can "
             f"change it. To share it, type on each machine that has it: grid set {options}"

@@ -55,6 +55,7 @@ import trio
 from blake3 import blake3
 
 from dht.supervision import Nursery
+from grid.ipc import phrases
 from grid.platform import features, loader
 from grid.storage import trees
 from grid.worker.processes import package_bytecode, shared_files
@@ -635,7 +636,7 @@ async def _interpreter(folder: Path, python: str) -> str:
         pass
     advice = (
         f"the job needs Python {python}, but this peer runs {python_minor()}: "
-        f"install Python {python} on the peer with: uv python install {python}"
+        f"install Python {python} on the peer with: uv python install {phrases.command(python)}"
     )
     if os.environ.get("UV_PYTHON_DOWNLOADS") == "never":
         raise EnvironmentFailed(advice)

@@ -21,7 +21,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import shlex
 import shutil
 import signal
 import socket
@@ -37,6 +36,7 @@ import trio
 from dht.supervision import Supervisor, contained
 from grid.ipc import wire
 from grid.ipc.advice import objection
+from grid.ipc.phrases import command
 from grid.platform import capacity, descriptors, executables, nvidia, progress, resources
 from grid.platform.host import BOOT_CLOCK
 from grid.worker.child import orders
@@ -705,8 +705,8 @@ def _why_missing(program: str, path: str) -> str:
     if program_path := shutil.which(program, path=path):
         real_path = os.path.realpath(program_path)
         folder = os.path.dirname(real_path)
-        share = shlex.quote(real_path if objection(folder) else folder)
-        return f"the sandbox hides the program {program}: to show it, join with --share {share}"
+        share = command("--share", real_path if objection(folder) else folder)
+        return f"the sandbox hides the program {program}: to show it, join with {share}"
     advice = ", or is not on the peer's PATH (to send it from conda, add -r environment.yml)"
     return f"the program {program} is not installed{'' if '/' in program else advice}"
 

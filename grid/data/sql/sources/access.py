@@ -58,4 +58,6 @@ def secret(name: str, table: str) -> str:
             raise SqlError(
                 f"{setup.name} shows its secret {name} only to machines that it trusts. {how}"
             ) from None
-        raise SqlError(f"this machine has no secret {name}. Type: grid secret {name}") from None
+        raise SqlError(
+            f"this machine has no secret {name}. Type: {secrets.how_to_set(name)}"
+        ) from None

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from grid.api.extension import fs, home_folder
+from grid.api.extension import command, fs, home_folder
 from grid.data.sql import text
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import places
@@ -69,9 +69,9 @@ def _read_signed(name: str) -> bytes:
     url = f"{FOLDER}/{name}.json"
     info = fs.stat(url)
     if not info.signed:
-        how = (
-            f"Fetch it (grid get {url} {name}.view.json), read it, then sign it: "
-            f"grid put {name}.view.json {url}"
+        copy = f"{name}.view.json"
+        how = f"Fetch it ({command('grid', 'get', url, copy)}), read it, then sign it: " + command(
+            "grid", "put", copy, url
         )
         raise SqlError(f"the view {name} is not signed by a member that may submit jobs. {how}")
     with info.open() as file:
@@ -123,7 +123,8 @@ class Views:
             return None
         except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
             raise SqlError(
-                f"the view {name} is damaged ({error}). Define it again: grid view {name} QUERY"
+                f"the view {name} is damaged ({error}). Define it again: "
+                + command("grid", "view", name, "QUERY")
             ) from None
 
     def put(self, name: str, view: View) -> None:

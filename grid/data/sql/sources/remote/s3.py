@@ -124,7 +124,7 @@ def _keys(place: Place) -> tuple[str, ...]:
     if keys and (len(keys) < 2 or not all(re.fullmatch(r"[!-~]+", key) for key in keys)):
         raise SqlError(
             f"{f'the secret {name}' if name else 'the environment'} has no valid S3 keys. "
-            f"Type: grid secret {name or 'NAME'}, and give it KEY_ID:SECRET_KEY"
+            f"Type: {secrets.how_to_set(name or 'NAME')}, and give it KEY_ID:SECRET_KEY"
         )
     return keys
 

@@ -26,6 +26,7 @@ from collections.abc import Callable
 from typing import IO, Any, TypeVar
 
 import grid
+from grid.api.extension import secrets
 from grid.data.sql import formats
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import access
@@ -204,7 +205,7 @@ def _time_s(text: str) -> float:
 def _refusal(place: Place, url: str, status: int, why: str) -> SqlError:
     """Return the error for an HTTP status that is not worth a retry."""
     if status in (401, 403) and "secret" in place.options:
-        why += f". If the URL has expired, type: grid secret {place.options['secret']}"
+        why += f". If the URL has expired, type: {secrets.how_to_set(place.options['secret'])}"
     elif status in (401, 403):
         why += (
             ". If it needs a signature or password, type: grid secret NAME, "
@@ -227,7 +228,7 @@ def _request(place: Place, url: str, span: str) -> urllib.request.Request:
         if not match or (match[1], match[3]) != (parts.scheme, parts.netloc):
             raise SqlError(
                 f"the secret {name} is not a URL at {parts.scheme}://{parts.netloc}. "
-                f"Type: grid secret {name}, and give it the whole URL"
+                f"Type: {secrets.how_to_set(name)}, and give it the whole URL"
             )
         parts = parts._replace(query=match[4] or parts.query)
         login = match[2]
