@@ -37,6 +37,7 @@ Other shared code:
 - `phrases.py` formats lists, counts, sizes, durations and progress for a message.
 - `gpu_memory.py` expresses amounts of GPU memory as tags.
 - `secrets.py` lists the secrets that are stored on this machine.
+- `masking.py` masks the secrets from `--env` in errors and in stderr.
 - `thread_variables.py` names the variables that limit the threads of numerical libraries.
 - `sql_parser.py` names the tested version of sqlglot.
 - `temporary.py` creates temporary folders, and `umask.py` carries a user's umask into a job.

@@ -6,6 +6,7 @@ import shlex
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from grid.ipc import masking
 from grid.ipc.errors import PackError
 from grid.ipc.script_header import Header
 from grid.packing import without
@@ -18,8 +19,6 @@ TARBALL = "code.tar"
 """The name of the job's tarball in the staging folder."""
 ARGUMENTS_END_CHARS = 120
 """A list of jobs shows this much of each end of long arguments."""
-SECRET_CHARS_MIN = 4
-"""A shorter value of `--env`, as in `DEBUG=1`, is not masked in a job's arguments."""
 NOT_PASSED_ON = ("name", "env", "files", "with", "requirements")
 """The options that packing consumes, or that have a field of their own in `Submission`."""
 
@@ -124,10 +123,9 @@ def with_header(
 
 def arguments_text(words: list[str], options: JobOptions) -> str:
     """Quote and shorten a job's arguments for lists of jobs, with the values of `--env` masked."""
-    for secret in sorted(options.get("env", {}).values(), key=len, reverse=True):
-        if len(secret) >= SECRET_CHARS_MIN:
-            words = [word.replace(secret, "***") for word in words]
-    text = shlex.join(words).encode(errors="replace").decode()
+    forms = masking.forms_of(options.get("env", {}).values(), masking.ARGUMENT_CHARS_MIN)
+    text = shlex.join(masking.masked(word, forms) for word in words)
+    text = text.encode(errors="replace").decode()
     end = ARGUMENTS_END_CHARS
     return text if len(text) <= 2 * end else f"{text[:end]}...{text[-end:]}"
 

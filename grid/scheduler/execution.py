@@ -28,6 +28,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.ipc.attempts import SCRIPT, Cause, may_repeat
+from grid.ipc.masking import secret_forms
 from grid.platform import capacity, shutdown
 from grid.protocol import queueing
 from grid.protocol.errors import PeerError
@@ -278,7 +279,11 @@ class Execution:
             )
             place.prepare_replay()
         self.script_output = DriverOutput(
-            recorder, replica.job_state, self._life.output, run.disk_failed
+            recorder,
+            replica.job_state,
+            self._life.output,
+            run.disk_failed,
+            secret_forms(place.setup.env, place.setup.sealed),
         )
         lost_blobs = self.lost_blobs = LostBlobs(
             replica.job_state,

@@ -19,6 +19,7 @@ from grid.scheduler.output.driver_output import FETCH_STALLED_S, HOLD_S, DriverO
 from grid.storage.job_output import JobOutput
 
 NOTICE = b"[notice]\n"
+SECRET = "qwertyuiop"
 
 
 class Run:
@@ -36,7 +37,7 @@ class Run:
         self.added = {1: b"", 2: b""}
         self.errors: list[OSError] = []
         recorder: Any = self
-        self.written = DriverOutput(recorder, self.state, self.shown, self.errors.append)
+        self.written = DriverOutput(recorder, self.state, self.shown, self.errors.append, [SECRET])
 
     async def output(self, fd: int, data: bytes) -> None:
         self.added[fd] += data
@@ -181,3 +182,14 @@ async def test_nothing_is_recorded_after_output_that_found_no_room(tmp_path: Pat
         for line in b"first\n", b"lost\n", b"last\n":
             await run.write(1, line)
     assert (run.added[1], len(run.errors)) == (b"first\n", 1)
+
+
+@pytest.mark.parametrize("shown", [0, 4, 5, 8, 13])
+async def test_replay_continues_masked_stderr_where_it_ended(tmp_path: Path, shown: int) -> None:
+    whole = b"key ***\nnext\nqwe"
+    run = Run(tmp_path, stderr=whole[:shown])
+    async with run.running():
+        await run.write(2, b"key qwert")
+        await run.write(1, SECRET.encode())
+        await run.write(2, b"yuiop\nnext\nqwe")
+    assert run.added == {1: SECRET.encode(), 2: whole[shown:]}

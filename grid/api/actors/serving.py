@@ -45,6 +45,7 @@ from grid.api.session.attempts import TASK_GENERATORS, generator_states, restore
 from grid.api.session.current import current
 from grid.api.session.session import Session
 from grid.ipc import wire
+from grid.ipc.masking import masked
 
 SAVE_AFTER_S: Final = 1.0
 """A snapshot is due once a rebuild would spend this long repeating calls."""
@@ -345,7 +346,7 @@ def _pack_error(error: BaseException) -> wire.Parcel:
     while trace is not None and trace.tb_frame.f_globals is globals():
         trace = trace.tb_next
     BaseException.with_traceback(error, trace)
-    lines = traceback.format_exception(error)
+    lines = [*map(masked, traceback.format_exception(error))]
     text = "".join(lines)[-TRACEBACK_CHARS_MAX:]
     # As in `wire.Failure`: the kind, the name of the type, the message and the traceback.
     error_fields = (

@@ -35,6 +35,7 @@ from grid.api.folders import folder as folders
 from grid.api.scratch import scratch
 from grid.api.session.current import current
 from grid.ipc import patterns, wire
+from grid.ipc.masking import MaskedStream, own_forms
 from grid.platform import holding, processes, shutdown
 from grid.platform.pipes import READ_BYTES, Pipes
 from grid.platform.termination import Termination
@@ -298,21 +299,30 @@ class _Capture:
     """The bytes that a command has written to its stdout (`fd` 1) or its stderr (`fd` 2).
 
     They collect in `_head`, whose first `_shown` bytes `show` has dealt with. Once they outgrow
-    `MEMORY_BYTES_MAX`, `_file` holds all of them. The `logs` get copies as they arrive.
+    `MEMORY_BYTES_MAX`, `_file` holds all of them. Two files may get copies as they arrive: `log` is
+    the user's, and `copy` is the grid's. Secrets are masked in all of stderr, except in `log`.
     """
 
-    def __init__(self, fd: int, stack: contextlib.ExitStack, *logs: IO[bytes] | None) -> None:
+    def __init__(
+        self, fd: int, stack: contextlib.ExitStack, log: IO[bytes] | None, copy: IO[bytes] | None
+    ) -> None:
         self._fd = fd
-        self._logs = [*filter(None, logs)]
+        self._log = log
+        self._copy = copy
+        self._masked = MaskedStream(own_forms) if fd == 2 and own_forms else None
         self._stack = stack
         self._head = bytearray()
         self._file: IO[bytes] | None = None
         self._shown = 0
 
-    def add(self, data: bytes) -> None:
-        for log in self._logs:
-            log.write(data)
-            log.flush()
+    def add(self, data: bytes, is_last: bool = False) -> None:
+        raw_data = data
+        if self._masked is not None:
+            data = self._masked.feed(data, is_last)
+        for file, written in ((self._log, raw_data), (self._copy, data)):
+            if file is not None:
+                file.write(written)
+                file.flush()
         if self._file is None and len(self._head) + len(data) > MEMORY_BYTES_MAX:
             self._file = self._stack.enter_context(scratch("output").open("wb"))
             self._file.write(self._head)
@@ -410,6 +420,8 @@ def execute(
         if guards is not None:
             guards.pid = process.pid
         _read(process, pipes, [out, err], limit, attempt is None or attempt.is_live, add_warnings)
+        if own_forms:
+            err.add(b"", is_last=True)
         add_warnings()
         if attempt is not None:
             attempt.statuses.extend(process.statuses)

@@ -55,6 +55,7 @@ NEWER_MODULES = frozenset(
         "grid.ipc.advice",
         "grid.ipc.attempts",
         "grid.ipc.gpu_memory",
+        "grid.ipc.masking",
         "grid.ipc.ports",
         "grid.ipc.progress",
         "grid.ipc.sweeps",

@@ -27,9 +27,11 @@ import functools
 import os
 import pathlib
 import sys
+from collections.abc import Iterator
 from typing import Any
 
 from grid.api.call_types import Reduced
+from grid.ipc.masking import SECRET_CHARS_MIN, forms_of
 from grid.platform.proxies import without_password
 
 _SCRIPT, _WORK, _PATH = "{script}", "{work}", "{path}"
@@ -149,10 +151,6 @@ _models = ""
 """The folder with the job's models on this machine, or "" if the job has none."""
 _packages = ""
 """The prefix of the job's environment on this machine, or "" if the job has no packages."""
-SECRET_CHARS_MIN = 8
-"""The minimum length of a secret. A shorter value is too weak to protect anything. It would also
-occur by chance in many pickles, and `relocatable` would have to parse each of those pickles.
-"""
 _secrets: list[str] = []
 _proxies: list[tuple[str, str]] = []
 """The name and value of each proxy variable that contains a password, longest value first."""
@@ -316,6 +314,26 @@ def _join_opcodes(separator: bytes, pieces: list[str]) -> bytes:
         _string_opcodes("join"),
         b"".join(map(_string_opcodes, pieces)),
     )
+
+
+def _stand_ins() -> Iterator[tuple[bytes, bytes]]:
+    """Yield each form of each secret, such as its URL quoting, and the bytes that stand for it."""
+    for number, form in enumerate(forms_of(_secrets)):
+        yield form.encode("utf-8", "surrogateescape"), b"\0\xff%d\xfe\0\xfd" % number
+
+
+def without_secrets(data: bytes) -> bytes:
+    """Replace each form of a secret with a stand-in, so that `with_secrets` can restore it."""
+    for form, stand_in in _stand_ins():
+        data = data.replace(form, stand_in)
+    return data
+
+
+def with_secrets(data: bytes) -> bytes:
+    """Reverse `without_secrets`, in any process of the job."""
+    for form, stand_in in _stand_ins():
+        data = data.replace(stand_in, form)
+    return data
 
 
 def unsealed(number: int, *pieces: str) -> str:

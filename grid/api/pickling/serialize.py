@@ -41,7 +41,7 @@ from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import loading
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.exceptions import limit
-from grid.api.pickling.paths import relocatable
+from grid.api.pickling.paths import relocatable, with_secrets, without_secrets
 from grid.api.pickling.values import (
     OUT_OF_BAND_BYTES,
     BlobRead,
@@ -573,6 +573,9 @@ def dump_exception(error: BaseException | None, files: list[Any] | None = None) 
         try:
             data = _dump_failure(error, None)
             if len(data) <= EXCEPTION_BYTES_MAX and type(load_results(data)[0]) is type(error):
+                # `relocatable` misses a secret that is quoted in a URL, or is part of some bytes.
+                if (concealed := without_secrets(data)) != data:
+                    return _dump_failure(_Concealed(concealed), files)
                 return _dump_failure(error, files) if files else data
         except Exception:
             # A user's pickling methods may raise anything.
@@ -582,7 +585,22 @@ def dump_exception(error: BaseException | None, files: list[Any] | None = None) 
     return _dump_failure(None, files) if files else b""
 
 
-def _dump_failure(error: BaseException | None, files: list[Any] | None) -> bytes:
+class _Concealed:
+    """An exception's segment without the job's secrets. It is unpickled as the exception itself."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _load_concealed, (self._data,)
+
+
+def _load_concealed(data: bytes) -> BaseException | None:
+    """Load the exception of a `_Concealed`. Pickles call this function by name."""
+    return load_exception(with_secrets(data))
+
+
+def _dump_failure(error: BaseException | _Concealed | None, files: list[Any] | None) -> bytes:
     writer = ResultWriter()
     writer.add(error)
     if files:

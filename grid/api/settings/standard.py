@@ -37,6 +37,7 @@ from grid.api.pickling.pickler import cloud_dumps
 from grid.api.settings import locales, warning_hooks
 from grid.api.settings.loggers import apply_logging, pack_logging, read_logging
 from grid.api.settings.warning_hooks import FORWARDED
+from grid.ipc import masking
 from grid.platform import processes
 
 Converter = Callable[[Any, Any], Any]
@@ -164,6 +165,8 @@ def _apply_environment(value: Environment) -> None:
         if name not in value:
             del os.environb[name]
     os.environb.update({name: text for name, text in value.items() if current.get(name) != text})
+    if masking.follows_environment:
+        masking.own_forms[:] = masking.secret_forms(os.environ, os.environ)
 
 
 def _pack_environment(value: Environment, base: Environment) -> Any:

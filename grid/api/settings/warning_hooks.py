@@ -56,7 +56,7 @@ def show(data: bytes) -> None:
     message: Any = serialize.load_exception(dumped) or UserWarning(text)
     if is_once:
         # Python forgets what it has shown when the filters change or a new block begins.
-        key = text, type(message), filename, line
+        key = str(message), type(message), filename, line
         scope = HOOKS["_showwarnmsg_impl"], warnings.showwarning, *warnings.filters
         if _shown.get(key) == scope:
             return

@@ -25,7 +25,7 @@ import contextlib
 import math
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, tzinfo
 from functools import partial
@@ -35,6 +35,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import trio
 
 from grid.ipc.errors import FRESH_LINE
+from grid.ipc.masking import MaskedStream
 from grid.scheduler.extension import Extension
 from grid.scheduler.replay.output import ReplayedOutput
 from grid.scheduler.replay.shown_lines import clock_readings
@@ -119,6 +120,7 @@ class DriverOutput(Extension):
         job_state: JobState,
         earlier_output: JobOutput,
         disk_failed: Callable[[OSError], None],
+        secret_forms: Sequence[str] = (),
     ) -> None:
         self._recorder = recorder
         self._job_state = job_state
@@ -127,6 +129,7 @@ class DriverOutput(Extension):
         self._pipes: dict[int, trio.lowlevel.FdStream] = {}
         self._filters: dict[int, ReplayedOutput] = {}
         self._tails: dict[int, _Tail] = {}
+        self._masked_stderr = MaskedStream(secret_forms)
         self.last_stderr = b""
         """The end of this run's stderr, including the lines that were dropped as repetitions."""
         self.behind = False
@@ -180,6 +183,7 @@ class DriverOutput(Extension):
         # run has read, but that never reached this log, is recorded again from the tails.
         if earlier is not None:
             self._filters, self._tails = earlier._filters, earlier._tails
+            self._masked_stderr = earlier._masked_stderr
             self.last_stderr = earlier.last_stderr
             for fd, tail in self._tails.items():
                 unlogged_bytes = tail.data[_script_length(self._job_state, fd) - tail.first :]
@@ -208,21 +212,23 @@ class DriverOutput(Extension):
                 while data := await self._receive(fd, pipe):
                     await self._compare(fd, data)
                 if not self._tails[fd].has_ended:
+                    await self._compare(fd, b"", releases=True)
                     self._tails[fd].has_ended = True
                     await self._record(fd, stream_filter.end())
             except trio.Cancelled:
                 # Comparing line by line can be slow, so the last output of an ended script may
                 # still be in the pipe. Record it, unless this peer has `lost` the leadership.
-                if stream_filter.differs and not self._recorder.lost:
+                has_rest = stream_filter.differs or self._masked_stderr.undecided
+                if has_rest and not self._recorder.lost:
                     with trio.CancelScope(relative_deadline=FINISH_S, shield=True):
-                        await self._compare(fd, self._read_pipe(fd))
+                        await self._compare(fd, self._read_pipe(fd), releases=True)
                     await self._record(fd, stream_filter.flush())
                 raise
 
     async def drain(self) -> None:
         """Record everything that the script has written so far, without waiting for more."""
         for fd, stream_filter in self._filters.items():
-            await self._compare(fd, self._read_pipe(fd))
+            await self._compare(fd, self._read_pipe(fd), releases=True)
             await self._record(fd, stream_filter.flush())
         self._report_difference()
         # The script is behind if its stdout is a proper prefix of the earlier one. Other earlier
@@ -286,10 +292,14 @@ class DriverOutput(Extension):
             self._disk_failed(error)
             return b""
 
-    async def _compare(self, fd: int, data: bytes) -> None:
-        """Record what is new in `data`. The peer's other tasks run between the steps."""
+    async def _compare(self, fd: int, data: bytes, releases: bool = False) -> None:
+        """Record what is new in `data`. The peer's other tasks run between the steps.
+
+        Secrets are masked first, because the earlier output has masks too. An end of stderr that
+        may be the beginning of a secret waits for the next call, unless `releases` is True.
+        """
         if fd == 2:
-            data = _with_fresh_lines(data, self.last_stderr)
+            data = _with_fresh_lines(self._masked_stderr.feed(data, releases), self.last_stderr)
             self.last_stderr = (self.last_stderr + data)[-TAIL_BYTES:]
         stream_filter = self._filters[fd]
         # The wait of `HOLD_S` starts again only with a new line, and not when a held line grows.

@@ -21,7 +21,6 @@ from __future__ import annotations
 import datetime
 import enum
 import inspect
-import json
 import os
 import shlex
 import sys
@@ -34,7 +33,7 @@ from pathlib import PurePath
 from typing import Any, Final
 
 from grid.api.commands import plan
-from grid.ipc import segment_format
+from grid.ipc import masking, segment_format
 
 CHARS_MAX: Final = 200
 """The length of the whole text."""
@@ -47,9 +46,6 @@ SCANNED_CHARS: Final = 2_000
 """Only this much of each end of a long string is read."""
 NUMBER_BYTES_MAX: Final = 128
 """The size of the largest number whose digits are computed, which takes quadratic time."""
-SECRET_CHARS_MIN: Final = 4
-"""A shorter value of `--env`, as in `DEBUG=1`, is masked only where it is a whole string."""
-MASK: Final = "***"
 
 _BRACKETS: Final[dict[Any, str]] = {
     tuple: "()",
@@ -77,10 +73,11 @@ class ArgumentText:
 
     def __init__(self, secrets: Iterable[str] = (), folder: str = "") -> None:
         self._folder = os.path.join(folder, "")
-        forms = dict.fromkeys(form for secret in secrets if secret for form in _forms(secret))
-        self._all_secret_forms = forms.keys()
-        # These forms are long enough to be masked inside other text too.
-        self._secrets = [form for form in forms if len(form) >= SECRET_CHARS_MIN]
+        forms = self._all_secret_forms = masking.forms_of(secrets, 1)
+        # A short value, as in `DEBUG=1`, is masked only where it is a whole string.
+        self._secrets = [form for form in forms if len(form) >= masking.ARGUMENT_CHARS_MIN]
+        # A job of `grid.connect` has no `--env`, and its worker fills `own_forms` later.
+        self._secrets = self._secrets or masking.own_forms
         self._margin = max(map(len, forms), default=0)
         """The longest form's length, and so the farthest that a secret can reach beyond a cut."""
 
@@ -96,7 +93,8 @@ class ArgumentText:
                 args, kwargs = item
             # Keep two more arguments than are shown: one makes `_parts` add "...", and the first
             # may be the user's function, which `_call` removes with its wrapper.
-            text = self._masked(self._call(function, args[: ITEMS_MAX + 2], kwargs or {}))
+            text = self._call(function, args[: ITEMS_MAX + 2], kwargs or {})
+            text = masking.masked(text, self._secrets)
         # The worker may be out of memory, for example. The task matters more than its description.
         except Exception:
             return ""
@@ -218,34 +216,12 @@ class ArgumentText:
         # The margin is searched but not shown, so that a secret across the cut is found whole.
         size = SCANNED_CHARS + self._margin
         if base.__len__(value) > 2 * size:
-            head = self._masked(read(None, size), 0, SCANNED_CHARS)
-            return f"{head}...{self._masked(read(-size, None), self._margin)}"
+            head = masking.masked(read(None, size), self._secrets, 0, SCANNED_CHARS)
+            return f"{head}...{masking.masked(read(-size, None), self._secrets, self._margin)}"
         text = read(None, 2 * size)
-        return MASK if text in self._all_secret_forms else self._masked(text)
-
-    def _masked(self, text: str, start: int = 0, stop: int = sys.maxsize) -> str:
-        """Return `text[start:stop]`, with a mask in place of each run of secrets in `text`."""
-        secret_spans = []
-        for secret in self._secrets:
-            offset = text.find(secret)
-            while 0 <= offset < stop:
-                secret_spans.append((offset, offset + len(secret)))
-                offset = text.find(secret, offset + 1)
-        pieces: list[str] = []
-        # From here on, `start` is the first position that is neither copied nor masked yet.
-        for lo, hi in sorted(secret_spans):
-            if hi > start:
-                # Secrets that touch or overlap share one mask.
-                pieces += [text[start:lo], MASK] if lo > start or not pieces else []
-                start = hi
-        return "".join(pieces) + text[start:stop]
-
-
-def _forms(secret: str) -> list[str]:
-    """Return a secret as it appears in a string, in bytes, in a path, and in quoted text."""
-    encoded = secret.encode("utf-8", "surrogateescape").decode("latin-1")
-    forms = [encoded, os.path.normpath(secret), repr(secret)[1:-1], json.dumps(secret)[1:-1]]
-    return [secret, *forms]
+        if text in self._all_secret_forms:
+            return masking.MASK
+        return masking.masked(text, self._secrets)
 
 
 def _shortened(text: str, room: int) -> str:

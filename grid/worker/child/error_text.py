@@ -8,6 +8,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
+from grid.ipc.masking import masked
+
 TEXT_MAX: Final = 64 << 10
 """The maximum number of characters in a traceback or an error message."""
 STACKS_MAX: Final = 16
@@ -30,7 +32,7 @@ def format_traceback(error: BaseException, frames: TracebackType | None) -> str:
     while frames is not None and frames.tb_frame.f_code.co_filename.startswith(_OWN_CODE):
         frames = frames.tb_next
     try:
-        text = "".join(_lines(error, frames))
+        text = masked("".join(_lines(error, frames)))
     except Exception:
         text = f"{type(error).__qualname__}: (its traceback can't be formatted)\n"
     if len(text) > TEXT_MAX:

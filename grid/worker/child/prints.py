@@ -7,7 +7,7 @@ therefore redirected to an unnamed file. The worker collects that file's content
 Separately, the job's log and the users who watch the job get a live copy of both streams, in
 `wire.Print` messages to the peer. That copy is limited to `TASK_PRINT_BYTES_MAX` per task. Output
 that C code and subprocesses write to stderr bypasses this module, through a pipe that the peer
-reads.
+reads. Secrets are masked on both ways of stderr (see `grid.ipc.masking`).
 
 The stdout that has not been taken yet is `_held`, followed by the file from offset `_base` on.
 `size`, `_copied_bytes` and marks are positions in that sequence. Normally `_held` is empty and
@@ -38,7 +38,7 @@ from typing import Final
 
 from grid.api import patches
 from grid.api.session import current
-from grid.ipc import wire
+from grid.ipc import masking, wire
 from grid.platform import processes
 
 PRINT_FLUSH_BYTES: Final = 8 << 10
@@ -86,6 +86,7 @@ class Prints:
         """The task to which `_pending` and `_allowance` belong."""
         self._pending = bytearray()
         """The stderr output that has not been sent yet."""
+        self._masked_stderr = masking.MaskedStream(masking.own_forms)
         self._allowance = TASK_PRINT_BYTES_MAX
         """The number of bytes, of both streams together, that may still be copied to the peer."""
         self._out: io.TextIOWrapper | None = None
@@ -220,6 +221,8 @@ class Prints:
         """Remove and return everything that has been written to stdout."""
         with self._lock:
             self.noted = False
+            if self._masked_stderr.undecided:
+                self._pending += self._allowed(self._masked_stderr.feed(b"", releases=True))
             size = self.size
             if not size:
                 return b""
@@ -291,7 +294,10 @@ class Prints:
             self._switch_task()
             # Earlier stdout goes first, so that the log has both streams in the order of writing.
             self._copy_new_stdout()
-            self._pending += self._allowed(data)
+            self._pending += self._allowed(self._masked_stderr.feed(data))
+            # What may be the beginning of a secret is released by `take`, when the task has ended.
+            if self._masked_stderr.undecided:
+                self._note_write()
             if len(self._pending) >= PRINT_FLUSH_BYTES:
                 self.flush()
 

@@ -60,6 +60,7 @@ from grid.api.session import interruptions
 from grid.api.session.session import Session
 from grid.ipc import file_use, wire
 from grid.ipc.attempts import Cause
+from grid.ipc.masking import masked
 from grid.ipc.segment_format import IN_BLOB
 from grid.platform.processes import OwnUsage
 from grid.worker.child.error_text import TEXT_MAX, format_traceback, message_of
@@ -606,7 +607,7 @@ class Reporter:
                 index,
                 kind,
                 type_name[:NAME_CHARS_MAX],
-                message[:TEXT_MAX],
+                masked(message)[:TEXT_MAX],
                 trace,
                 body,
                 elapsed_us,

@@ -30,6 +30,7 @@ from itertools import islice
 from traceback import walk_stack
 from typing import Final
 
+from grid.ipc.masking import masked
 from grid.platform.host import FATAL_SIGNAL
 
 DUMP_SIGNAL: Final = signal.SIGURG
@@ -68,4 +69,4 @@ def dump() -> None:
                 for frame, line in islice(calls, FRAMES_MAX)
             ]
             lines += ["  ..." for _ in islice(calls, 1)]
-        os.write(descriptor, "\n".join([*lines, END]).encode("ascii", "backslashreplace"))
+        os.write(descriptor, masked("\n".join([*lines, END])).encode("ascii", "backslashreplace"))

@@ -31,7 +31,7 @@ from grid.api.folders.private import Journal, Private
 from grid.api.pickling import exceptions, paths
 from grid.api.settings import locales, pinned, process
 from grid.api.settings.import_hook import OWN_BUILTINS
-from grid.ipc import umask, wire
+from grid.ipc import masking, umask, wire
 from grid.ipc.channel import Channel
 from grid.platform import open_log, proxies, signals
 from grid.worker.child import import_path, network_use
@@ -63,6 +63,8 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     # Pickles travel to other machines and into the job's log. `paths` keeps secrets out of them:
     # the values of the `sealed` variables, and the passwords in the addresses of proxies.
     paths.set_secrets([setup.env[name] for name in setup.sealed])
+    masking.own_forms[:] = masking.secret_forms(setup.env, setup.sealed)
+    masking.follows_environment = setup.kind is wire.JobKind.SESSION
     if setup.base_snapshot:
         paths.set_proxies(proxies.proxies(setup.env))
     time.tzset()

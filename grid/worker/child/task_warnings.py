@@ -17,6 +17,7 @@ from grid.api.pickling import paths, serialize
 from grid.api.pickling.pickler import cloud_dumps
 from grid.api.session import current
 from grid.api.settings.warning_hooks import print_warning
+from grid.ipc.masking import masked
 
 BYTES_MAX: Final = serialize.EXCEPTION_BYTES_MAX // 4
 """The limit on the pickled warnings of one task, which must fit into a message beside its error."""
@@ -82,4 +83,4 @@ def _dump(warning: warnings.WarningMessage) -> bytes:
         for frame, _ in traceback.walk_stack(sys._getframe())
     )
     where = paths.portable_file(warning.filename), warning.lineno
-    return cloud_dumps((serialize.dump_exception(message), text, *where, is_once))
+    return cloud_dumps((serialize.dump_exception(message), masked(text), *where, is_once))

@@ -467,8 +467,9 @@ class TaskLoop:
     def _take_prints(self) -> bytes:
         """Remove and return the running task's output so far, including its warnings."""
         self._warnings.print_all()
+        printed = self.prints.take()
         self.prints.flush()
-        return self.prints.take()
+        return printed
 
     def _seed_of(self, number: int) -> int:
         """Return this task's seed for the generator whose original state hashes to `number`."""

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import mmap
+import os
 import socket
 from collections import deque
 from collections.abc import Callable
@@ -24,6 +25,7 @@ from typing import Any
 import trio
 
 from grid.ipc import frames, wire
+from grid.ipc.masking import MaskedStream
 from grid.platform.memory import anonymous_file
 
 RECEIVE_BYTES = 256 << 10
@@ -37,6 +39,10 @@ TURN_FRAMES = 256
 about a dozen bytes, so one read can return 20,000 of them. Handling them all without yielding would
 stall the peer.
 """
+PRINT_BYTES = 16 << 10
+"""The maximum number of bytes that one read takes from the stderr pipe."""
+PIPE_READS = 4
+"""This many reads empty a full pipe. A subprocess may go on writing to it for ever."""
 LINGER_S = 0.2
 """The maximum time to wait for a dead child's last output. The limit is needed because a subprocess
 of the child may keep the stderr pipe open.
@@ -70,6 +76,9 @@ class ChildChannel:
 
         `JobProcesses` assigns one for the handshake, and `WorkerSupervisor` then replaces it.
         """
+        self.masked_stderr = MaskedStream(())
+        """Masks the pipe's output. `JobProcesses` assigns one that knows the job's secrets."""
+        self._stderr: trio.lowlevel.FdStream | None = None
         self._out: deque[memoryview] = deque()
         """The bytes for which the socket has had no room yet."""
         self._out_waiting = trio.Event()
@@ -164,6 +173,8 @@ class ChildChannel:
         # `lo` is the first task that is handed back, or -1 for the whole bundle.
         if type(message) in _ENDS and message.final:
             self._finished = message.bundle, self._stages.pop(message.bundle, -1)
+            if self._stderr and self.masked_stderr.forms and not self._stages:
+                self._release_stderr(self._stderr)
         elif type(message) is wire.Returned and message.lo < 0:
             self._stages.pop(message.bundle, None)
         return message, body
@@ -190,13 +201,26 @@ class ChildChannel:
     async def drain(self, pipe: int) -> None:
         """Pass the stderr pipe's output to `printed`. Run this as a background task."""
         try:
-            async with trio.lowlevel.FdStream(pipe) as stream:
+            async with trio.lowlevel.FdStream(pipe) as self._stderr:
                 with contextlib.suppress(OSError, trio.BrokenResourceError):
-                    while data := await stream.receive_some(16 << 10):
-                        # The output is attributed to the current or last task. 2 means stderr.
-                        self.printed(wire.Print(*self.running(), 2), bytes(data))
+                    while data := await self._stderr.receive_some(PRINT_BYTES):
+                        self._print(data)
+                self._release_stderr(self._stderr)
         finally:
             self._stderr_closed.set()
+
+    def _release_stderr(self, stream: trio.lowlevel.FdStream) -> None:
+        """Pass on all that has been written, even if its end may be the beginning of a secret."""
+        # Reading raises if the pipe is empty or closed.
+        with contextlib.suppress(OSError):
+            for _ in range(PIPE_READS):
+                self._print(os.read(stream.fileno(), PRINT_BYTES))
+        self._print(b"", releases=True)
+
+    def _print(self, data: bytes, releases: bool = False) -> None:
+        if data := self.masked_stderr.feed(data, releases):
+            # The output is attributed to the current or last task. 2 means stderr.
+            self.printed(wire.Print(*self.running(), 2), data)
 
     # ---- the task that the child is running ----
 

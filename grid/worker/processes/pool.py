@@ -34,7 +34,7 @@ import msgspec
 import trio
 
 from dht.supervision import Supervisor, contained
-from grid.ipc import wire
+from grid.ipc import masking, wire
 from grid.ipc.advice import objection
 from grid.ipc.phrases import command
 from grid.platform import capacity, descriptors, executables, nvidia, progress, resources
@@ -632,6 +632,9 @@ class JobProcesses:
             # The exit may have been reported during the fork. Nothing would then remove the child.
             if not child.exited.is_set():
                 self.children.append(child)
+            child.masked_stderr = masking.MaskedStream(
+                masking.secret_forms(setup.env, setup.sealed)
+            )
             for pipe in pipes:
                 self._nursery.start_soon(child.drain, pipe)
             pipes.clear()  # `drain` owns the pipes, so `_open_child` must not close them.
