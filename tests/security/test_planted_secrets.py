@@ -7,6 +7,7 @@ its home or in its processes afterwards, nor by the job itself while it runs.
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 import zlib
 from collections.abc import Iterator
@@ -67,7 +68,8 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Peer, Peer
 def traces(peer: Peer, text: str) -> list[str]:
     """Return the files in a peer's home that have `text`, as it is or compressed."""
     found = []
-    for path in peer.home.rglob("*"):
+    # Unlike `rglob`, `walk` passes over a workspace that the peer removes meanwhile.
+    for path in (Path(top, name) for top, _, names in os.walk(peer.home) for name in names):
         with contextlib.suppress(OSError, zlib.error):
             if "envs" not in path.parts and path.is_file():
                 data = path.read_bytes()
