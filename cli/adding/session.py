@@ -98,6 +98,7 @@ def converse(host: str, python: str | None, answer: _Answer) -> Any:
     `answer` gets the step and the facts of each other message, and returns the bytes to send back.
     Raises ControlError.
     """
+    ssh_hint = f"check that this works: {command('ssh', host, 'true')}"
     may_ask = any(map(os.isatty, (0, 1, 2))) or "SSH_ASKPASS" in os.environ
     connect_s = CONNECT_ASKED_S if may_ask else CONNECT_S
     options = [*OPTIONS, f"ConnectTimeout={connect_s}"]
@@ -121,9 +122,7 @@ def converse(host: str, python: str | None, answer: _Answer) -> Any:
         except TimeoutError:
             process.kill()
             message = f"it has not answered for {incoming.gettimeout():.0f} s"
-            raise ControlError(
-                "silent", message, f"check that this works: {command('ssh', host, 'true')}"
-            ) from None
+            raise ControlError("silent", message, ssh_hint) from None
         finally:
             outgoing.close()
             incoming.close()
@@ -136,9 +135,7 @@ def converse(host: str, python: str | None, answer: _Answer) -> Any:
         last_error = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
     last_error = last_error or f"the session ended with status {process.returncode}"
     if process.returncode == SSH_FAILED:
-        raise ControlError(
-            "ssh", last_error, f"check that this works: {command('ssh', host, 'true')}"
-        )
+        raise ControlError("ssh", last_error, ssh_hint)
     hint = "check that it runs sh for you, or name another Python with --python"
     raise ControlError("host-failed", last_error, hint)
 

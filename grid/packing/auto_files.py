@@ -42,7 +42,7 @@ from pathlib import Path
 from grid.ipc import patterns
 from grid.ipc.advice import contains
 from grid.ipc.patterns import is_hidden
-from grid.ipc.phrases import first_few, format_size, plural
+from grid.ipc.phrases import command, first_few, format_size, plural
 from grid.packing import inputs
 from grid.packing.path_literals import ANYWHERE, ROOTED, UNKNOWN, WORDS
 from grid.packing.terms import OrderedSet, Show, Sizes
@@ -164,8 +164,8 @@ class FileCollector:
 
     @property
     def typed(self) -> str:
-        """The script as it is given to `grid submit`."""
-        return f"-m {self.module}" if self.module else os.path.relpath(self.script)
+        """The script as it is given to `grid submit`, quoted for a shell."""
+        return command("-m", self.module) if self.module else command(os.path.relpath(self.script))
 
     def shown(self, path: str | Path) -> str:
         """Return a path relative to the working folder, as messages show it."""

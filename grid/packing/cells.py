@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import command
 
 REQUIREMENTS: Final = ("nbclient>=0.10", "ipykernel>=6.29")
 MAGIC: Final = re.compile(r"(?m)^([ \t]*)((?:[\w, ]+= *)?(?:%+[A-Za-z]|!(?!=)|\?).*|[\w.]+\?+$)")
@@ -33,7 +34,8 @@ def parse(path: Path) -> ast.Module:
     if "python" not in language:
         raise PackError(
             f"{path} is a notebook for {language}, but only Python notebooks can be submitted",
-            f"run it as a command: grid submit -- jupyter nbconvert --to notebook --execute {path}",
+            "run it as a command: grid submit -- jupyter nbconvert --to notebook --execute "
+            + command(path),
         )
     return ast.Module([statement for cell in cells for statement in _statements(cell)], [])
 

@@ -10,12 +10,11 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 from collections.abc import Container, Iterable
 from pathlib import Path
 
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import warning_note
+from grid.ipc.phrases import command, warning_note
 from grid.packing import variables
 from grid.packing.auto_files import FileCollector
 from grid.packing.terms import JobOptions, Notes
@@ -53,7 +52,7 @@ def check_dotenv(collector: FileCollector, options: JobOptions, inputs: Containe
         if not path.endswith("/.env") or path in inputs or Without(options).covers(path):
             continue
         if options.get("checks-variables", True) and (names := _lacking(path, options)):
-            shown = shlex.quote(collector.shown(path))
+            shown = command(collector.shown(path))
             raise PackError(
                 f"the job reads variables from {shown}, which is not sent: it may contain secrets",
                 f"export them and add {variables.repeated('--env', names)}. Or add --file {shown}, "

@@ -22,6 +22,7 @@ from typing import Final
 
 from grid.ipc.errors import PackError
 from grid.ipc.patterns import PACK_BYTES
+from grid.ipc.phrases import command
 from grid.packing.tarball import BYTES_MAX, FolderSnapshot, first_bytes
 from grid.packing.terms import InputPaths, Sizes
 from grid.packing.versions import Version, Versions, chunks_of, stamps
@@ -166,7 +167,7 @@ def _copy(path: str, copy: Path) -> None:
         raise PackError(
             f"the database {path} can't be copied together with its log: {error}",
             f"check the free space in {copy.parent.parent}, and type: "
-            f"sqlite3 {path} 'PRAGMA integrity_check'",
+            + command("sqlite3", path, "PRAGMA integrity_check"),
         ) from None
 
 

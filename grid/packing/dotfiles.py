@@ -19,12 +19,11 @@ from __future__ import annotations
 import enum
 import os
 import re
-import shlex
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from grid.ipc.phrases import first_few
+from grid.ipc.phrases import command, first_few, series
 from grid.packing.credentials import is_secret
 
 TOOLS: Final = (
@@ -98,8 +97,8 @@ def as_secrets(paths: list[str]) -> str:
 
 def file_options(paths: list[str]) -> str:
     """Return the options that send the first of these paths."""
-    options = [f"--file {shlex.quote(_shown(path))}" for path in paths]
-    return first_few(options, NAMES_MAX).replace(", --", " --")
+    options = [command("--file", _shown(path)) for path in paths]
+    return series([" ".join(options[:NAMES_MAX]), *options[NAMES_MAX:]], most=1)
 
 
 def _shown(path: str) -> str:

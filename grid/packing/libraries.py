@@ -17,13 +17,12 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import sys
 from collections.abc import Container, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from grid.ipc.phrases import warning_note
+from grid.ipc.phrases import command, warning_note
 from grid.packing.tarball import first_bytes
 from grid.packing.terms import Notes
 from grid.platform import executables, loader
@@ -201,7 +200,7 @@ def _warning(library: str, needer: Path, cwd: Path) -> str:
     return warning_note(
         f"{name} needs {library}, which it finds only through an absolute path or "
         f"{loader.LIBRARY_PATH}, so the job can't load it unless each machine has its own copy; "
-        f"to send it, link {name} with -Wl,-rpath,{shlex.quote(run_path.removesuffix('/.'))}"
+        f"to send it, link {name} with -Wl,-rpath,{command(run_path.removesuffix('/.'))}"
     )
 
 

@@ -33,13 +33,13 @@ from __future__ import annotations
 import ast
 import dataclasses
 import os
-import shlex
 from collections.abc import Container, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
 from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import command
 from grid.packing import (
     auto_files,
     cells,
@@ -468,7 +468,7 @@ def how_to_send(groups: Iterable[Group], beginning: str = "") -> str:
         if objection := credentials.objection(os.path.abspath(label)):
             objections.append(f"don't send {label}: {objection}")
         else:
-            options.append(f"--file {shlex.quote(label)}")
+            options.append(command("--file", label))
     suggestions = [f"{beginning}add {' '.join(options)}"] if options else []
     return "; ".join([*suggestions, *objections])
 

@@ -31,6 +31,7 @@ from typing import Any, NamedTuple
 from blake3 import blake3
 
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import command
 from grid.packing import environ_uses, path_literals
 from grid.packing.hash_cache import HashCache
 from grid.packing.path_literals import Finder, References, last_name
@@ -141,7 +142,7 @@ def parse(path: Path, data: bytes | None = None) -> tuple[str, ast.Module]:
     if path.suffix == ".ipynb":
         raise PackError(
             f"{path.name} is a notebook, which can only run as a job of its own",
-            f"type: grid submit {os.path.relpath(path)}",
+            f"type: {command('grid', 'submit', os.path.relpath(path))}",
         )
     try:
         text = decode_source(_read(path) if data is None else data)

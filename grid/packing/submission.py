@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from grid.ipc import masking
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import command
 from grid.ipc.script_header import Header
 from grid.packing import without
 from grid.packing.packages.shipment import Shipment
@@ -124,8 +124,7 @@ def with_header(
 def arguments_text(words: list[str], options: JobOptions) -> str:
     """Quote and shorten a job's arguments for lists of jobs, with the values of `--env` masked."""
     forms = masking.forms_of(options.get("env", {}).values(), masking.ARGUMENT_CHARS_MIN)
-    text = shlex.join(masking.masked(word, forms) for word in words)
-    text = text.encode(errors="replace").decode()
+    text = command(*(masking.masked(word, forms) for word in words))
     end = ARGUMENTS_END_CHARS
     return text if len(text) <= 2 * end else f"{text[:end]}...{text[-end:]}"
 

@@ -22,6 +22,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import command
 from grid.packing import imports
 from grid.packing.auto_files import text_of
 from grid.packing.own_code import runnable
@@ -143,7 +144,7 @@ def is_settled(name: str, options: JobOptions) -> bool:
 
 
 def repeated(option: str, names: list[str]) -> str:
-    return " ".join(f"{option} {name}" for name in names)
+    return " ".join(command(option, name) for name in names)
 
 
 def _with_started(shell_code: list[str], modules: list[References]) -> list[str]:

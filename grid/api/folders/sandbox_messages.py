@@ -21,7 +21,6 @@ import errno
 import inspect
 import os
 import re
-import shlex
 import sys
 from stat import S_ISDIR
 from types import FrameType
@@ -31,7 +30,7 @@ from grid.api import patches
 from grid.api.folders import observer, outside_writes, unsent_list
 from grid.api.folders.observer import Action, Event
 from grid.api.patches import exists
-from grid.ipc import advice, wire
+from grid.ipc import advice, phrases, wire
 
 _OFFLINE: Final = (
     r"(?i)network is unreachable|name resolution|name or service not known"
@@ -101,7 +100,7 @@ def how_to_share(folder: str, mode: str = "") -> str:
 
     The caller must have checked the folder with `advice.objection`.
     """
-    share = shlex.quote(folder + mode)
+    share = phrases.command(folder + mode)
     commands = f"grid set --share {share} (without a grid: GRID_SHARE={share} grid submit ...)"
     return (
         f"{commands}. All members' jobs can then change or delete its files" if mode else commands
@@ -148,7 +147,7 @@ def hidden_path_message(
 
 def if_meant(name: str) -> str:
     """Return the sentence that ends each failure for a path that the job lacks."""
-    return f". If the job should do without it, add --without {shlex.quote(name)}"
+    return f". If the job should do without it, add {phrases.command('--without', name)}"
 
 
 def is_suspect(path: str, setup: wire.Setup) -> bool:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import shlex
 import sys
 import traceback
 from collections.abc import Iterable, Iterator
@@ -22,7 +21,7 @@ from itertools import islice
 from grid.api.folders import outside_writes, sandbox_messages, unsent_list
 from grid.api.patches import exists
 from grid.ipc import advice, patterns, wire
-from grid.ipc.phrases import first_few
+from grid.ipc.phrases import command, first_few
 
 CHAIN_MAX = 20
 """The maximum number of exceptions that are followed in a chain of causes. A limit is needed
@@ -49,7 +48,7 @@ def how_to_send(path: str, setup: wire.Setup, beginning: str = "") -> str:
 
     `path` may be a pattern, and is relative to the folder in which the job was submitted.
     """
-    return _objection(path, setup) or f"{beginning}add --file {shlex.quote(path)}"
+    return _objection(path, setup) or f"{beginning}add {command('--file', path)}"
 
 
 def _objection(path: str, setup: wire.Setup) -> str:
@@ -88,7 +87,7 @@ def asked_for(path: str, setup: wire.Setup, others: Iterable[str] = ()) -> str:
     The remedies also cover the `others`, which are names from `sendable`.
     """
     name = _as_typed(path, setup)
-    words = [shlex.quote(each) for each in others if each != name and not _objection(name, setup)]
+    words = [command(each) for each in others if each != name and not _objection(name, setup)]
     if not name.startswith(("/", "~")):
         fact = "some of which was" if exists(path) else "which was"
         problem = f"the job needs {name}, {fact} not sent with it: {how_to_send(name, setup)}"
@@ -129,7 +128,7 @@ def not_listed(folder: str, paths: list[str], setup: wire.Setup) -> str:
 def missed_in_session(name: str) -> str:
     """Return the error for a file that a task of `grid.connect` has failed to find."""
     top = name.partition("/")[0]
-    to_send = shlex.quote(name if advice.objection(top) else top)
+    to_send = command(name if advice.objection(top) else top)
     remedy = advice.objection(name) or (
         f"pass the task grid.store({name!r}), or run a script with grid submit --file {to_send}"
     )

@@ -19,7 +19,6 @@ from __future__ import annotations
 import glob
 import os
 import re
-import shlex
 from collections.abc import Callable
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
@@ -29,6 +28,7 @@ from grid.api.commands.slurm import Batch
 from grid.ipc import patterns
 from grid.ipc.advice import contains
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import command
 from grid.packing import checks, credentials, dotfiles
 from grid.packing.auto_files import SHOWN_MAX, fixed_prefix
 from grid.packing.commands import shell_reads
@@ -137,13 +137,13 @@ def _refusal(missed: list[str]) -> PackError:
             remedies.append(f"{path}: {objection}")
         elif os.path.isabs(path):
             remedies.append(
-                f"type on a machine that has it: grid set --share {shlex.quote(folder)} (without a "
+                f"type on a machine that has it: grid set --share {command(folder)} (without a "
                 f"grid, set GRID_SHARE), or read it as {os.path.relpath(path)} and add "
-                f"--file {shlex.quote(os.path.relpath(path))}"
+                f"--file {command(os.path.relpath(path))}"
             )
         else:
-            remedies.append(f"add --file {shlex.quote(path)}")
-    options = " ".join(f"--without {shlex.quote(path)}" for path in paths)
+            remedies.append(f"add --file {command(path)}")
+    options = " ".join(command("--without", path) for path in paths)
     return PackError(
         f"the command reads {', '.join(paths)}, which the job would not see on any machine",
         f"{'; '.join(remedies)}. If the job doesn't need what is there, add {options}",

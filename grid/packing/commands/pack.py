@@ -41,7 +41,7 @@ from pathlib import Path
 from typing import Final
 
 from grid.api.commands import plan
-from grid.ipc import advice, patterns, script_header
+from grid.ipc import advice, patterns, phrases, script_header
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import warning_note
 from grid.packing import (
@@ -591,7 +591,7 @@ def _about_environment(program: Program, lock: str | None) -> Notes:
         return []
     text = f"{name} is in your virtual environment, which is not sent: add --with PACKAGE"
     if not advice.objection(str(root)):
-        share = f"grid set --share {shlex.quote(str(root))}"
+        share = phrases.command("grid", "set", "--share", root)
         text += f", or give its full path and type on each machine: {share}"
     return [warning_note(text)]
 

@@ -15,7 +15,7 @@ from typing import Final
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
 from grid.ipc.patterns import is_hidden
-from grid.ipc.phrases import first_few, format_size, plural, warning_note
+from grid.ipc.phrases import command, first_few, format_size, plural, warning_note
 from grid.packing.models import hub, urls
 from grid.packing.submission import Submission
 from grid.packing.terms import InputPaths, NamedFiles, OrderedSet, ReadersNote, Show
@@ -95,7 +95,7 @@ def _download(
     if len(chosen) > FILES_MAX:
         raise PackError(
             f"hf://{model} has {len(chosen):,} files to send, but the limit is {FILES_MAX:,}",
-            f"name the files that the job needs: --file hf://{model}/PATTERN",
+            f"name the files that the job needs: --file hf://{command(model)}/PATTERN",
         )
 
     def progress(name: str, done: int, total: int) -> None:

@@ -7,12 +7,12 @@ install a stranger's package of the same name. The project is therefore searched
 from __future__ import annotations
 
 import os
-import shlex
 from collections import deque
 from pathlib import Path
 from typing import Final
 
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import command
 from grid.packing import project as projects
 from grid.packing.own_code.import_path import is_peergrid, is_regular
 from grid.packing.terms import ImportSites, top_level
@@ -37,7 +37,7 @@ def imports(script: Path, typed: str, missing: ImportSites) -> PackError | None:
         hint = f"PYTHONPATH={_shown(folder)} grid submit {typed}"
         if folder == Path.cwd() and script.resolve().is_relative_to(folder / top):
             dotted = ".".join(script.resolve().relative_to(folder).with_suffix("").parts)
-            hint = f"grid submit -m {dotted.removesuffix('.__main__')}"
+            hint = command("grid", "submit", "-m", dotted.removesuffix(".__main__"))
         return PackError(f"{where} imports {top}, {_not_found_clause(folder, top)}", hint)
     return None
 
@@ -50,7 +50,7 @@ def module(name: str, script: Path) -> PackError | None:
         return None
     return PackError(
         f"-m {name} needs {top}, {_not_found_clause(folder, top)}",
-        f"PYTHONPATH={_shown(folder)} grid submit -m {name}",
+        f"PYTHONPATH={_shown(folder)} grid submit -m {command(name)}",
     )
 
 
@@ -60,7 +60,7 @@ def _not_found_clause(folder: Path, top: str) -> str:
 
 
 def _shown(folder: Path) -> str:
-    return shlex.quote(os.path.relpath(folder))
+    return command(os.path.relpath(folder))
 
 
 def _folder_with_module(folders: list[Path], name: str) -> Path | None:

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import command
 from grid.packing import project, tarball
 from grid.packing.own_code import misplaced
 from grid.packing.own_code.import_path import ImportPath, has_python, is_importable, is_regular
@@ -111,7 +112,8 @@ def _check_name(name: str) -> None:
     if "/" in name or not all(name.split(".")):
         dotted = ".".join(filter(None, name.removesuffix(".py").replace("/", ".").split(".")))
         raise PackError(
-            f"{name!r} is not the name of a module", f"write it as in -m {dotted or 'tool.main'}"
+            f"{name!r} is not the name of a module",
+            f"write it as in -m {command(dotted or 'tool.main')}",
         )
 
 
@@ -141,7 +143,8 @@ def _own_module(name: str, place: Path) -> Runnable:
             f"{name} is a compiled module, which -m can't run", "submit a script that imports it"
         )
     submodules = sorted(path.stem for path in place.glob("[!_]*.py"))
+    example = f"{name}.{submodules[0] if submodules else 'main'}"
     raise PackError(
         f"{name} is a package without a __main__.py, so it can't be run",
-        f"name one of its modules, as in -m {name}.{submodules[0] if submodules else 'main'}",
+        f"name one of its modules, as in -m {command(example)}",
     )

@@ -22,7 +22,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
 
-from grid.ipc.phrases import format_size, series
+from grid.ipc.phrases import command, format_size, series
 from grid.packing.packages.installed import Installed
 from grid.packing.packages.pinned import Package, Packages, names_in
 from grid.packing.packages.resolver import Resolver
@@ -149,7 +149,7 @@ def _left_out(names: Collection[str], reason: str) -> Notes:
         return []
     return [
         f"packages left out, because {reason}: {series(sorted(names), NAMES_MAX)}. "
-        f"If the job needs one, add it, as with --with {min(names)}"
+        f"If the job needs one, add it, as with {command('--with', min(names))}"
     ]
 
 

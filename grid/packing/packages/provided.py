@@ -17,7 +17,7 @@ from pathlib import Path
 from packaging.utils import canonicalize_name
 
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import series
+from grid.ipc.phrases import command, series
 from grid.packing.terms import ImportSites, top_level
 
 DISTRIBUTIONS = {
@@ -143,7 +143,7 @@ def undeclared(script: str, absent: ImportSites, private: Collection[str] = ()) 
     hint avoids `--with`, which would install a stranger's package of the same name.
     """
     modules = list(dict.fromkeys(map(top_level, absent)))
-    with_options = " ".join(f"--with {suggestion(top)}" for top in modules)
+    with_options = " ".join(command("--with", suggestion(top)) for top in modules)
     return PackError(
         f"{next(iter(absent.values()))} imports {series(modules)}, which the job doesn't declare",
         f"add {series(sorted(private))} to the script's header, with the index or source to use"

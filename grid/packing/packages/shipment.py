@@ -32,7 +32,7 @@ from typing import Final, TypeAlias
 from packaging.version import Version
 
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import series, warning_note
+from grid.ipc.phrases import command, series, warning_note
 from grid.packing.own_code import misplaced
 from grid.packing.packages import pinned, provided, wheels
 from grid.packing.packages.choose import Choice, Wanted, choose
@@ -83,7 +83,7 @@ def pack_packages(
     # the script as the user typed it. `choice.private` has the packages that would provide such
     # modules, but that the default index lacks.
     if choice.absent:
-        typed = wanted.typed or str(wanted.script)
+        typed = wanted.typed or command(wanted.script)
         misplaced_error = misplaced.imports(wanted.script, typed, choice.absent)
         raise misplaced_error or provided.undeclared(typed, choice.absent, choice.private)
     return ship(choice, staging, peers_index)

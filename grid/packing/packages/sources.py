@@ -21,6 +21,7 @@ from typing import Final
 from packaging.specifiers import InvalidSpecifier, SpecifierSet
 
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import command
 from grid.packing.packages import settings
 from grid.packing.packages.pinned import Package, Packages
 from grid.packing.packages.resolver import Request, Resolver, name_of, without_build_artifacts
@@ -209,7 +210,7 @@ def python_of(project: Project, resolver: Resolver) -> tuple[str, str] | None:
     raise PackError(
         f"{project.pyproject_path} requires Python {requires}, but this machine has no such "
         f"version that is at least {'.'.join(map(str, PYTHON_MIN))}",
-        f"uv python install '{requires}'",
+        command("uv", "python", "install", requires),
     )
 
 

@@ -22,7 +22,6 @@ import datetime
 import enum
 import inspect
 import os
-import shlex
 import sys
 import types
 from collections import deque
@@ -33,7 +32,7 @@ from pathlib import PurePath
 from typing import Any, Final
 
 from grid.api.commands import plan
-from grid.ipc import masking, segment_format
+from grid.ipc import masking, phrases, segment_format
 
 CHARS_MAX: Final = 200
 """The length of the whole text."""
@@ -130,7 +129,7 @@ class ArgumentText:
         if name in ("grid.api.commands.task.run", "grid.api.commands.records.run"):
             # The last argument describes the command. `shown` is its words, for display.
             words = plan.read_call(args[-1]).shown
-            command = shlex.join(map(self._ends, words[:CHARS_MAX]))
+            command = phrases.command(*map(self._ends, words[:CHARS_MAX]))
             return f"({_shortened(command, CHARS_MAX - 2)})"
         named = [(f"{key}=", value) for key, value in islice(kwargs.items(), ITEMS_MAX + 1)]
         return f"({self._parts([*_unlabelled(args), *named], CHARS_MAX - 2, 0)})"

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import gc
 import os
-import shlex
 import signal
 import subprocess
 import sys
@@ -32,6 +31,7 @@ from grid.api import patches
 from grid.api.session.setups import SETUPS
 from grid.api.settings.process import PROCESS
 from grid.api.settings.standard import Setting
+from grid.ipc.phrases import command
 from grid.worker.child.prints import Prints
 
 TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
@@ -119,7 +119,7 @@ def finish(alone: bool) -> None:
     for program in list(getattr(subprocess, "_active", None) or ()) if alone else ():
         if program.poll() is None:
             text = (
-                shlex.join(map(os.fsdecode, program.args))
+                command(*map(os.fsdecode, program.args))
                 if isinstance(program.args, list | tuple)
                 else program.args
             )

@@ -63,7 +63,7 @@ def test_a_job_holds_the_sum_of_what_its_machines_report():
 
 def test_long_arguments_keep_both_ends():
     text = arguments_text(["a\udcff", *map(str, range(10_000))], {})
-    assert (text[:8], text[-9:], len(text)) == ("'a?' 0 1", "9998 9999", 243)
+    assert (text[:8], text[-9:], len(text)) == (r"$'a\xff'", "9998 9999", 243)
 
 
 @pytest.mark.slow
