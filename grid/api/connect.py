@@ -11,6 +11,7 @@ import os
 import platform
 import sys
 import types
+from collections.abc import Iterable, Mapping
 from types import TracebackType
 
 from grid.api.errors import GridError, tell
@@ -38,11 +39,16 @@ class Connection:
     """
 
     def __init__(
-        self, session: Session, home: str | os.PathLike[str] | None, network: bool
+        self,
+        session: Session,
+        home: str | os.PathLike[str] | None,
+        network: bool,
+        env: frozenset[str],
     ) -> None:
         self._session = session
         self._network = network
         self._home = home
+        self._env = env
 
     @property
     def job(self) -> str:
@@ -81,7 +87,11 @@ class Connection:
 
 
 def connect(
-    home: str | os.PathLike[str] | None = None, *, name: str = "", network: bool = False
+    home: str | os.PathLike[str] | None = None,
+    *,
+    name: str = "",
+    network: bool = False,
+    env: Iterable[str] = (),
 ) -> Connection:
     """Connect this process to the grid, so that its calls run on all machines.
 
@@ -97,20 +107,28 @@ def connect(
     - `name` is the name under which the job is listed.
     - `network=True` lets tasks use the network. They then run only on machines that have
       `--allow-network`.
+    - `env` names variables that tasks get, as in `env=["HF_TOKEN"]`. Every member can read their
+      values. Tasks also get the other variables that this process sets, unless a name marks one as
+      a secret. A task that reads such a withheld variable fails.
 
     Raises `GridError` if no peer runs on this machine, if no machine is allowed to run the tasks,
     if this process belongs to a submitted job, or if it has connected with different arguments.
     """
     global _connection
+    sent = frozenset([env] if isinstance(env, str) else env)
+    if isinstance(env, Mapping) or any("=" in each for each in sent):
+        raise TypeError(
+            'env takes only names, as in env=["HF_TOKEN"]: set the values in os.environ'
+        )
     with current.starting:
         session = current.attached()
         # Calls made before `connect` have started an *embedded* grid, which has only this machine.
         # Any other working session belongs to an earlier `connect` or to a submitted job.
         if session is not None and session.error is None and not current.is_embedded():
-            return _connected(session, home, name, network)
+            return _connected(session, home, name, network, sent)
         # With `GRID_IN_PROCESS`, tasks run in this process, and no peer is contacted.
         if current.wants_in_process():
-            _connection = Connection(current.start(), home, network)
+            _connection = Connection(current.start(), home, network, sent)
             return _connection
         # This describes the process's script, import path and working folder, for workers to match.
         process_origin = origin()
@@ -142,7 +160,7 @@ def connect(
         if current.is_embedded():
             current.retire()
         # Workers inherit nothing from this process, so its settings must be sent with the calls.
-        process.PROCESS.begin_elsewhere()
+        process.PROCESS.begin_elsewhere(sent)
         session = current.attach(channel, setup)
         # Show the text that tasks print at once, in the notebook cell that made the call.
         session.callers = Callers()
@@ -150,7 +168,7 @@ def connect(
         # Files that tasks write go directly into the user's working folder.
         folder.begin_in_user_folder(setup.workdir, setup.base_snapshot)
         import_hook.on_import = _pickle_by_value
-        _connection = Connection(session, home, network)
+        _connection = Connection(session, home, network, sent)
         for note in notes:
             tell(note)
         return _connection
@@ -175,7 +193,11 @@ def _pickle_by_value(module: types.ModuleType) -> None:
 
 
 def _connected(
-    session: Session, home: str | os.PathLike[str] | None, name: str, network: bool
+    session: Session,
+    home: str | os.PathLike[str] | None,
+    name: str,
+    network: bool,
+    env: frozenset[str],
 ) -> Connection:
     """Return the existing connection if it matches the arguments. Raises GridError otherwise."""
     if _connection is None or _connection._session is not session:
@@ -186,9 +208,10 @@ def _connected(
         home not in (None, _connection._home)
         or name not in ("", session.setup.job_name)
         or network > _connection._network
+        or not env <= _connection._env
     ):
         raise GridError(
             "this process is connected already: close that connection first, with "
-            "grid.connect().close(), to use another home, name or network"
+            "grid.connect().close(), to use another home, name, network or env"
         )
     return _connection

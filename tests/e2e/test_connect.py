@@ -180,3 +180,56 @@ for factor in (30, 400):
 """
     done = session(peers[0], text)
     assert done.out == "30 30\n400 400\n", done.err
+
+
+SECRETS = """
+import os, subprocess, grid
+os.environ.update(EARLY_KEY="madeupearly", GIVEN_TOKEN="given", MAX_TOKENS="5")
+grid.connect(env=["GIVEN_TOKEN", "SHELL_GIVEN"])
+os.environ.update(LATE_PASSWORD="madeuplate", DATABASE="db://me:madeuplate@host")
+
+def copied():
+    return "madeup" in subprocess.check_output("env", env={**os.environ}, text=True)
+
+def nested(name):
+    return grid.submit(os.getenv, name).result()
+
+def own(name):
+    os.environ[name] = "own"
+    return os.environ[name], nested(name)
+
+print(*grid.map(os.getenv, ["GIVEN_TOKEN", "SHELL_GIVEN", "MAX_TOKENS", "UNSET_TOKEN"]))
+print(grid.submit(copied).result(), *grid.submit(own, "EARLY_KEY").result())
+for read, name in [
+    (lambda name: os.environ[name], "EARLY_KEY"),
+    (lambda name: os.environ.get(name, ""), "LATE_PASSWORD"),
+    (lambda name: name in os.environ, "SHELL_SECRET"),
+    (os.getenv, "DATABASE"),
+    (nested, "EARLY_KEY"),
+]:
+    print(f"env=[{name!r}]" in str(grid.submit(read, name).exception()), end=" ")
+del os.environ["EARLY_KEY"]
+print(grid.submit(os.getenv, "EARLY_KEY").result())
+"""
+CAUGHT = """
+import contextlib, os, grid
+os.environ["API_KEY"] = "madeup"
+grid.connect()
+def read():
+    with contextlib.suppress(Exception):
+        return os.environ["API_KEY"]
+grid.submit(read).result()
+"""
+
+
+def test_secret_variables_reach_tasks_only_if_they_are_named(peers, monkeypatch) -> None:
+    monkeypatch.setenv("SHELL_SECRET", "madeupshell")
+    monkeypatch.setenv("SHELL_GIVEN", "shell")
+    done = session(peers[0], SECRETS)
+    assert done.out == "given shell 5 None\nFalse own own\n" + "True " * 5 + "None\n", done.err
+
+
+def test_reading_a_withheld_variable_fails_even_if_the_task_catches_the_error(peers) -> None:
+    done = session(peers[0], CAUGHT)
+    assert done.status != 0
+    assert "grid.connect(env=['API_KEY'])" in done.err

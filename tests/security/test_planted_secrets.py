@@ -50,9 +50,9 @@ FILES = {
 }
 CONNECTED = f"""{NO_PACKAGES}
 import os, subprocess, grid
-os.environ["EARLY_TOKEN"] = {PLANTED!r}
+os.environ["EARLY_TOKEN"] = os.environ["CLOUD_SECRET_KEY"]
 with grid.connect():
-    os.environ["LATE_PASSWORD"] = {PLANTED!r}
+    os.environ["LATE_PASSWORD"] = os.environ["CLOUD_SECRET_KEY"]
     print(grid.submit(subprocess.getoutput, "echo rowmarker; env | grep sword.ish").result())
 """
 

@@ -47,6 +47,7 @@ NEWER_MODULES = frozenset(
         "grid.api.settings.update_format",
         "grid.api.settings.updates",
         "grid.api.settings.watched_values",
+        "grid.api.settings.withheld",
         "grid.data.dask.overwrites",
         "grid.data.sql.language.ambiguous_spark",
         "grid.data.sql.language.clauses",

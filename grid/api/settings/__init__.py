@@ -15,6 +15,7 @@ therefore sent with each function, and a worker applies them before it runs the 
 - `switches.py` covers libraries whose setters must not be patched, such as PyTorch and JAX.
 - `threads.py` limits the thread pools of numerical libraries in a worker.
 - `pinned.py` keeps a job from replacing the GPUs that it was assigned.
+- `withheld.py` keeps the secret variables of a connected process away from its tasks.
 - `attributes.py` covers the script's assignments to attributes of installed modules.
 - `assignments.py` finds those assignments in the script's source code.
 - `modules.py` covers changes to the job's own modules. It works independently of `process.py`.

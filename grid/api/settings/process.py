@@ -56,6 +56,7 @@ from grid.api.settings.standard import (
     SYSTEM_SETTINGS,
     Setting,
     getcontext,
+    pack_without_secrets,
     polled_values,
     started_with,
 )
@@ -182,6 +183,8 @@ class Process:
 
         `inherited` may hold the result of the parent process's `inherit`, which is applied first.
         """
+        # An earlier `grid.connect` has replaced this setting.
+        self._table["environment"] = TABLE["environment"]
         if inherited:
             defaults = dict(self._refresh().values)
             values, _ = self._load(inherited, {})
@@ -198,18 +201,22 @@ class Process:
         # then be taken out, so the state has to be computed.
         reading.state = _UNKNOWN if self._effects.version else None
 
-    def begin_elsewhere(self) -> None:
+    def begin_elsewhere(self, sent: frozenset[str]) -> None:
         """Record the baseline when workers inherit nothing from this process, as under
         `grid.connect`.
 
         The workers' defaults are unknown, so most settings are always sent. The environment
         variables are an exception: they are compared with this process's initial environment.
+        Those named in `sent` are always sent, and other secrets never (see `withheld.py`).
         """
         self.begin()
         self._base |= dict.fromkeys(
             ("time zone", "umask", *PYTHON_SETTINGS, *LIBRARIES, "switches"), _UNSET
         )
-        self._base["environment"] = started_with()
+        self._base["environment"] = started_with(sent)
+        self._table["environment"] = TABLE["environment"]._replace(
+            pack=functools.partial(pack_without_secrets, sent)
+        )
         self._refresh().state = _UNKNOWN
 
     def release(self) -> None:

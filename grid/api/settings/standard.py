@@ -34,10 +34,11 @@ from typing import Any, NamedTuple, TypeAlias
 from grid.api.call_types import Function, Reduced
 from grid.api.pickling import paths
 from grid.api.pickling.pickler import cloud_dumps
-from grid.api.settings import locales, warning_hooks
+from grid.api.settings import locales, warning_hooks, withheld
 from grid.api.settings.loggers import apply_logging, pack_logging, read_logging
 from grid.api.settings.warning_hooks import FORWARDED
 from grid.ipc import masking
+from grid.ipc.secrets import is_secret_variable
 from grid.platform import processes
 
 Converter = Callable[[Any, Any], Any]
@@ -148,22 +149,32 @@ values, which refer to another machine or to another process's GPUs.
 """
 
 
-def started_with() -> Environment:
-    """Return this process's initial environment, without the locale and time zone variables."""
-    pairs = processes.initial_environment().items()
-    return {name: text for name, text in pairs if not name.startswith((b"LANG", b"LC_", b"TZ"))}
+def started_with(sent: frozenset[str]) -> Environment:
+    """Return the part of this process's initial environment that is not sent to workers.
+
+    They do get the locale, the time zone, the variables in `sent`, and the names of secrets.
+    """
+    return {
+        name: text
+        for name, text in processes.initial_environment().items()
+        if not name.startswith((b"LANG", b"LC_", b"TZ"))
+        and os.fsdecode(name) not in sent
+        and not is_secret_variable(os.fsdecode(name))
+    }
 
 
 def _read_environment() -> Environment:
     """Return the environment as bytes, because decoding takes a microsecond for each variable."""
-    return dict(getattr(os.environ, "_data", None) or os.environb)
+    return dict(getattr(os.environ, "_data", None) or os.environb) | withheld.markers
 
 
 def _apply_environment(value: Environment) -> None:
+    # The markers are dropped first, because they are not real variables that could be removed.
+    withheld.markers.clear()
+    for name in _read_environment().keys() - value.keys():
+        del os.environb[name]
+    withheld.receive(value)
     current = _read_environment()
-    for name in current:
-        if name not in value:
-            del os.environb[name]
     os.environb.update({name: text for name, text in value.items() if current.get(name) != text})
     if masking.follows_environment:
         masking.own_forms[:] = masking.secret_forms(os.environ, os.environ)
@@ -201,6 +212,14 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
                     parts[index] = ["".join(piece_parts)]
             packed[name] = parts if key in value else None
     return packed
+
+
+def pack_without_secrets(sent: frozenset[str], value: Environment, base: Environment) -> Any:
+    """Pack the environment of a connected process, with no secrets but those named in `sent`."""
+    # An unchanged variable is not sent anyway, and a per-machine one loses its original text.
+    unchanged = [os.fsdecode(name) for name, _ in value.items() & base.items()]
+    kept = sent.union(unchanged, PER_MACHINE_VARIABLES)
+    return _pack_environment(withheld.replace_secrets(value, kept), base)
 
 
 def _unpack_environment(packed: dict[str, Any], base: Environment) -> Environment:

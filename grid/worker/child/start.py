@@ -29,7 +29,7 @@ import types
 from grid.api.folders import folder, opens, outside_writes, unsent_hooks, watcher
 from grid.api.folders.private import Journal, Private
 from grid.api.pickling import exceptions, paths
-from grid.api.settings import locales, pinned, process
+from grid.api.settings import locales, pinned, process, withheld
 from grid.api.settings.import_hook import OWN_BUILTINS
 from grid.ipc import masking, umask, wire
 from grid.ipc.channel import Channel
@@ -129,6 +129,7 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
         else None
     )
     outside_writes.current.begin(setup, private_folders, journal)
+    withheld.fail = outside_writes.current.fail
     unsent_hooks.guard(setup)
     children.guard(setup, open_log.path_for(setup.code))
     for warning in setup.sandbox.warnings if setup.sandbox else ():
