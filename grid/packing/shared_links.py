@@ -66,6 +66,10 @@ class SharedLinks:
         spellings = path, os.path.realpath(path)
         return members.shows_all or any(self._need(each, members.shares) for each in spellings)
 
+    def is_trusted(self) -> bool:
+        """Return whether all machines that could run the job trust it."""
+        return self._members().is_trusted
+
     def _need(self, path: str, shares: list[str]) -> bool:
         """Make the job need the innermost of `shares` that holds `path`. Return False if none."""
         share = max((each for each in shares if contains(each, path)), key=len, default="")

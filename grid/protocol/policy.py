@@ -17,6 +17,7 @@ from typing import Annotated, Final
 import msgspec
 
 from dht.core.codec import Bytes20
+from dht.core.identity import peer_id
 from dht.core.membership import Certificate, Role
 from grid.protocol import codec
 from grid.protocol.job import JobSpec, first_leader
@@ -87,10 +88,13 @@ def trusts(member: Certificate, policy: Policy, spec: JobSpec) -> bool:
 
     A trusted job may run without a sandbox, and may read the machine's secrets.
     """
-    is_own_job = spec.submitter == member.key or (
-        policy.trusts_owner and spec.owner == member.owner
-    )
-    return is_own_job or policy.trusts_all or first_leader(spec) in policy.trusted
+    return trusts_submitter(member, policy, spec.submitter, spec.owner)
+
+
+def trusts_submitter(member: Certificate, policy: Policy, key: bytes, owner: bytes) -> bool:
+    """Return whether a member trusts the jobs of the machine with this key and owner."""
+    is_own = key == member.key or (policy.trusts_owner and owner == member.owner)
+    return is_own or policy.trusts_all or peer_id(key) in policy.trusted
 
 
 def refusal(member: Certificate, policy: Policy, spec: JobSpec) -> Refusal | None:

@@ -189,7 +189,8 @@ class Services:
 
         `network` allows network access, and `readable` lists additional paths that the job may
         read. A job with the network may also read this machine's certificates, and if it is
-        `trusted`, this peer's secrets. Only a trusted job may leave setgid files in a share.
+        `trusted`, this peer's secrets. Only a trusted job may leave setgid files in a share, and
+        sees the personal folders on PATH.
         """
         if self.sandbox is None:
             return None
@@ -216,7 +217,7 @@ class Services:
             readable += certificates
             identities = await in_thread(self.sandbox.identities, certificates, silent_shares)
         return SandboxSpec(
-            self.sandbox,
+            self.sandbox.for_job(trusted),
             self.new_folder(),
             network,
             readable,

@@ -685,7 +685,8 @@ async def install_packages(spec: JobSpec, services: Services, data: JobData) -> 
     lock = (await data.read(spec.lock)).decode() if spec.lock is not None else ""
     may_build = services.allows_network or services.trusts(spec)
     fallback_peers = services.members(data.job, spec)
-    installer = Installer(services.sandbox, services.limits, may_build, fallback_peers)
+    sandbox = services.sandbox and services.sandbox.for_job(services.trusts(spec))
+    installer = Installer(sandbox, services.limits, may_build, fallback_peers)
     wheels = [
         Wheel(each.name, partial(data.copy, each.blob), each.blob.id.hex()) for each in spec.wheels
     ]

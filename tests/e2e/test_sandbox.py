@@ -17,7 +17,7 @@ import pytest
 from grid.platform.processes import children, inner_pid
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import NO_PACKAGES, Command, Grid, Peer, runs
-from tests.e2e.survival.jobs import NOTE, see_each_other, submit
+from tests.e2e.survival.jobs import NOTE, ask, see_each_other, submit
 from tests.program import ROOT, until
 
 
@@ -382,3 +382,25 @@ def test_leaders_death_loses_no_file_in_tmp_and_no_checkpoint(grid: Grid) -> Non
         if path.is_file()
     }
     assert found == {"log": "0\n1\n2\n", **{f"part{step}": str(step) * 9000 for step in range(3)}}
+
+
+@pytest.mark.slow
+def test_colleagues_job_needs_a_share_for_a_program_in_my_home(grid: Grid, tmp_path: Path) -> None:
+    program = tmp_path / "ada/bin/backup"
+    program.parent.mkdir(parents=True)
+    program.write_text("#!/bin/sh\necho saved\n")
+    program.chmod(0o700)
+    variables = {"HOME": f"{tmp_path}/ada", "PATH": f"{program.parent}:{os.environ['PATH']}"}
+    mine = grid.home("mine")
+    mine.wrapper = ["env", "GRID_SHARE=", *map("=".join, variables.items())]
+    mine.start()
+    colleague = grid.join(mine, "--no-work")
+    see_each_other([mine, colleague])
+    assert not ask(colleague, "capacities")["is_trusted"]
+
+    runs(mine("submit", "--", "backup"), "saved\n")
+    done = colleague("submit", "--", "backup")
+    assert done.status != 0
+    assert f"--share {program.parent}" in " ".join(done.err.split())
+    assert mine("set", "--share", str(program.parent)).status == 0
+    runs(colleague("submit", "--", "backup"), "saved\n")

@@ -159,6 +159,15 @@ def test_path_that_a_machine_shows_or_that_is_sent_is_accepted(logs, tmp_path):
     assert packed(read("ls", "../logs")).linked == []
 
 
+def test_personal_folder_on_path_needs_trust_or_a_share(logs, monkeypatch):
+    monkeypatch.setenv("PATH", logs, prepend=":")
+    command = script(f"wc {logs}/*.log")
+    assert packed(command, Members([], is_trusted=True)).linked == []
+    assert packed(command, Members([], [logs], is_trusted=False)).linked == [logs]
+    with pytest.raises(PackError, match=logs):
+        packed(command, Members([], is_trusted=False))
+
+
 def test_secret_is_not_to_be_shared_or_sent():
     write("../.netrc")
     with pytest.raises(PackError) as refusal:

@@ -200,6 +200,8 @@ class Members(Struct):
     """Those of the `shares` that a connected machine has."""
     shows_all: bool = False
     """True if one of those machines has no sandbox, or if there is no such machine to judge by."""
+    is_trusted: bool = True
+    """True if all of those machines trust this machine's jobs."""
 
 
 class Cleaned(Struct):

@@ -4,7 +4,8 @@ The grid can't see that a shell or another program has missed a file. A loop ove
 runs zero times, and succeeds. So we decide at the submission, from the paths of `shell_reads.py`:
 
 - An absolute path must be shared by a machine that could run the job, or such a machine must have
-  no sandbox. The job then runs only where the path is shared.
+  no sandbox. The job then runs only where the path is shared. A personal folder on PATH needs no
+  share if all those machines trust the job.
 - A relative path that leaves the working folder, also through a link, must be sent.
 - So must a file or a dot folder of the project that shell code reads, as in `[ -f .rc ] && . .rc`.
   Version control, caches, environments and a `.env` whose names were all passed are exempt.
@@ -73,7 +74,8 @@ def check(
     cwd = os.getcwd()
     options = prepared.submission.options
     without = Without(options)
-    installed = [*visible.SYSTEM, *visible.on_path(), *([cwd] if "in-place" in options else [])]
+    installed = [*visible.SYSTEM, *visible.on_path(is_trusted=False)]
+    installed += [cwd] if "in-place" in options else []
     missed: list[str] = []
     for pattern, is_in_code in _reads(calls, prepared.submission.env).items():
         path = os.path.abspath(pattern)
@@ -81,7 +83,10 @@ def check(
             is_provided = any(contains(folder, path) for folder in installed)
             if not is_provided and _counts(path, prepared.has_conda):
                 found = _found(path, without)
-                missed += [path] if found and not links.is_visible(found[0]) else []
+                # Only the machines that trust the job show it the personal folders on PATH.
+                is_on_path = any(contains(each, path) for each in visible.on_path(is_trusted=True))
+                if found and not (is_on_path and links.is_trusted()):
+                    missed += [] if links.is_visible(found[0]) else [path]
         # The earlier jobs of `--after` may bring the files.
         elif "after" not in options:
             is_outside = not contains(cwd, os.path.realpath(fixed_prefix(path)))

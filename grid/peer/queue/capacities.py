@@ -176,6 +176,7 @@ class Capacities:
         The answer's other fields are about those that have the request's "tags" and "gpus".
         """
         me = self._mesh.id
+        own = self._profile.membership.certificate
         members = dict(self._current())
         offers = {peer: member.capacity.offer for peer, member in members.items()}
         offers[me] = self.own()
@@ -192,6 +193,13 @@ class Capacities:
             shares_of(able),
             shares_of(peer for peer in able if peer == me or self._mesh.hello(peer)),
             shows_all=not able or not all(policies[peer].sandbox for peer in able),
+            is_trusted=all(
+                policy.trusts_submitter(
+                    members[peer].certificate, policies[peer], own.key, own.owner
+                )
+                for peer in able
+                if peer != me
+            ),
         )
 
 

@@ -59,7 +59,7 @@ from grid.worker.processes.shell_server import ShellServer
 from grid.worker.processes.spares import Kind, SpareKinds, Spares, without_sandbox
 from grid.worker.processes.stacks import StackFile
 from grid.worker.processes.watch import POLL_S, LimitError, Watch, next_poll, shrink
-from grid.worker.sandbox import overlay
+from grid.worker.sandbox import overlay, visible
 from grid.worker.sharing import memory
 
 __all__ = ["Child", "ChildGone", "JobProcesses", "WorkerPool", "WorkerStartError"]
@@ -705,6 +705,8 @@ class JobProcesses:
 
 def _why_missing(program: str, path: str) -> str:
     """Explain why a job can't run a program, given the job's PATH."""
+    # The PATH of a job that this machine doesn't trust lacks the personal folders.
+    path = os.pathsep.join([path, *visible.personal_on_path()])
     if program_path := shutil.which(program, path=path):
         real_path = os.path.realpath(program_path)
         folder = os.path.dirname(real_path)

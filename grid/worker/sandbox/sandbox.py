@@ -16,7 +16,9 @@ while its file server doesn't respond. Any access to it could then block forever
 from __future__ import annotations
 
 import contextlib
+import copy
 import os
+import shutil
 import stat
 import sys
 import tempfile
@@ -30,7 +32,7 @@ from grid.platform.capacity import physical_bytes
 from grid.platform.memory import anonymous_file
 from grid.worker.sandbox import mount_guard, seccomp, visible
 from grid.worker.sandbox.mount_guard import is_within
-from grid.worker.sandbox.mounts import Kind, Mount, plan_mounts, resolve, show
+from grid.worker.sandbox.mounts import SHOWN, Kind, Mount, plan_mounts, resolve, show
 from grid.worker.sandbox.shares import Share, job_warnings
 
 Paths: TypeAlias = Iterable[str | os.PathLike[str]]
@@ -83,19 +85,27 @@ class Sandbox:
         # `visible` lists paths of this machine. `show` makes mounts of those that exist, which are
         # read-only unless it is given another `Kind`. It also resolves symbolic links, which for
         # these paths happens only here, before any job could have changed them.
-        self._mounts = [
-            *show(
-                dict.fromkeys(
-                    [
-                        *visible.system(),
-                        *visible.on_path(),
-                        *visible.libraries(loader.library_path()),
-                    ]
-                )
-            )
-        ]
-        self._mounts += show([*hidden, *visible.HIDDEN], Kind.HIDDEN)
-        self._mounts += [mount for share in self.shares for mount in share.mounts]
+        common = {
+            *show([*visible.system(), *visible.libraries(loader.library_path())]),
+            *show([*hidden, *visible.HIDDEN], Kind.HIDDEN),
+            *(mount for share in self.shares for mount in share.mounts),
+        }
+        self._mounts = common.union(show(visible.on_path(is_trusted=True)))
+        self._personal: dict[str, str] = {}
+        """The folders on PATH that are not shown for being there, each with its real path."""
+        self._untrusted = self
+        # Where both kinds of job see the same, a sandbox that was started ahead can serve either.
+        untrusted_mounts = common.union(show(visible.on_path(is_trusted=False)))
+        if untrusted_mounts != self._mounts:
+            self._untrusted = copy.copy(self)
+            self._untrusted._mounts = untrusted_mounts
+            self._untrusted._personal = {
+                folder: os.path.realpath(folder) for folder in visible.personal_on_path()
+            }
+
+    def for_job(self, is_trusted: bool) -> Sandbox:
+        """Return the settings for a job. Only a trusted one sees the personal folders on PATH."""
+        return self if is_trusted else self._untrusted
 
     def identities(self, more: Iterable[str], unanswered: Sequence[str]) -> tuple[object, ...]:
         """Return what each mounted path currently leads to, and the mounts below those paths.
@@ -123,12 +133,8 @@ class Sandbox:
 
     def variables(self, outside: dict[str, str], python: str) -> dict[str, str]:
         """Adapt a job's environment variables to the sandbox. `python` is the job's interpreter."""
-        # The wrapper scripts ("shims") of a version manager such as pyenv don't work in the
-        # sandbox, so the interpreter's folder takes their place in PATH.
-        path = [
-            os.path.dirname(python) if visible.is_shims(each) else each
-            for each in outside["PATH"].split(os.pathsep)
-        ]
+        folders = outside["PATH"].split(os.pathsep)
+        path = [each for folder in folders for each in self._in_place_of(folder, python)]
         env = outside | {"TMPDIR": TMPDIR, "PATH": os.pathsep.join(path)}
         # AMD's runtime would otherwise move its threads to all cores, which `--cores` forbids.
         env["HSA_OVERRIDE_CPU_AFFINITY_DEBUG"] = "0"
@@ -143,6 +149,23 @@ class Sandbox:
         if os.geteuid() == 0:
             env["TAR_OPTIONS"] = "--no-same-owner"
         return env
+
+    def _in_place_of(self, folder: str, python: str) -> list[str]:
+        """Return what the job's PATH has for a folder on the peer's, which may be nothing."""
+        # The wrapper scripts ("shims") of a version manager such as pyenv don't work in the
+        # sandbox, so the interpreter's folder takes their place.
+        if visible.is_shims(folder):
+            return [os.path.dirname(python)]
+        if (real := self._personal.get(folder)) is None:
+            return [folder]
+        # The owner may have shared the folder, or a single program in it.
+        if any(
+            mount.kind in SHOWN and (is_within(real, mount.path) or is_within(mount.path, real))
+            for mount in self._mounts
+        ):
+            return [real]
+        # Shell code must still find a Python.
+        return [os.path.dirname(python)] if shutil.which("python3", path=real) else []
 
     @contextlib.contextmanager
     def command(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import fnmatch
+import functools
 import glob
 import grp
 import json
@@ -19,8 +20,10 @@ import urllib.parse
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from grid.platform import mount_table
 from grid.platform.processes import loaded_libraries
 from grid.worker.sandbox.mount_guard import is_within
+from grid.worker.sandbox.mounts import Kind, resolve
 
 # fmt: off
 SYSTEM: Final = (
@@ -87,6 +90,8 @@ PREFIXES_MAX: Final = 32
 """A folder on PATH may hold symbolic links into other software installations. At most this many of
 those installations are made visible. Each one adds a few milliseconds to the start of a sandbox.
 """
+_HOMES: Final = re.compile(r"(/root|/mnt/[a-z]|.*/(home|homes|Users))(/|\Z)")
+"""Matches the paths in the usual places of homes, and on the drives of Windows under WSL2."""
 
 
 def asks_for_gpu(tags: Iterable[str]) -> bool:
@@ -120,6 +125,27 @@ def is_personal(folder: str) -> bool:
     return any(is_within(os.path.realpath(os.path.expanduser(each)), real) for each in private)
 
 
+def is_in_a_home(path: str) -> bool:
+    """Return True if an absolute path lies in anybody's home or on a drive of Windows.
+
+    That includes a path which only passes through a link there.
+    """
+    homes = [os.path.realpath(os.path.expanduser("~")), *_windows_drives()]
+    # The list of all accounts may be huge or incomplete, so we look up only the path's owner.
+    with contextlib.suppress(OSError, KeyError):
+        homes.append(os.path.realpath(pwd.getpwuid(os.stat(path).st_uid).pw_dir))
+    return any(
+        _HOMES.match(step.path) or any(is_within(step.path, home) for home in homes if home != "/")
+        for step in resolve(path, Kind.READ_ONLY)
+    )
+
+
+@functools.cache
+def _windows_drives() -> list[str]:
+    """Return the folders at which WSL2 has mounted drives, which need not be below /mnt."""
+    return [each.path for each in mount_table.read() if "aname=drvfs" in ",".join(each.options)]
+
+
 def program(path: str) -> Iterator[str]:
     """Yield the paths that a program needs in order to run, including its installation."""
     yield path
@@ -139,10 +165,26 @@ def is_shims(folder: str) -> bool:
     return os.path.basename(folder) == "shims"
 
 
-def on_path() -> Iterator[str]:
-    """Yield the paths that the programs on this process's PATH need in order to run."""
+def personal_on_path() -> list[str]:
+    """Return the folders on this process's PATH that only trusted jobs see without `--share`."""
+    folders = filter(os.path.isabs, os.get_exec_path())
+    return [folder for folder in folders if is_in_a_home(folder) and not is_shims(folder)]
+
+
+def on_path(is_trusted: bool) -> Iterator[str]:
+    """Yield the paths that the programs on this process's PATH need in order to run.
+
+    A job that the machine doesn't trust gets nothing in a home, and nothing that a folder in a home
+    has links to.
+    """
+
+    def is_allowed(path: str) -> bool:
+        return is_trusted or not is_in_a_home(path)
+
     folders = [os.path.normpath(folder) for folder in os.get_exec_path() if os.path.isabs(folder)]
-    folders = [folder for folder in dict.fromkeys(folders) if not is_shims(folder)]
+    folders = [
+        folder for folder in dict.fromkeys(folders) if not is_shims(folder) and is_allowed(folder)
+    ]
     # A program may be a link into another installation, such as ~/bin/tool to /opt/tool/bin/tool.
     # Collect the folders to which such links lead, but don't scan system folders such as /usr/bin.
     target_folders: dict[str, None] = {}
@@ -162,8 +204,8 @@ def on_path() -> Iterator[str]:
         for each in target_folders
         if each not in folders and (each.endswith("/bin") or each.startswith("/opt/"))
     ]
-    for folder in (*folders, *installations[:PREFIXES_MAX]):
-        yield from _installation(folder)
+    for folder in (*folders, *filter(is_allowed, installations[:PREFIXES_MAX])):
+        yield from filter(is_allowed, _installation(folder))
 
 
 def libraries(folders: Iterable[str]) -> Iterator[str]:

@@ -167,6 +167,34 @@ def test_programs_in_a_home_come_without_its_credentials(
     assert inside(Sandbox(bwrap), tmp_path / "workspace", code) == shown
 
 
+def test_only_a_trusted_job_sees_personal_folders_on_path(
+    bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    public = ["opt/bin/tool", "ada/shared/bin/tool"]
+    personal = ["ada/bin/a", "ada/linked/a", "ada/tool/bin/a", "home/bob/bin/a", "disk/bin/a"]
+    for name in (*public, *personal):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    (tmp_path / "into").symlink_to("ada/linked")
+    (tmp_path / "ada/out").symlink_to("../disk/bin")
+    (tmp_path / "opt/bin/a").symlink_to(tmp_path / "ada/tool/bin/a")
+    folders = ["opt/bin", "ada/shared/bin", "ada/bin", "into", "home/bob/bin", "ada/out"]
+    folders = [str(tmp_path / name) for name in folders]
+    monkeypatch.setenv("HOME", str(tmp_path / "ada"))
+    monkeypatch.setenv("PATH", ":".join(folders))
+    sandbox = Sandbox(bwrap, shares=resolved([f"{tmp_path}/ada/shared"]))
+    code = f"os.chdir('{tmp_path}'); print(*filter(os.path.exists, {public + personal}))"
+    assert inside(sandbox.for_job(is_trusted=True), tmp_path / "trusted", code) == public + personal
+    assert inside(sandbox.for_job(is_trusted=False), tmp_path / "untrusted", code) == public
+    variables = sandbox.for_job(is_trusted=False).variables(dict(os.environ), PYTHON)
+    assert variables["PATH"].split(":") == folders[:2]
+
+
+def test_drives_of_windows_are_personal() -> None:
+    assert visible.is_in_a_home("/mnt/c/Windows/System32")
+    assert not visible.is_in_a_home("/mnt/cluster/bin")
+
+
 @pytest.mark.parametrize("network", [False, True])
 def test_network_never_includes_abstract_sockets(bwrap: str, tmp_path: Path, network: bool) -> None:
     if network and launcher.libc.syscall(launcher.LANDLOCK_CREATE_RULESET, None, 0, 1) < 6:
