@@ -17,6 +17,7 @@ directly in a folder that the machines share, instead of in a copy.
 from __future__ import annotations
 
 import functools
+import hashlib
 import os
 import posixpath
 import re
@@ -81,6 +82,12 @@ ABSENT = FACT + "absent/"
 """This prefix marks a pattern for paths that the job may find missing."""
 EMPTY = FACT + "empty/"
 """This prefix marks a listed file that has no content."""
+HASHED = FACT + "hashed/"
+"""This prefix marks the hash that stands in the place of an entry (see `hashed`)."""
+SALT = FACT + "salt/"
+"""This prefix marks the salt of those hashes, which is new in each job."""
+UNNAMED = "/*"
+"""An entry with this ending stands for the names in a folder that are listed only as hashes."""
 MARKS = ".grid.unsent"
 """This folder of the job's records what it has done to unsent files (see
 `grid.api.folders.unsent_list`). Each removed path is a folder in it that holds `REMOVAL_MARK`.
@@ -93,6 +100,11 @@ _INSTALLED = frozenset({"site-packages", "dist-packages"})
 def marker_name(job: str) -> str:
     """Return the name of a job's marker (see `grid.worker.in_place`), given the job's id in hex."""
     return MARKER_PREFIX + job[:16]
+
+
+def hashed(entry: str, salt: str) -> str:
+    """Return the form of an unsent entry that only somebody who knows its name can recognize."""
+    return hashlib.blake2s(os.fsencode(salt + entry), digest_size=12).hexdigest()
 
 
 def manifest_name(name: str) -> str:

@@ -35,12 +35,14 @@ import glob
 import itertools
 import os
 import re
+import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from grid.ipc import patterns
 from grid.ipc.advice import contains
+from grid.ipc.errors import PackError
 from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import command, first_few, format_size, plural
 from grid.packing import inputs
@@ -267,7 +269,7 @@ class FileCollector:
         """Add the files that one of the script's arguments refers to.
 
         The user has typed the argument, so a relative path in it is accepted even if it leads
-        outside the base folders.
+        outside the base folders. Raises PackError if it is the home folder or one above it.
         """
         # The path may be the whole argument, or the value in one such as `--data=a.csv`.
         for word in dict.fromkeys((text, text.partition("=")[2])):
@@ -278,6 +280,13 @@ class FileCollector:
             if not word or is_absolute_or_hidden or not os.path.exists(path):
                 self.take(word, self.cwd)
                 continue
+            if holds_home(path) and not self.is_meant_to_lack(path):
+                raise PackError(
+                    f"the argument {word} names your home folder or one above it, "
+                    "which is never sent whole",
+                    "name a folder of the job's own, or else add "
+                    f"--without {shlex.quote(word)} and a --file for each input",
+                )
             self.argument_paths.append(Path(path))
             if os.path.isdir(path):
                 # For an argument such as ".", the job has the folder even if its files are not
@@ -340,6 +349,9 @@ class FileCollector:
         """
         prefix = fixed_prefix(path)
         if not os.path.exists(prefix) or not self._may_send(prefix):
+            return False
+        # A listing of the home folder would send all of it, although no file was chosen.
+        if holds_home(prefix) and not any(map(str.isalnum, path.removeprefix(prefix))):
             return False
         if prefix == path:
             # Naming a base folder must not send everything in it.
@@ -448,7 +460,7 @@ class FileCollector:
             matches_only = Group(
                 path, label, self._matching(prefix, os.path.relpath(path, prefix)), None, is_input
             )
-            if self._contains_base(prefix):
+            if self._contains_base(prefix) or holds_home(prefix):
                 return matches_only
             return Group(
                 prefix,
@@ -565,6 +577,11 @@ class FileCollector:
                 # Neither the group nor its fallback fits.
                 omitted.append(group)
         return chosen, included, omitted
+
+
+def holds_home(folder: str | Path) -> bool:
+    """Return whether the folder is the user's home folder or one above it."""
+    return Path.home().resolve().is_relative_to(os.path.realpath(folder))
 
 
 def text_of(path: str, bytes_max: int = TEXT_BYTES_MAX) -> str:

@@ -51,14 +51,17 @@ class SharedLinks:
         if is_inside or any(map(self._without.covers, (link, real_path))):
             return False
         members = self._members()
-        is_mentioned = os.path.basename(link) in self._collector.words
+        shares = members.shares if self.is_mentioned(link) else members.ready_shares
         # The shared path may itself be a link on this machine, so the link's own text comes first.
         written_path = os.path.normpath(os.path.join(os.path.dirname(link), os.readlink(link)))
         for target in written_path, real_path:
-            if self._need(target, members.shares if is_mentioned else members.ready_shares):
+            if self._need(target, shares):
                 self.targets[link] = target
                 return True
         return False
+
+    def is_mentioned(self, link: str) -> bool:
+        return os.path.basename(link) in self._collector.words
 
     def is_visible(self, path: str) -> bool:
         """Return whether some machine shows an absolute path to the job, which then needs that."""

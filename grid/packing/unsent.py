@@ -24,12 +24,21 @@ sent, the list is ["desk/a.csv", "desk/data", "desk/data/"].
 The first two forms have the prefix "./" in a folder above the base folders. Libraries search there
 for their settings, so such an entry counts only for the job's own code.
 
+No name leaves a *personal* folder. That is the home folder or one above it, if the job has its
+entries to list, with all below it except the project (the working folder and the script's). Each
+entry there is replaced by its salted hash, which answers a lookup by name but no listing. Two more
+forms tell the job what the plain names would have told it:
+
+    "ann/*"            This folder has entries that are hashed.
+    "ann/out/."        This is an empty folder, which the tarball must not name.
+
 `grid.ipc.patterns` defines the prefixes of further facts, most of which `named_paths.py` finds.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import re
@@ -40,10 +49,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from grid.ipc import advice
+from grid.ipc import advice, patterns
 from grid.ipc.patterns import ABSENT, EMPTY, LINKED, WITHHELD, has_magic, is_hidden, is_peer_home
 from grid.packing import credentials, downloads, named_paths, tarball
-from grid.packing.auto_files import FileCollector
+from grid.packing.auto_files import FileCollector, holds_home
 from grid.packing.checks import is_passed_on
 from grid.packing.shared_links import SharedLinks
 from grid.packing.tarball import FolderSnapshot
@@ -59,6 +68,7 @@ ENTRIES_MAX: Final = 100_000
 `NAMES_MAX` alone would not bound the time, because a folder that proves too large to list is read
 but adds only one name.
 """
+SALT_BYTES: Final = 16
 OUTPUTS_BYTES_MAX: Final = 16 << 20
 """With `--as-is`, earlier jobs' output is sent again up to this total, the smallest files first."""
 GRID_OUTPUT: Final = re.compile(r"grid-([0-9a-f]{8}(-\d+)?|versions|outside)|slurm-[\d_]+\.out")
@@ -111,10 +121,11 @@ class Scan:
     ) -> None:
         """Scan the folders, beginning with those in which a job most likely looks.
 
-        `snapshot` describes the tarball, and `bases` are the base folders. `files` and `folders`
-        are those that the job gets outside the tarball. `oversized` are the files and folders that
-        are too large to send. The regular expression `logs` matches the job's own logs, which are
-        ignored. `links` is offered each unsent link.
+        `snapshot` describes the tarball, and `bases` are the base folders, beginning with the
+        working folder and the script's. `files` and `folders` are those that the job gets outside
+        the tarball. `oversized` are the files and folders that are too large to send. The regular
+        expression `logs` matches the job's own logs, which are ignored. `links` is offered each
+        unsent link.
         """
         self.sent = {*map(str, snapshot.files), *files}
         self.missing: list[str] = []
@@ -126,10 +137,13 @@ class Scan:
         self._options = options
         self._without = Without(options)
         self._listed: list[tuple[str, str, str]] = []
-        """The list so far, as (prefix "" or "./", absolute path, suffix "" or "/")."""
+        """The list so far, as (prefix "" or "./", absolute path, suffix "", "/" or "/.")."""
         self._empty_folders: list[str] = []
         """The absent folders with nothing to list. `write` adds them to the tarball."""
         self._bases = dict.fromkeys(map(str, bases))
+        self._project = bases[:2]
+        self._is_personal = functools.cache(self._lies_in_home)
+        self._salt = os.urandom(SALT_BYTES).hex()
         self._sent_folders = _with_parents([*map(os.path.dirname, self.sent), *self._bases])
         """The base folders and the folders that hold a sent file, with all their parents."""
         self._job_folders = self._sent_folders | _with_parents(
@@ -162,28 +176,36 @@ class Scan:
         # entry with a suffix is about a folder's contents, and stays.
         created = _with_parents([*self._empty_folders, *snapshot.links])
         names = [
-            prefix + snapshot.name(Path(path)) + suffix
+            self._entry(prefix, path, suffix)
             for prefix, path, suffix in self._listed
             if suffix or path not in created
         ]
+        names += (
+            self._entry(prefix, os.path.dirname(path), patterns.UNNAMED)
+            for prefix, path, _ in self._listed
+            if self._is_concealed(path)
+        )
         linked = (
             path for path in map(Path, _linked(self.sent)) if path.is_relative_to(snapshot.root)
         )
         # `LINKED` is the prefix ".//", and `snapshot.name` gives a path within the tarball.
         names += [LINKED + snapshot.name(path) for path in islice(linked, NAMES_MAX)]
         names += [
-            WITHHELD + snapshot.name(path)
-            for path in map(Path, dict.fromkeys([*collector.withheld, *self._private_paths()]))
-            if path.is_relative_to(snapshot.root)
+            self._entry(WITHHELD, path)
+            for path in [*collector.withheld, *self._private_paths()]
+            if Path(path).is_relative_to(snapshot.root)
         ]
         names += [
-            EMPTY + snapshot.name(Path(path))
+            self._entry(EMPTY, path)
             for _, path, _ in self._listed
             if os.path.isfile(path) and not os.path.getsize(path)
         ]
         names += named_paths.entries(collector, snapshot.root, self._without, self.lacks)
+        if any(name.startswith(patterns.HASHED) for name in names):
+            # The order of the scan would tell where each name lies in the alphabet.
+            names = [*sorted(names), patterns.SALT + self._salt]
         # A pattern that was sent whole can be answered even in a folder that is not listed in full.
-        if any(name.endswith("/") for name in names):
+        if any(name.endswith(("/", self._salt)) for name in names):
             names += named_paths.complete_patterns(collector, snapshot.root, self.sent)
         wanted = (folder / spec for spec, folder in specs if has_magic(spec))
         names += [ABSENT + os.path.relpath(path, snapshot.root) for path in wanted]
@@ -192,6 +214,26 @@ class Scan:
         file = staging / "unsent.json"
         file.write_text(json.dumps([*dict.fromkeys(names)]), "ascii")
         return str(file)
+
+    def _entry(self, prefix: str, path: str, suffix: str = "") -> str:
+        """Return an entry of the list, or its hash if the path's name must stay here."""
+        entry = prefix + os.path.relpath(path, self._snapshot.root) + suffix
+        if self._is_concealed(path):
+            return patterns.HASHED + patterns.hashed(entry, self._salt)
+        return entry
+
+    def _is_concealed(self, path: str) -> bool:
+        """Return True if `path` lies in a personal folder, and is no folder that the job has."""
+        return path not in self._job_folders and self._is_personal(os.path.dirname(path))
+
+    def _lies_in_home(self, folder: str) -> bool:
+        """Return True if `folder` is personal. `_is_personal` caches the answers."""
+        if holds_home(folder):
+            return True
+        # The tarball's root is not listed, so a job that ends below the home has nothing personal.
+        parent = Path(folder).parent
+        is_scanned = self._snapshot.top in parent.parents or str(parent) in self._bases
+        return is_scanned and Path(folder) not in self._project and self._is_personal(str(parent))
 
     def _private_paths(self) -> Iterator[str]:
         """Yield the listed files that hold secrets, and the home folder if anything in it is
@@ -252,7 +294,7 @@ class Scan:
         self.missing += [
             path + suffix
             for _, path, suffix in self._listed
-            if suffix and not self._is_hidden(path)
+            if suffix == "/" and not self._is_hidden(path)
         ]
 
     def _send_earlier_output(self) -> None:
@@ -267,6 +309,7 @@ class Scan:
             for _, path, _ in self._listed
             if downloads.key_of(path) in outputs
             and self._is_in_base_folder(path)
+            and not self._is_concealed(path)
             and not (os.path.islink(path) or credentials.is_secret(path))
         )
         room = tarball.BYTES_MAX - sum(map(os.path.getsize, self._snapshot.files))
@@ -324,7 +367,9 @@ class Scan:
         """List all entries of a folder that the job doesn't have, or "folder/" if too many."""
         if self._has_room() and len(entries := self._entries(folder, NAMES_MAX + 1)) <= NAMES_MAX:
             self._add(entries, "")
-            if not entries:
+            if not entries and self._is_concealed(folder):
+                self._listed.append(("", folder, "/."))
+            elif not entries:
                 self._empty_folders.append(folder)
         else:
             self._listed.append(("", folder, "/"))
@@ -363,10 +408,17 @@ class Scan:
                     break
         return sorted(entries, key=lambda entry: entry.name)
 
+    def _keeps_link(self, path: str) -> bool:
+        """Return True if the tarball gets a link. In a personal folder, the job must name it."""
+        if not self._links or self._is_concealed(os.path.dirname(path)):
+            return False
+        may_name = self._links.is_mentioned(path) or not self._is_concealed(path)
+        return may_name and self._links.keep(path)
+
     def _is_unsent(self, entry: os.DirEntry[str]) -> bool:
         if entry.path in self.sent or entry.path in self._sent_folders:
             return False
-        if entry.is_symlink() and self._links and self._links.keep(entry.path):
+        if entry.is_symlink() and self._keeps_link(entry.path):
             self._entries_read += 1
             return False
         if entry.path in self._job_folders:

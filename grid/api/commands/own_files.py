@@ -98,7 +98,8 @@ class OwnFiles:
         text = os.fsdecode(bytes(memoryview(stderr)[-ERROR_BYTES_MAX:]))
         # 1. The text names one of the user's files that were not uploaded.
         was_told = f"grid: {outside_writes.FAILURE}" in text  # A guarded program tells by itself.
-        lacked = (os.path.relpath(path, self._root) for path in unsent_hooks.lacked())
+        paths = unsent_hooks.lacked(re.findall(r"[\w./-]+", text))
+        lacked = (os.path.relpath(path, self._root) for path in paths)
         if not was_told and (name := self._named_in(text, lacked)):
             unsent_hooks.warn(os.path.join(self._root, name))
         # 2. The shell missed FOLDER/bin/PROGRAM, and the job can't see FOLDER (`match[1]`) at all.

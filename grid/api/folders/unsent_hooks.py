@@ -14,6 +14,8 @@ caught.
     open("runs/0/model.pt")             the job fails
     os.path.getsize("runs/0/model.pt")  the job fails
 
+The names in the user's home folder come only as hashes, so a listing there makes the job fail.
+
 A folder is created as soon as a program has been told that it exists, because C code may then write
 into it.
 
@@ -34,7 +36,7 @@ import functools
 import glob
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from io import FileIO
 from itertools import takewhile
 from os import lstat  # This is the function without the grid's patches.
@@ -129,9 +131,16 @@ def warn(path: str) -> None:
         _unsent.warn(path)
 
 
-def lacked() -> list[str]:
-    """Return the absolute paths of the listed files and folders that the job still lacks."""
-    return [] if _unsent is None else [*filter(_unsent.names.lacked, _unsent.names.kinds)]
+def lacked(guesses: Iterable[str]) -> list[str]:
+    """Return the absolute paths of the listed files and folders that the job still lacks.
+
+    Of those whose names are hashed, only the ones among the paths in `guesses` can be found.
+    """
+    if _unsent is None:
+        return []
+    names = _unsent.names
+    paths = dict.fromkeys([*names.kinds, *map(os.path.abspath, guesses)])
+    return [path for path in paths if names.lacked(path) in (Kind.FILE, Kind.FOLDER)]
 
 
 def _located(handler: observer.Handler) -> observer.Handler:
@@ -177,7 +186,8 @@ class _Unsent:
         observer.subscribe(Action.REMOVE_TREE, before=_located(self._before_rmtree))
         observer.subscribe(Action.START, before=self._before_program)
         # SQLite would create an empty database. Its module is loaded only if that can happen.
-        if any(entry.endswith(_DATABASE_SUFFIXES) for entry in unsent_list.entries(setup)):
+        databases = (entry.endswith(_DATABASE_SUFFIXES) for entry in unsent_list.entries(setup))
+        if self.names.has_hashes or any(databases):
             with contextlib.suppress(ImportError):
                 observer.subscribe(Action.CONNECT, before=self._before_open)
 
@@ -266,7 +276,13 @@ class _Unsent:
             if names.is_inside(path) and len(self._listed) < opens.PATHS_MAX:
                 self._listed.add(path)
         self._create(path)
-        if children := names.children(path):
+        children = names.children(path)
+        if (unnamed := path + patterns.UNNAMED) in children:
+            # A search for plugins passes the very string that is in the import path.
+            if not (caller.is_matching or id(event.given) in map(id, sys.path)):
+                self._fail(path)
+            children.remove(unnamed)
+        if children:
             is_search = caller.is_job and not caller.is_matching
             event.call.after.append(lambda _: self._complete(event, children, is_search))
             # A child's parent sees the listing too, and must not warn that it was incomplete.
@@ -313,10 +329,11 @@ class _Unsent:
             self._fail(pattern)
         reached = [folder]
         if "/" in rest or "**" in rest:
-            reached += (each for each in names.unlisted if advice.contains(folder, each))
+            reached += sorted(each for each in names.folders() if advice.contains(folder, each))
         for each in filter(names.is_unlisted, reached):
             if caller.is_job or each not in names.searched:
-                self._fail(each)
+                # No option sends a whole home folder, so the remedy is the pattern.
+                self._fail(pattern if each + patterns.UNNAMED in names.kinds else each)
         for path in names.matching(pattern) if caller.is_job else ():
             name = os.path.relpath(path, folder)
             if names.kinds[path] is Kind.FILE and not patterns.is_hidden(name, is_file=True):
@@ -351,7 +368,7 @@ class _Unsent:
     def _is_empty(self, path: str) -> bool:
         """Return True if the user's file has no content, as is usual for locks and flags."""
         name = os.path.relpath(path, self._setup.code)
-        return name in unsent_list.marked(self._setup, patterns.EMPTY)
+        return unsent_list.has(self._setup, patterns.EMPTY + name)
 
     def _prepare_parent(self, event: Event, path: str) -> None:
         """Make sure that a new file doesn't lack a folder which the user has."""
@@ -386,6 +403,9 @@ class _Unsent:
 
     def _before_rmdir(self, event: Event) -> None:
         if self.names.children(event.path) and self._caller(event):
+            # The job may have removed all those entries whose names are hashed.
+            if event.path + patterns.UNNAMED in self.names.kinds:
+                self._fail(event.path)
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), event.given)
         if self.names.lacked(event.path) or event.path in self.names.kinds:
             self._before_rmtree(event)
@@ -404,7 +424,10 @@ class _Unsent:
         may_remove = not _REMOVING_PROGRAMS.isdisjoint(map(os.path.basename, words))
         for path in map(os.path.abspath, filter(None, words)):
             if may_remove and path != os.getcwd():
-                for each in self.names.matching(path) if patterns.has_magic(path) else [path]:
+                # Where the names are not known, a pattern may match anything in its folder.
+                folder, rest = patterns.split(path)
+                is_known = rest and not self.names.is_unlisted(folder)
+                for each in self.names.matching(path) if is_known else [folder]:
                     if self.names.is_inside(each) and self.names.holds_any(each):
                         self.names.mark(each, Mark.DOUBTFUL)
             elif path in self._shown and self.names.lacked(path):

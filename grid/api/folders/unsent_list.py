@@ -5,6 +5,9 @@ unsent path, and all its processes must agree on that: after the script has remo
 may find `out/a.csv`. Such a change is therefore recorded as a *mark*, which is an empty folder
 below `patterns.MARKS` in the job's own folder. Marks thus reach tasks, replays and snapshots
 exactly as the job's files do, and those of several tasks merge without a conflict.
+
+The names in the user's home folder are listed only as hashes. A process learns such an entry when
+it asks for that very name. Until then, the entry "folder/*" tells it that the folder has more.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import json
 import os
 import re
 from collections.abc import Collection, Iterator
-from itertools import takewhile
+from itertools import product, takewhile
 
 from grid.api.folders import outside_writes
 from grid.api.patches import exists
@@ -30,6 +33,14 @@ def entries(setup: wire.Setup) -> list[str]:
 def marked(setup: wire.Setup, prefix: str) -> Collection[str]:
     """Return the entries that have this prefix, without the prefix."""
     return _marked(setup.unsent, prefix) if setup.unsent else ()
+
+
+def has(setup: wire.Setup, entry: str) -> bool:
+    """Return True if the list has an entry, as it is or as a hash."""
+    hashes = (patterns.hashed(entry, salt) for salt in marked(setup, patterns.SALT))
+    return entry in marked(setup, "") or any(
+        map(marked(setup, patterns.HASHED).__contains__, hashes)
+    )
 
 
 def absolute(name: str, setup: wire.Setup) -> str:
@@ -53,6 +64,10 @@ def _marked(path: str, prefix: str) -> Collection[str]:
 def _read(path: str) -> list[str]:
     with open(path, encoding="ascii") as file:
         return list(json.load(file))
+
+
+REVEALED_MAX = 10_000
+"""A process remembers this many paths for which it has searched the hashes."""
 
 
 class Kind(enum.Enum):
@@ -87,6 +102,8 @@ class Names:
         self.searched: set[str] = set()
         """The paths in the folders above the project and in the home, where libraries search."""
         self._children: dict[str, list[str]] = {}
+        self.has_hashes = bool(marked(setup, patterns.SALT))
+        self._reveal = functools.lru_cache(REVEALED_MAX)(self._add_hashed)
         for entry in entries(setup):
             if not entry.startswith(patterns.LINKED):
                 self._add(entry)
@@ -101,13 +118,25 @@ class Names:
     def _add(self, entry: str) -> None:
         path = absolute(entry.removeprefix("./"), self._setup)
         if entry.startswith("./"):
-            self.searched.add(path)
+            self.searched.add(path.removesuffix(patterns.UNNAMED))
         if entry.endswith("/"):
             self.unlisted[path] = None
             return
-        self.kinds[path] = Kind.FILE
-        if self.is_inside(path):
+        if path not in self.kinds and self.is_inside(path):
             self._children.setdefault(os.path.dirname(path), []).append(path)
+        self.kinds.setdefault(path, Kind.UNKNOWN if entry.endswith(patterns.UNNAMED) else Kind.FILE)
+
+    def _add_hashed(self, path: str) -> None:
+        """Add the hashed entries for `path` and the folders above it. `_reveal` does so once."""
+        name = path.removeprefix(f"{self._setup.code}/")
+        if not self.has_hashes or name == path:
+            return
+        self._reveal(os.path.dirname(path))
+        for prefix, suffix in product(("", "./"), ("", "/", "/.", patterns.UNNAMED)):
+            if has(self._setup, entry := prefix + name + suffix):
+                self._add(entry)
+                if suffix and path in self.kinds:
+                    self.kinds[path] = Kind.FOLDER
 
     def _is_visible(self, path: str) -> bool:
         """Return True if the job sees the user's own `path`, and so whether it still exists."""
@@ -129,6 +158,7 @@ class Names:
 
     def at_home(self, path: str) -> Kind | None:
         """Return what the user has at `path` and has not sent, whatever the job has there."""
+        self._reveal(path)
         kind = self.kinds.get(path)
         if kind is None and self.unlisted:
             is_unlisted = any(map(self.unlisted.__contains__, self.upwards(path)))
@@ -148,37 +178,42 @@ class Names:
 
     def children(self, folder: str) -> list[str]:
         """Return the paths in a folder that only the user has."""
+        self._reveal(folder)
         return [*filter(self.lacked, self._children.get(folder, ()))]
 
     def below(self, folder: str) -> Iterator[str]:
         """Yield the outermost unsent paths below a folder, at any depth."""
-        for parent, paths in self._children.items():
+        for parent, paths in self._children.copy().items():
             if f"{parent}/".startswith(f"{folder}/") and parent not in self.kinds:
                 yield from filter(self.at_home, paths)
 
     def is_unlisted(self, folder: str) -> bool:
         """Return True if the user may have more in a folder than `children` says."""
-        return self.at_home(f"{folder}/\0") is Kind.UNKNOWN
+        return self.at_home(folder + patterns.UNNAMED) is Kind.UNKNOWN
+
+    def folders(self) -> set[str]:
+        """Return the folders that are known to have unsent entries."""
+        return self.unlisted.keys() | self._children.keys()
 
     def holds_any(self, path: str) -> bool:
         """Return True if the user may have an unsent file at or below `path`."""
-        folders = self.unlisted.keys() | self._children.keys()
         return bool(self.at_home(path)) or any(
             f"{folder}/".startswith(f"{path}/") and not self.has_mark(folder, Mark.REMOVED)
-            for folder in folders
+            for folder in self.folders()
         )
 
     def matching(self, pattern: str) -> list[str]:
         """Return the listed paths that match an absolute pattern, and that the job lacks."""
         folder, rest = patterns.split(pattern)
         is_deep = "/" in rest or "**" in rest
-        paths = self.kinds if is_deep else self._children.get(folder, [folder])
+        paths = [*self.kinds] if is_deep else self._children.get(folder, [folder])
         # With `whole`, a path doesn't match merely because a folder above it does.
         matches = filter(patterns.matcher(pattern, whole=True), paths)
         return [*filter(self.lacked, matches)]
 
     def to_name(self, path: str) -> str:
         """Return the outermost unsent folder above `path`, so that one option covers all in it."""
+        self._reveal(path)
         above = [*self.upwards(path)]
         below_workdir = takewhile(self._setup.workdir.__ne__, above)
         unlisted = next(filter(self.unlisted.__contains__, below_workdir), path)
@@ -189,7 +224,7 @@ class Names:
 
     def has_mark(self, path: str, mark: Mark) -> bool:
         return exists(self._marks) and any(
-            exists(self._path_of(each, mark)) for each in self.upwards(path.removesuffix("/\0"))
+            exists(self._path_of(each, mark)) for each in self.upwards(path)
         )
 
     def _path_of(self, path: str, mark: Mark) -> str:

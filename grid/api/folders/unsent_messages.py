@@ -57,7 +57,8 @@ def _objection(path: str, setup: wire.Setup) -> str:
     absolute_path = os.path.normpath(os.path.join(setup.workdir, path))
     name = os.path.relpath(absolute_path, root)
     withheld = unsent_list.marked(setup, patterns.WITHHELD)
-    if advice.is_secret_name(path) or (name in withheld and not exists(absolute_path)):
+    is_withheld = unsent_list.has(setup, patterns.WITHHELD + name)
+    if advice.is_secret_name(path) or (is_withheld and not exists(absolute_path)):
         return advice.FOR_SECRETS
     # `--file` leaves out a folder's dotfiles, unless the folder is hidden itself.
     if not patterns.is_hidden(name, is_file=True):

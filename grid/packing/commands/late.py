@@ -146,7 +146,7 @@ def _calls(recipe: Recipe, sample: plan.Call) -> Iterator[plan.Call]:
     first_source, _ = recipe.sources[0]
     # With `--commands`, each item is a whole shell line, and has no placeholders to fill.
     has_shell_lines = first_source.option == "--commands"
-    unsent = set(unsent_hooks.lacked())
+    unsent = set(unsent_hooks.lacked(value for row in all_items.rows for value in row))
     for number, row in enumerate(all_items.rows, 1):
         words = [*program.words, row[0]] if has_shell_lines else template.command(row, number)
         argv = [*program.interpreter, *words]

@@ -663,12 +663,14 @@ def _shared_folders(collector: FileCollector) -> set[Path]:
     """Return the folders that exist for every command, even if none of their files is sent.
 
     These are the folders that the command names, and the empty folders in the working folder. A
-    program may expect to write into those without being told.
+    program may expect to write into those without being told. The names in a home folder stay
+    here, so its empty folders don't count.
     """
     named = {Path(auto_files.fixed_prefix(pattern)) for pattern in collector.groups}
+    entries = () if auto_files.holds_home(collector.cwd) else collector.cwd.iterdir()
     empty = {
         path
-        for path in collector.cwd.iterdir()
+        for path in entries
         if not path.name.startswith(".") and os.path.isdir(path) and _is_empty(path)
     }
     return {*collector.folders, *filter(os.path.isdir, named), *empty}
