@@ -715,6 +715,7 @@ def _send_replaceable(job: Job, options: OptionValues) -> None:
     example, `scan` may be the job that writes `todo.txt`.
     """
     from grid.packing.commands.sources import replaceable
+    from grid.packing.credentials import may_send
 
     # A source is an option that supplies items, such as `--each-line`. `replaceable` gives a file's
     # relative path, or "" if no job could write the file, as for a pipe.
@@ -723,7 +724,9 @@ def _send_replaceable(job: Job, options: OptionValues) -> None:
         options["stdin-path"] = path
         paths.append(path)
     if not job.in_place:
-        options["files"] = [*options.get("files", ()), *filter(os.path.isfile, paths)]
+        # The user has not named these to `--file`, so they must not bypass the job's gate.
+        admitted = filter(may_send, paths)
+        options["files"] = [*options.get("files", ()), *filter(os.path.isfile, admitted)]
 
 
 def _may_take_stdin(job: Job) -> bool:

@@ -2,7 +2,8 @@
 
 Users type what a message suggests. The jobs of all members can read a shared folder, and all
 members can read a file that is sent. No message therefore suggests credentials, a home folder, a
-peer's home, or a folder that contains one of those.
+peer's home, or a folder that contains one of those. Only `for_secrets` names the option for a file
+that a job needs, together with who could read it.
 
 A job can't examine a path that its sandbox hides, so the checks here go by names. On the user's
 machine, `grid.packing.credentials` also looks at contents.
@@ -15,6 +16,7 @@ import re
 from typing import Final
 
 from grid.ipc.patterns import SECRET_PATH, is_peer_home
+from grid.ipc.phrases import command
 
 FOR_SECRETS: Final = (
     "it may hold secrets, which other members must not see. Pass the values that the job needs "
@@ -56,6 +58,15 @@ def objection(path: str, peer_home: str = "") -> str:
     path = os.path.abspath(os.path.expanduser(path))
     spellings = path, os.path.realpath(path)
     return next(filter(None, (_objection(each, peer_home) for each in spellings)), "")
+
+
+def for_secrets(*names: str) -> str:
+    """Return the advice for files that a job needs, but that seem to hold secrets."""
+    options = " ".join(command("--file", name) for name in names)
+    return (
+        "it may hold secrets, and all members of the grid could read it. "
+        f"Pass the values with --env NAME, or to send it anyway, add {options}"
+    )
 
 
 def is_secret_name(path: str) -> bool:

@@ -11,7 +11,7 @@ working folder, and the projects whose code is sent. Two rules apply:
 
 - To protect the user's other files, a file is sent only if it lies below a base folder or a path
   in the script's arguments. The target of a symbolic link must lie there too. Dotfiles are not
-  sent, except for Zarr's metadata. Nor is a peer's home, which holds the peer's secret key.
+  sent, except for Zarr's metadata. Nor is a peer's home, or what the `Gate` withholds.
 - A path or pattern may match several files. Either all of them are sent, or none. A script that saw
   only half of them would silently give a wrong result.
 
@@ -46,6 +46,7 @@ from grid.ipc.errors import PackError
 from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import command, first_few, format_size, plural
 from grid.packing import inputs
+from grid.packing.credentials import Gate
 from grid.packing.path_literals import ANYWHERE, ROOTED, UNKNOWN, WORDS
 from grid.packing.terms import OrderedSet, Show, Sizes
 from grid.platform.loader import LIBRARY_SUFFIX
@@ -133,19 +134,15 @@ class FileCollector:
     named: OrderedSet = field(default_factory=dict)
     """The mentioned paths that begin with / or ~, up to any wildcard. They are not sent."""
     withheld: list[str] = field(default_factory=list)
-    """The files that `--as-is` has left out because they may hold secrets."""
+    """The files that have been left out because they may hold secrets."""
     hidden: OrderedSet = field(default_factory=dict)
     """Mentioned paths that exist, but that a leading dot keeps from being sent unasked."""
     words: set[str] = field(default_factory=set)
     """The words and the parts of paths in all text that was searched, to rank the unsent files."""
     argument_paths: list[Path] = field(default_factory=list)
     """Paths in the script's arguments. They may be sent even from outside the base folders."""
-    is_withheld: Callable[[str], bool] = lambda path: False
-    """Says whether a file, such as one with credentials, stays here although a mentioned folder or
-    pattern includes it.
-    """
-    is_encrypted: Callable[[str], bool] = lambda path: False
-    """Says whether Git encrypts a file, which then stays here even if its own path is mentioned."""
+    gate: Gate = field(default_factory=Gate)
+    """Holds back the files with secrets, however they are mentioned."""
     is_meant_to_lack: Callable[[str], bool] = lambda path: False
     """Says whether `--without` covers a file, which then stays here however it is mentioned."""
     is_command: bool = False
@@ -471,8 +468,8 @@ class FileCollector:
             )
         if os.path.isdir(path):
             return Group(path, label + "/", self._matching(path, "**"), is_input=is_input)
-        is_sent = os.path.isfile(path) and not (
-            self.is_encrypted(path) or self.is_meant_to_lack(path)
+        is_sent = (
+            os.path.isfile(path) and not self.is_meant_to_lack(path) and self.gate.admits(path)
         )
         files = {path: os.path.getsize(path)} if is_sent else {}
         return Group(path, label, files, is_input=is_input)
@@ -512,7 +509,7 @@ class FileCollector:
                 self._note_link(path)
             if len(sizes) > FILES_MAX or examined_count > LOOKED_AT_MAX:
                 return None
-        return {path: size for path, size in sizes.items() if not self.is_withheld(path)}
+        return {path: size for path, size in sizes.items() if self.gate.admits(path)}
 
     def _files_below(self, folder: str) -> list[tuple[str, str, int]] | None:
         """Return the relative path, absolute path and size of every file below `folder`.
@@ -541,7 +538,8 @@ class FileCollector:
         Return the chosen files, the included groups and the omitted groups. The files in `known`
         are packed anyway, so they don't count against `room`.
         """
-        sent_paths: OrderedSet = dict.fromkeys(known)  # This stays `known` plus `chosen`.
+        # This gains the `chosen` files. A folder is complete without its withheld ones.
+        sent_paths = dict.fromkeys(known) | self.gate.withheld
         chosen: list[str] = []
         included: list[Group] = []
         omitted: list[Group] = []

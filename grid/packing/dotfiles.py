@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Final
 
 from grid.ipc.phrases import command, first_few, series
-from grid.packing.credentials import is_secret
+from grid.packing.credentials import Gate
 
 TOOLS: Final = (
     *("bandit", "clang-format", "clang-tidy", "codespell", "coverage", "djlint", "djlint_rules"),
@@ -70,13 +70,15 @@ def choose(dotfiles: Mapping[Path, InGit], room: int) -> tuple[list[str], list[s
     sent: list[str] = []
     suggested: list[str] = []
     withheld: list[str] = []
+    # The line below names these files, so the job's own gate must not record them too.
+    gate = Gate()
     # Files near the project's root come first, because they apply to most of it.
     for path in sorted(dotfiles, key=lambda path: (len(path.parts), path)):
         in_git = dotfiles[path]
         is_well_known = bool(SETTINGS.fullmatch(path.name))
         is_hidden_from_git = in_git is InGit.IGNORED and not is_well_known
         size = path.stat().st_size
-        if in_git is InGit.FILTERED or is_hidden_from_git or is_secret(str(path)):
+        if in_git is InGit.FILTERED or is_hidden_from_git or not gate.admits(str(path)):
             withheld.append(str(path))
         elif in_git is InGit.TRACKED and is_well_known and not path.is_symlink() and size <= room:
             sent.append(str(path))
@@ -93,6 +95,12 @@ def choose(dotfiles: Mapping[Path, InGit], room: int) -> tuple[list[str], list[s
 def as_secrets(paths: list[str]) -> str:
     """Return the phrase that names these unsent paths without an option to send them."""
     return f"not sent, as they may hold secrets: {first_few([*map(_shown, paths)], NAMES_MAX)}"
+
+
+def about_withheld(paths: list[str]) -> list[str]:
+    """Return the note on the files that a job's gate has withheld, if there are any."""
+    remedy = f"If the job needs any, and all members may read them, add {file_options(paths)}"
+    return [f"{as_secrets(paths)}. {remedy}"] if paths else []
 
 
 def file_options(paths: list[str]) -> str:

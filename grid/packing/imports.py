@@ -278,8 +278,8 @@ class _Walk:
         imports.path = [
             *dict.fromkeys([*filter(folders.__contains__, self._import_path.variable), *folders])
         ]
-        is_encrypted = self._collector.is_encrypted
-        imports.files = {path for path in imports.files - {script} if not is_encrypted(str(path))}
+        admits = self._collector.gate.admits
+        imports.files = {path for path in imports.files - {script} if admits(str(path))}
         imports.mentioned -= {*self._taken.values()}
         return imports
 

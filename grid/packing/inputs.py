@@ -17,6 +17,7 @@ from pathlib import Path
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
 from grid.packing import libraries, tarball
+from grid.packing.credentials import Gate
 from grid.packing.terms import FileSpec, InputPaths, Notes, ReadersNote, Sizes
 
 CODE = frozenset({".py", ".pyi", ".so", ".pyd"})
@@ -33,9 +34,13 @@ Walk = Callable[[str, patterns.Skipped | None], Iterable[tuple[str, os.DirEntry[
 
 
 def find(
-    specs: Collection[FileSpec], script_folder: Path, notes: Notes, walk: Walk = patterns.walk
+    specs: Collection[FileSpec],
+    script_folder: Path,
+    notes: Notes,
+    gate: Gate,
+    walk: Walk = patterns.walk,
 ) -> InputPaths:
-    """Return a map from manifest name to absolute path for all files that `specs` match.
+    """Map manifest names to absolute paths, for the files that `specs` match and `gate` admits.
 
     Each spec pairs a path, folder or pattern with the folder that it is relative to. The names are
     relative to `script_folder`. Models' URLs are skipped. Raises PackError if a spec matches no
@@ -46,7 +51,7 @@ def find(
     for spec, base in specs:
         if spec.startswith(MODEL_SCHEME):
             continue
-        for path in expand(spec, base, notes, walk):
+        for path in filter(gate.admits, expand(spec, base, notes, walk)):
             path_by_name[patterns.manifest_name(_plain_name(path, spec, script_folder))] = path
             if len(path_by_name) > FILES_MAX:
                 raise PackError(
@@ -150,7 +155,7 @@ def expand(spec: str, base: Path, notes: Notes, walk: Walk = patterns.walk) -> I
             notes.append(
                 ReadersNote(
                     f"all members of the grid can read {spec}, which is sent with the job: "
-                    "if it holds a password, use grid secret instead"
+                    "if it holds a password, pass that with --env NAME instead"
                 )
             )
         yield target

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from grid.ipc import advice, patterns
 from grid.ipc.phrases import first_few
-from grid.packing import credentials, dotfiles, repositories, tarball, unsent
+from grid.packing import dotfiles, repositories, tarball, unsent
 from grid.packing.terms import JobOptions, Notes, OrderedSet
 from grid.packing.without import Without
 
@@ -56,15 +56,22 @@ class NamedFolders:
                     entry.path
                     for name, entry in self.walk(folder)
                     if patterns.is_hidden(name, is_file=True) and _leads_into(folder, entry.path)
+                    if collector.gate.admits(entry.path)
                 )
 
     def notes(self, collector: FileCollector, scan: unsent.Scan) -> Notes:
-        """Name what is withheld, unless `--file` has sent it. No other note then names it."""
-        collector.explained.update(self._withheld)
+        """Name what this walk and the gate have withheld, unless it is sent after all.
+
+        No other note then names it. Call this before `scan.write`, which marks the secrets.
+        """
+        secrets = [*filter(scan.lacks, collector.gate.withheld)]
+        collector.withheld += secrets
+        collector.explained.update(self._withheld, secrets)
         paths = [path for path in self._withheld if unsent.is_private(path) or scan.lacks(path)]
         names = first_few([*map(os.path.relpath, paths)], dotfiles.NAMES_MAX)
         reason = "they may hold secrets, belong to tools, or are ignored by Git"
-        return [f"not sent with their folder, as {reason}: {names}"] if paths else []
+        notes = [f"not sent with their folder, as {reason}: {names}"] if paths else []
+        return notes + dotfiles.about_withheld(secrets)
 
     def _admits(self, name: str, entry: os.DirEntry[str]) -> bool:
         """Return whether an entry is sent. `name` is its path below the named folder."""
@@ -83,8 +90,6 @@ class NamedFolders:
 
     def _may_be_private(self, path: str) -> bool:
         if advice.is_secret_name(path) or not _leads_into(os.path.dirname(path), path):
-            return True
-        if os.path.isfile(path) and credentials.is_secret(path):
             return True
         real = Path(os.path.realpath(path))
         repository = repositories.root_of(real.parent)

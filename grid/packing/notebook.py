@@ -30,7 +30,7 @@ from packaging.utils import canonicalize_name
 
 from grid.api.pickling.module_origin import is_installed
 from grid.ipc.errors import PackError
-from grid.packing import imports, libraries, tarball
+from grid.packing import credentials, imports, libraries, tarball
 from grid.packing.own_code.import_path import is_peergrid
 from grid.packing.packages import pinned
 from grid.packing.packages.resolver import Request, Resolver
@@ -79,6 +79,7 @@ def pack(path: Sequence[str], python: str, target: Path, *, alone: bool) -> tupl
     for distribution in to_send:
         _add_distribution(modules, distribution)
     _add_libraries(modules, notes)
+    _withhold_secrets(modules, notes)
     _write(modules, target, notes)
     return lock, notes
 
@@ -274,6 +275,19 @@ def _add_libraries(modules: NamedFiles, notes: Notes) -> None:
                     f"{library} is not sent to other peers: it lies outside {folder}; "
                     "move it into that folder, or install it on each machine"
                 )
+
+
+def _withhold_secrets(modules: NamedFiles, notes: Notes) -> None:
+    """Remove the files that the gate withholds, and name them."""
+    gate = credentials.Gate()
+    for name, path in [*modules.items()]:
+        if not gate.admits(str(path)):
+            del modules[name]
+    if gate.withheld:
+        notes.append(
+            f"not sent to other peers, as they may hold secrets: {', '.join(gate.withheld)}. "
+            "Pass the tasks the values that they need"
+        )
 
 
 def _write(modules: NamedFiles, target: Path, notes: Notes) -> None:

@@ -117,7 +117,9 @@ def pack(
     # 2. Expand the `--file` options, and divide all files between the tarball and the packs.
     # `input_files` maps names in the manifest to paths. `input_sizes` covers only those that have a
     # place relative to the script, unlike /data/a.csv, since only they can go into the tarball.
-    input_files = inputs.find(specs, script_path.parent, notes, prepared.folders.walk)
+    input_files = inputs.find(
+        specs, script_path.parent, notes, collector.gate, prepared.folders.walk
+    )
     input_sizes = inputs.placed(input_files)
     # Warn if the script seeds a random generator although the job has no `--seed`. With `--as-is`,
     # a pool's calls inherit the seed as they do at home.
@@ -150,9 +152,9 @@ def pack(
         links=links,
     )
     links.add_to(tarball_contents)
+    notes += prepared.folders.notes(collector, scan)
     submission.unsent = scan.write(staging, collector, specs)
     submission.unsent_stamps = versions.stamps(scan.missing)
-    notes += prepared.folders.notes(collector, scan)
     notes += sent_line.describe(sent_descriptions, scan, collector, submission)
     # 5. Complete and write the tarball. It gets files that recreate the user's import path. URLs in
     # the script's header are blanked, because all members could read a password in them.
@@ -242,15 +244,18 @@ def prepare(
     collector.is_meant_to_lack = Without(merged_options).covers
     for value in merged_options["env"].values():
         collector.note_named(value)
-    if "as-is" in options:
-        credentials.withhold(collector)
+    collector.gate = gate_for(merged_options, specs, staging)
     script_imports = imports.walk(tree, collector, declared_by(header, options), module)
     recipient.show("Choosing the job's packages")
     folders = NamedFolders(merged_options)
     inputs.check(specs, folders.walk)
     # A file of requirements may be conda's, which can give variables too.
     if sends_files and not (options.get("requirements") or header.options.get("requirements")):
-        named = inputs.find(specs, script_path.parent, []).values() if collector.hidden else ()
+        named = (
+            inputs.find(specs, script_path.parent, [], collector.gate).values()
+            if collector.hidden
+            else ()
+        )
         checks.check_dotenv(collector, merged_options, {*named})
     source_files = (
         list(script_imports.files) if is_installed else [script_path, *script_imports.files]
@@ -289,6 +294,15 @@ def prepare(
         folders,
         launcher,
     )
+
+
+def gate_for(options: JobOptions, specs: list[FileSpec], staging: Path) -> credentials.Gate:
+    """Return a job's gate. Raises PackError if the gate withholds the file of `--stdin`."""
+    gate = credentials.Gate(specs)
+    # A pipe's content lies in `staging`. It has no name that `--file` could give.
+    if (stdin := options.get("stdin")) and Path(stdin).parent != staging:
+        gate.require([stdin])
+    return gate
 
 
 def add_launcher(tarball_contents: tarball.FolderSnapshot, launcher: Path) -> str:
@@ -490,7 +504,7 @@ def add_libraries(
     )
     if not library_paths:
         return []
-    sizes = tarball.sizes_of(library_paths)
+    sizes = tarball.sizes_of(path for path in library_paths if collector.gate.admits(path))
     fitting_paths, _ = tarball.fit(sizes, tarball.BYTES_MAX - sum(map(os.path.getsize, in_tarball)))
     for path, size in sizes.items():
         group = Group(path, collector.shown(path), {path: size})

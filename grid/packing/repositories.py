@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from grid.ipc.errors import PackError
+from grid.packing import tarball
 
 ENCRYPTING: Final = re.compile(
     r"crypt|cipher|secret|sops|gpg|pgp|ssl|vault|strongbox|\bage\b", re.I
@@ -67,22 +68,33 @@ class Encryption:
     """Knows which files Git encrypts. Such a file is readable in the working folder."""
 
     def __init__(self) -> None:
-        self._root_of = functools.cache(root_of)
+        self._encrypted_around = functools.cache(self._around)
         self._encrypted_in = functools.cache(self._list)
 
-    def covers(self, path: str | Path) -> bool:
-        """Return whether Git encrypts the file at `path`, or the one that it leads to."""
-        real = Path(os.path.realpath(path))
-        repository = self._root_of(real.parent)
-        return repository is not None and real in self._encrypted_in(repository)
+    def covers(self, real: str) -> bool:
+        """Return whether Git encrypts the file at a path without links. Raises PackError."""
+        return real in self._encrypted_around(os.path.dirname(real))
 
-    def _list(self, repository: Path) -> set[Path]:
-        paths = [repository / name for name in git(repository, ["ls-files", WITH_FILTER])]
+    def _around(self, folder: str) -> set[str]:
+        repository = root_of(Path(folder))
+        return self._encrypted_in(repository) if repository else set()
+
+    def _list(self, repository: Path) -> set[str]:
+        try:
+            paths = [repository / name for name in git(repository, ["ls-files", WITH_FILTER])]
+        except PackError:
+            # A job needs no working Git, unless its repository shows signs of encryption.
+            rules = tarball.first_bytes(repository / ".gitattributes", tarball.BYTES_MAX)
+            if ENCRYPTING.search(os.fsdecode(rules)):
+                raise
+            return set()
         # Untracked files are sought only where a project has them. The repository may be a home.
         cwd = Path.cwd()
         if root_of(cwd) == repository and cwd != Path.home():
             words = ["ls-files", "--others", "--exclude-standard", WITH_FILTER]
             paths += [cwd / name for name in git(cwd, words)]
         return {
-            path for path, name in filters(repository, paths).items() if ENCRYPTING.search(name)
+            str(path)
+            for path, name in filters(repository, paths).items()
+            if ENCRYPTING.search(name)
         }

@@ -6,7 +6,7 @@ the unsent files that programs are likely to read:
 
     sent with the job: a.bam; not sent: some files. If the job needs any, add --file a.bam.bai
 
-No option sends a file that may hold secrets. The line only names it.
+The line offers no option for a file that may hold secrets, and only names it.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ def _likeliest(scan: unsent.Scan, collector: FileCollector, is_whole_project: bo
         has_own_note = path in collector.explained or path in scan.oversized
         if has_own_note or shown in scan.oversized or shown.endswith("/"):
             continue
-        if UNREAD.search(path, len(top)) or collector.is_withheld(path):
+        if UNREAD.search(path, len(top)):
             continue
         if path in collector.hidden:
             mentioned.append(path)

@@ -304,13 +304,15 @@ class Scan:
         state. Git usually ignores those files, but the grid has seen them already.
         """
         outputs = downloads.recorded()
+        gate = credentials.Gate()
         sizes = tarball.sizes_of(
             path
             for _, path, _ in self._listed
             if downloads.key_of(path) in outputs
             and self._is_in_base_folder(path)
             and not self._is_concealed(path)
-            and not (os.path.islink(path) or credentials.is_secret(path))
+            and not os.path.islink(path)
+            and gate.admits(path)
         )
         room = tarball.BYTES_MAX - sum(map(os.path.getsize, self._snapshot.files))
         paths, _ = tarball.fit(sizes, min(room, OUTPUTS_BYTES_MAX))

@@ -24,7 +24,6 @@ from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size, plural, warning_note
 from grid.packing import auto_files, dotfiles, repositories, tarball, unsent
 from grid.packing.auto_files import FileCollector
-from grid.packing.credentials import is_secret
 from grid.packing.dotfiles import InGit
 from grid.packing.terms import Notes, ReadersNote, Sizes
 
@@ -62,36 +61,24 @@ def choose(
         if not collector.is_meant_to_lack(str(path))
     }
     collector.explained.update(map(str, found))
-    settings, withheld, dotfiles_line = dotfiles.choose(found, room)
+    settings, collector.withheld, dotfiles_line = dotfiles.choose(found, room)
     chosen = tarball.sizes_of(settings)
     room -= sum(chosen.values())
     excess = []
-    secrets = []
-    encrypted = []
     for path in sorted(sizes, key=rank):
-        if collector.is_encrypted(path):
-            encrypted.append(path)
-        elif sizes[path] > room or len(sent) + len(chosen) >= auto_files.FILES_MAX:
+        if sizes[path] > room or len(sent) + len(chosen) >= auto_files.FILES_MAX:
             excess.append(path)
-        elif is_secret(path):
-            secrets.append(path)
-        else:
+        elif collector.gate.admits(path):
             chosen[path] = sizes[path]
             room -= sizes[path]
 
-    collector.withheld = [*withheld, *secrets, *encrypted]
-
     verb = "would be" if is_dry_run else "is"
     line = f"the project {verb} sent ({_amount([*sent, *chosen])})"
-    if secrets:
-        line += f"; left out as keys or credentials: {_names(secrets)}"
-    if encrypted:
-        line += f"; left out as secrets, because Git encrypts them: {_names(encrypted)}"
     if excess:
         line += f"; {_amount(excess)} not uploaded because of the size limits: {_names(excess)}"
     if len(paths) == auto_files.LOOKED_AT_MAX:
         line += f"; the search ended after {len(paths):,} names"
-    if excess or encrypted:
+    if excess:
         line += ". To send more, add --file PATH"
     readers = ReadersNote("all members of the grid can read the project's files")
     return chosen, [*filter(None, (line, readers, dotfiles_line))]

@@ -58,15 +58,36 @@ def test_withheld_dotfile_exists_but_is_not_to_be_sent(peer):
     runs(peer.job("import os; print(os.path.exists('.labrc'))", "--as-is"), "True\n")
     done = peer.job("open('.labrc')", "--as-is")
     assert "the job needs .labrc, which was not sent with it: it may hold secrets" in done.err
-    assert "--file" not in done.err
+    assert "all members of the grid could read it" in done.err
+    assert "to send it anyway, add --file .labrc" in done.err
+
+
+@pytest.mark.parametrize(
+    ("code", "options", "name"),
+    [
+        ("open('conf/a.txt')", [], "conf/a.txt"),
+        ("import glob; [*map(open, glob.glob('conf/*'))]", ["--file", "conf"], "conf/a.txt"),
+        ("try: import keys\nexcept ImportError: pass", [], "keys.py"),
+    ],
+)
+def test_job_that_needs_a_key_fails_until_it_is_named(peer, code, options, name):
+    (peer.folder / "conf").mkdir()
+    (peer.folder / "conf/a.txt").write_text("-----BEGIN PRIVATE KEY-----\nmadeup")
+    (peer.folder / "conf/b.txt").write_text("plain")
+    (peer.folder / "keys.py").write_text(f"TOKEN = 'ghp_{'a1' * 18}'")
+    done = peer.job(code, *options)
+    assert (done.status, f"to send it anyway, add --file {name}" in done.err) == (1, True), done.err
+    done = peer.job(code, *options, "--file", name)
+    assert done.status == 0, done.err
 
 
 def test_unsent_folder_with_a_key_is_not_to_be_sent(peer):
     (peer.folder / "deploy").mkdir()
     (peer.folder / "deploy/a.txt").write_text("-----BEGIN PRIVATE KEY-----")
-    for call in ("__import__('os').listdir('yolped'[::-1])", "open('txt.a/yolped'[::-1])"):
-        done = peer.job(call)
-        assert (done.status, "--file" in done.err) == (1, False), done.err
+    done = peer.job("__import__('os').listdir('yolped'[::-1])")
+    assert (done.status, "--file" in done.err) == (1, False), done.err
+    done = peer.job("open('txt.a/yolped'[::-1])")
+    assert (done.status, "anyway, add --file deploy/a.txt" in done.err) == (1, True), done.err
 
 
 @pytest.mark.skipif(not shutil.which("unshare"), reason="needs unshare")

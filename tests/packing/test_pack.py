@@ -300,8 +300,8 @@ def test_a_recovery_key_never_travels(desk: Path) -> None:
     write(desk, "spare", "gridkey1\nAAAA\n")
     outside = write(desk.parent, "outside/spare", "gridkey1\nAAAA\n")
     assert members(packed(desk, "print(1)")) == ["job.py"]
-    assert "recovery key" in str(refused(desk, "import os\nprint(os.listdir('.'))"))
-    assert "recovery key" in str(refused(desk, "", files=[str(outside.parent)]))
+    assert [*members(packed(desk, "import os\nprint(os.listdir('.'))"))] == ["job.py"]
+    assert "recovery key" in str(refused(desk, "", files=[str(outside)]))
 
 
 def test_inputs_by_file_folder_and_pattern(desk: Path) -> None:

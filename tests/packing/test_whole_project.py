@@ -114,14 +114,14 @@ def test_files_that_git_encrypts_go_only_with_file(desk: Path, name: str) -> Non
     for text in "", "open('conf/a.yml')", "import glob; glob.glob('conf/*')":
         assert sent(desk, text) - {".gitattributes"} == {"model.bin", "plain"}
     notes = " ".join(packed(desk, "", as_is=True).notes)
-    assert "because Git encrypts them" in notes
+    assert "not sent, as they may hold secrets" in notes
     assert all(each in notes for each in ("conf/a.yml", "conf/b.yml"))
     assert "conf/b.yml" in members(packed(desk, "", as_is=True, files=["conf/b.yml"]))
 
     write(desk, "keys.py", "KEY = 1")
     assert "keys.py" not in sent(desk, "import keys")
     assert "keys.py" in " ".join(packed(desk, "import keys", as_is=True).notes)
-    assert "add --file conf" not in " ".join(packed(desk, "open('conf/a.yml')", as_is=True).notes)
+    assert "conf/a.yml" not in members(packed(desk, "open('conf/a.yml')", files=["conf"]))
     assert "keys.py" in members(packed(desk, "import keys", as_is=True, files=["keys.py"]))
 
 

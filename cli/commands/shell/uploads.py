@@ -17,14 +17,17 @@ from grid.ipc import terminal
 from grid.ipc.channel import Channel, ChannelClosed
 from grid.ipc.control_client import Client, ControlError
 from grid.ipc.phrases import first_few
-from grid.packing import inputs
+from grid.packing import credentials, dotfiles, inputs
 from grid.packing.versions import Version, chunks_of
 
 
 def send(visit: Visit, specs: Sequence[str]) -> None:
     """Send the files, folders or patterns `specs`. Raises ControlError or PackError."""
     notes: list[str] = []
-    paths = inputs.find([(spec, Path.cwd()) for spec in specs], Path.cwd(), notes).values()
+    located = [(spec, Path.cwd()) for spec in specs]
+    gate = credentials.Gate(located)
+    paths = inputs.find(located, Path.cwd(), notes, gate).values()
+    notes += dotfiles.about_withheld([*gate.withheld])
     for note in notes:
         console.alert(note)
     # The user may have moved to another folder of the project since the submission.

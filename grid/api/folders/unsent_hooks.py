@@ -170,6 +170,9 @@ class _Unsent:
         """The folders in the job's copy that this process has listed for the user's sake."""
         self._remedies: dict[str, list[str]] = {}
         """The results of `_needed_with`, by folder."""
+        withheld = unsent_list.marked(setup, patterns.WITHHELD)
+        if self.names.has_hashes or any(name.endswith(".py") for name in withheld):
+            sys.meta_path.insert(0, self)
         observer.subscribe(Action.TEST, after=_located(self._after_test))
         observer.subscribe(Action.LIST, before=_located(self._before_listing))
         observer.subscribe(Action.MATCH, before=_located(self._before_matching))
@@ -199,7 +202,8 @@ class _Unsent:
     # ---- answers ----
 
     def _fail(self, path: str) -> NoReturn:
-        path = self.names.to_name(path)
+        # No option for a folder sends a withheld file.
+        path = path if self._is_withheld(path) else self.names.to_name(path)
         self._told.add(path)
         text = unsent_messages.asked_for(path, self._setup, self._needed_with(path))
         if os.getpid() != self._pid:
@@ -207,6 +211,19 @@ class _Unsent:
             with FileIO(self._failure_file, "w") as file:
                 file.write(os.fsencode(text))
         outside_writes.current.fail(text)
+
+    def _is_withheld(self, path: str) -> bool:
+        """Return True if a path stayed on the user's machine because it may hold secrets."""
+        name = path.removeprefix(f"{self._setup.code}/")
+        return unsent_list.has(self._setup, patterns.WITHHELD + name)
+
+    def find_spec(self, name: str, path: Iterable[str] | None, target: object = None) -> None:
+        """Fail at the import of a withheld module, since a program may catch an ImportError."""
+        for folder in path or sys.path:
+            stem = os.path.abspath(os.path.join(folder, name.rpartition(".")[2]))
+            for file in f"{stem}.py", f"{stem}/__init__.py":
+                if self._is_withheld(file) and self.names.lacked(file):
+                    self._fail(file)
 
     def _needed_with(self, path: str) -> list[str]:
         """Return the names of what the job will probably ask for once it has `path`.
@@ -337,7 +354,8 @@ class _Unsent:
         for path in names.matching(pattern) if caller.is_job else ():
             name = os.path.relpath(path, folder)
             if names.kinds[path] is Kind.FILE and not patterns.is_hidden(name, is_file=True):
-                self._fail(path if advice.contains(folder, self._setup.workdir) else folder)
+                is_named = self._is_withheld(path) or advice.contains(folder, self._setup.workdir)
+                self._fail(path if is_named else folder)
 
     def _before_open(self, event: Event) -> None:
         """Handle a call that opens, creates or enters a path."""

@@ -5,7 +5,7 @@ how to send what is missing. Python code that asks for an unsent file gets no su
 the failure of `asked_for`. The notes on files are thus for the errors of C code and of programs.
 
 The advice names an option to add, and no whole command, because the job doesn't know the user's
-other options. It never suggests a file that may hold secrets (see `how_to_send`).
+other options. For a file that may hold secrets, it says who could read it (see `how_to_send`).
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ def _objection(path: str, setup: wire.Setup) -> str:
     withheld = unsent_list.marked(setup, patterns.WITHHELD)
     is_withheld = unsent_list.has(setup, patterns.WITHHELD + name)
     if advice.is_secret_name(path) or (is_withheld and not exists(absolute_path)):
-        return advice.FOR_SECRETS
+        is_file = is_withheld and not unsent_list.has(setup, f"{name}/")
+        return advice.for_secrets(path) if is_file else advice.FOR_SECRETS
     # `--file` leaves out a folder's dotfiles, unless the folder is hidden itself.
     if not patterns.is_hidden(name, is_file=True):
         withheld = [each for each in withheld if not patterns.is_hidden(each, is_file=True)]

@@ -37,6 +37,7 @@ import shutil
 import stat
 from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import filterfalse
 from pathlib import Path
 from typing import Final
 
@@ -72,7 +73,14 @@ from grid.packing.commands.command import Command
 from grid.packing.commands.placeholders import Template
 from grid.packing.commands.programs import Program, is_shell_script
 from grid.packing.named_folders import NamedFolders
-from grid.packing.pack import Prepared, add_inputs, add_libraries, add_project, how_to_send
+from grid.packing.pack import (
+    Prepared,
+    add_inputs,
+    add_libraries,
+    add_project,
+    gate_for,
+    how_to_send,
+)
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
@@ -161,6 +169,7 @@ def pack_command(
         checks.check_dotenv(prepared.collector, submission.options_with_env, sent_paths)
 
     calls = _find_own_files(command, template, files, submission)
+    _require_named(prepared, files.own)
     database_copies = _copy_databases(files, calls, staging)
     plan_files = write_plan(command, calls, submission, staging)
 
@@ -233,7 +242,7 @@ def _divide_shared_files(command: Command, template: Template, prepared: Prepare
     in_tarball = [path for path in sizes if path not in bulky]
     # With `--as-is`, the rest of the user's project is sent too.
     in_tarball += add_project(collector, in_tarball, in_packs, prepared.submission)
-    own = _OwnFiles({*in_tarball, *linked}, collector.hidden, prepared.folders.walk)
+    own = _OwnFiles({*in_tarball, *linked}, collector, prepared.folders.walk)
     return _SentFiles(in_tarball, linked, copied, labels, own)
 
 
@@ -254,6 +263,14 @@ def _find_own_files(
         # as `out` for `out/{}.txt`. The result is dropped, so any call will do as an argument.
         own.add_to(calls[0], template.item_path_templates)
     return calls
+
+
+def _require_named(prepared: Prepared, own: _OwnFiles) -> None:
+    """Raise PackError if an argument or an item names a file that the gate has withheld."""
+    collector = prepared.collector
+    named = {*own.named, *map(str, collector.argument_paths)} - own.shared
+    withheld = named.intersection(collector.gate.withheld)
+    collector.gate.require(filterfalse(collector.is_meant_to_lack, withheld))
 
 
 def _copy_databases(files: _SentFiles, calls: list[plan.Call], staging: Path) -> databases.Copies:
@@ -308,10 +325,10 @@ def _write_tarball(
     if plan.RECIPE in plan_files:
         snapshot.folders.update(Path(os.path.abspath(path)) for path in files.own.folders)
     links.add_to(snapshot)
+    submission.notes += prepared.folders.notes(collector, scan)
     submission.unsent = scan.write(staging, collector, prepared.specs)
     submission.unsent_stamps = stamps(scan.missing)
     item_source_files = {os.path.abspath(source.file) for source, _ in command.sources}
-    submission.notes += prepared.folders.notes(collector, scan)
     submission.notes += sent_line.describe(
         files.labels, scan, collector, submission, item_source_files, plan_files.get(plan.STDIN)
     )
@@ -453,8 +470,6 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
     collector = FileCollector(cwd, script, show=recipient.show, is_command=True)
     script_imports = imports.Imports()
-    if "as-is" in options:
-        credentials.withhold(collector)
     text = ""
     header = script_header.Header(exists=False)
     if program.is_python:
@@ -462,6 +477,10 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
         header = script_header.read(script, text)
     job_options, specs = with_header(header, options, script.parent)
     collector.is_meant_to_lack = Without(job_options).covers
+    collector.gate = gate_for(job_options, specs, staging)
+    # The plan has the content of the files that list the items.
+    lists = (os.path.abspath(source.file) for source, _ in command.sources)
+    collector.gate.require(filter(os.path.isfile, lists))
     if program.is_python:
         script_imports = imports.walk(tree, collector, declared_by(header, options))
         if script_imports.uses_grid and "resumable" in options:
@@ -609,7 +628,7 @@ def _split_by_size(
     collector = prepared.collector
     notes = prepared.submission.notes
     walk = prepared.folders.walk
-    explicit_files = inputs.find(prepared.specs, collector.cwd, notes, walk)
+    explicit_files = inputs.find(prepared.specs, collector.cwd, notes, collector.gate, walk)
     relative_files = inputs.placed(explicit_files)
     if absolute := [path for path in explicit_files.values() if path not in relative_files]:
         raise PackError(
@@ -630,7 +649,8 @@ def _split_by_size(
     for group in omitted_groups:
         # An argument of the command is certainly needed, so it goes into packs.
         if Path(group.path) in collector.argument_paths:
-            too_large |= dict.fromkeys(inputs.expand(group.path, collector.cwd, notes, walk))
+            paths = inputs.expand(group.path, collector.cwd, notes, walk)
+            too_large |= dict.fromkeys(filter(collector.gate.admits, paths))
             sent_groups.append(group)
         # A folder that the command lists would silently look empty. That is an error, unless the
         # user has chosen the files with `--file`.
@@ -702,18 +722,20 @@ def runnable_copy(program: Program, staging: Path) -> Path | None:
 class _OwnFiles:
     """Finds each command's own files. Paths are relative to the working folder."""
 
-    def __init__(self, shared: set[str], hidden: OrderedSet, walk: inputs.Walk) -> None:
-        """`hidden` gets the absolute paths of the dotfiles that the commands name."""
+    def __init__(self, shared: set[str], collector: FileCollector, walk: inputs.Walk) -> None:
+        """`collector.hidden` gets the absolute paths of the dotfiles that the commands name."""
         self.files: dict[str, str] = {}
         """Maps the own files of all commands to their absolute paths."""
         self.folders: set[str] = set()
         """The folders that are created for single commands, such as `out` for `out/{}.txt`."""
         self.shared = shared
         """The absolute paths of the files that every command sees."""
+        self.named: OrderedSet = {}
+        """The absolute paths of the files that are named themselves, and not by their folder."""
         self._cwd = os.getcwd()
         self._count = 0
         """The number of own files so far. A file counts each time that a command names it."""
-        self._hidden = hidden
+        self._collector = collector
         self._walk = walk
 
     def add_to(self, call: plan.Call, words: Iterable[str], paths: Iterable[str] = ()) -> plan.Call:
@@ -735,7 +757,7 @@ class _OwnFiles:
                 continue
             if patterns.is_hidden(path, os.path.isfile(path)):
                 if os.path.exists(path):
-                    self._hidden[os.path.abspath(path)] = None
+                    self._collector.hidden[os.path.abspath(path)] = None
                 continue
             is_folder = os.path.isdir(path)
             folder = path if is_folder else os.path.dirname(path)
@@ -743,6 +765,7 @@ class _OwnFiles:
             if os.path.basename(folder).strip(".") and os.path.isdir(folder):
                 folders[folder] = None
             if os.path.isfile(path):
+                self.named[os.path.abspath(path)] = None
                 self._add(path, files)
             elif folder in folders and is_folder and not word.endswith("/."):
                 for name, _ in self._walk(path, None):
@@ -753,7 +776,7 @@ class _OwnFiles:
     def _add(self, path: str, files: dict[str, int]) -> None:
         """Record a file in `files` and in `self.files`, unless it is shared."""
         absolute_path = os.path.normpath(f"{self._cwd.rstrip('/')}/{path}")
-        if absolute_path in self.shared:
+        if absolute_path in self.shared or not self._collector.gate.admits(absolute_path):
             return
         self._count += 1
         if self._count > inputs.FILES_MAX:

@@ -263,7 +263,7 @@ def test_job_that_looks_for_an_unsent_dotfile_is_told(one):
     assert done.out == "[True, True]\n", done.err
     assert re.findall(r"the job looked for (\S+),", done.err) == [".padrc", ".env.local"]
     assert "--file .padrc" in done.err
-    assert "--file .env.local" not in done.err
+    assert "to send it anyway, add --file .env.local" in done.err
 
 
 def test_library_that_refers_to_numpys_generator_uses_the_grid(one):

@@ -27,6 +27,7 @@ from grid.packing import auto_files
 from grid.packing.commands import python_files
 from grid.packing.commands.placeholders import paths_in, without_outputs
 from grid.packing.commands.programs import Program
+from grid.packing.credentials import Gate
 from grid.packing.path_literals import UNKNOWN
 from grid.packing.terms import OptionValues, OrderedSet, Words
 
@@ -90,11 +91,14 @@ def find(
         paths += python_files.used_by(program.file, directory)
     # Step 4.
     large_files = [p for p in paths if os.path.isfile(p) and os.path.getsize(p) > TEXT_BYTES_MAX]
+    # The option "files" would take a file past the job's own gate.
+    gate = Gate()
     file_sizes = {
         path: os.path.getsize(path)
         for path in (*large_files, *listed_paths)
         if os.path.isfile(path) and os.access(path, os.R_OK)
         if is_inside(path) and not is_hidden(path, is_file=True)
+        if gate.admits(os.path.abspath(path))
     }
     summaries = []
     if file_sizes:
