@@ -48,7 +48,7 @@ def advised(done):
 
 @sees_programs
 def test_commands_destroy_nothing_that_they_may_have_looked_for(peer):
-    line = "n=1; echo new >> rows$n; test -f out$n || echo new > out$n; echo old > done$n"
+    line = "n=$(expr 1); echo new >> rows$n; test -f out$n || echo new > out$n; echo old > done$n"
     done = peer("submit", "--each", "*.bam", "--", "sh", "-c", line, "{}")
     assert (done.status, advised(done)) == (0, ["out1"]), done.err
     assert (peer.folder / "rows1").read_text() == "old\nnew\n"
@@ -60,7 +60,7 @@ def test_commands_destroy_nothing_that_they_may_have_looked_for(peer):
     ("line", "name"),
     [
         ('cat "$(echo $0 bai | tr " " .)"', "a.bam.bai"),
-        ("n=1; cat $PWD/data$n/x.csv", "data1"),
+        ("n=$(expr 1); cat $PWD/data$n/x.csv", "data1"),
         ("ls $(echo 1atad | rev)", "data1"),
         ("cat \"$(echo 'eert_ym' | rev | tr _ ' ')\"", "'my tree'"),
     ],
