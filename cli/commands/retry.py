@@ -14,6 +14,7 @@ ids, because two pipelines may use the same names.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections import defaultdict
 from pathlib import Path
@@ -75,7 +76,9 @@ def retry(
         }
         needed_names = {name for names in variables.values() for name in names}
         if missing := sorted(needed_names - env_values.keys()):
-            options = " ".join(command("--env", f"{name}=VALUE") for name in missing)
+            # A value that is taken from the environment stays out of the shell's history.
+            words = (name if name in os.environ else f"{name}=VALUE" for name in missing)
+            options = " ".join(command("--env", word) for word in words)
             raise UsageError(
                 "the values of the jobs' --env variables are not stored", f"add: {options}"
             )

@@ -47,6 +47,7 @@ from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import command, first_few, format_size, plural
 from grid.packing import inputs
 from grid.packing.credentials import Gate
+from grid.packing.inputs import holds_home
 from grid.packing.path_literals import ANYWHERE, ROOTED, UNKNOWN, WORDS
 from grid.packing.terms import OrderedSet, Show, Sizes
 from grid.platform.loader import LIBRARY_SUFFIX
@@ -575,11 +576,6 @@ class FileCollector:
                 # Neither the group nor its fallback fits.
                 omitted.append(group)
         return chosen, included, omitted
-
-
-def holds_home(folder: str | Path) -> bool:
-    """Return whether the folder is the user's home folder or one above it."""
-    return Path.home().resolve().is_relative_to(os.path.realpath(folder))
 
 
 def text_of(path: str, bytes_max: int = TEXT_BYTES_MAX) -> str:

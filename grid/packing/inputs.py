@@ -61,14 +61,26 @@ def find(
 
 
 def check(specs: Iterable[FileSpec], walk: Walk) -> None:
-    """Raise PackError if a spec matches no file. This reads no further than the first match."""
+    """Raise PackError if a spec matches no file. This reads no further than the first match.
+
+    A pattern for a home folder may match nothing. The job has no names to search there, so only
+    this option can tell it that its pattern has no match.
+    """
     for spec, base in specs:
+        folder, pattern = patterns.split(spec)
+        if pattern and (holds_home(base) or holds_home(base / folder)):
+            continue
         if not spec.startswith(MODEL_SCHEME) and not any(expand(spec, base, [], walk)):
             raise PackError(
                 f"no file matches --file {spec}",
                 "check the pattern or path: it is relative to the folder you are in, "
                 "and a dotfile needs its exact name",
             )
+
+
+def holds_home(folder: str | Path) -> bool:
+    """Return whether the folder is the user's home folder or one above it."""
+    return Path.home().resolve().is_relative_to(os.path.realpath(folder))
 
 
 def models(specs: Iterable[FileSpec]) -> list[str]:

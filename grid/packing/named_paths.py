@@ -50,11 +50,11 @@ def entries(
         yield patterns.WITHHELD + os.path.relpath(path, root)
     # The code may join any of its words to the home folder, or to each folder above its own.
     for folder in dict.fromkeys([*collector.cwd.parents, Path(home)]):
-        for name in _names_in(folder, collector.words) if folder not in collector.bases else ():
+        for name in _names_in(folder, collector.words):
             path = str(folder / name)
             if lacks(path) and not _NOT_THE_USERS.match(path):
                 # A plain name directly in / is the system's, and no file of settings.
-                if collector.cwd.is_relative_to(folder) and (folder.name or "." in name):
+                if folder in collector.cwd.parents and (folder.name or "." in name):
                     yield from _present(path, f"./{os.path.relpath(path, root)}", without)
                 if str(folder) == home:
                     yield from _present(path, f"./~/{name}", without)

@@ -6,14 +6,16 @@ the unsent files that programs are likely to read:
 
     sent with the job: a.bam; not sent: some files. If the job needs any, add --file a.bam.bai
 
-The line offers no option for a file that may hold secrets, and only names it.
+The line offers no option for a file that may hold secrets, and names it only if the job does.
 """
 
 from __future__ import annotations
 
+import functools
 import os
 import re
 from collections.abc import Container, Sequence
+from itertools import filterfalse, islice
 from typing import Final
 
 from grid.ipc.phrases import format_size
@@ -77,12 +79,11 @@ def describe(
     paths = [
         path for path in _likeliest(scan, collector, is_whole_project) if path not in item_lists
     ]
-    named = paths[: dotfiles.NAMES_MAX]
-    secrets = [*filter(credentials.objection, named)]
-    if harmless := [path for path in named if path not in secrets]:
-        options = dotfiles.file_options(harmless) + ("" if named == paths else " and so on")
+    harmless = filterfalse(credentials.objection, paths)
+    if named := [*islice(harmless, dotfiles.NAMES_MAX)]:
+        options = dotfiles.file_options(named) + (" and so on" if any(harmless) else "")
         parts.append(f"not sent: some files. If the job needs any, add {options}")
-    if secrets:
+    if secrets := [*filter(credentials.objection, filter(collector.hidden.__contains__, paths))]:
         parts.append(f"{dotfiles.as_secrets(secrets)}. Pass values with --env NAME")
     return ["; ".join(parts)] if parts else []
 
@@ -95,9 +96,9 @@ def _likeliest(scan: unsent.Scan, collector: FileCollector, is_whole_project: bo
     3. Programs read dotfiles without being told, as R does with .Rprofile.
     4. Any other file counts, unless it is `UNLIKELY` or the downloaded result of a job.
 
-    If nothing in data/ is sent, data/a.csv is named as data. Outside the working folder and the
-    script's, only companions and mentioned dotfiles count. With `is_whole_project`, the last two
-    groups are left out.
+    If nothing in data/ is sent, data/a.csv is named as data, unless data/ holds secrets. Outside
+    the working folder and the script's, only companions and mentioned dotfiles count. With
+    `is_whole_project`, and in a home folder, the last two groups are left out.
     """
     script = collector.script
     # The project may itself lie in a folder such as node_modules, so only the rest is matched.
@@ -105,6 +106,7 @@ def _likeliest(scan: unsent.Scan, collector: FileCollector, is_whole_project: bo
     main_folders = f"{collector.cwd}/", f"{collector.cwd if collector.module else script.parent}/"
     input_stems = {_stem(path) for path in scan.sent - {str(script)} if not path.endswith(".py")}
     results = downloads.recorded()
+    objection = functools.cache(credentials.objection)
     companions, mentioned, others = [], [], []
     # The bounded scan may not have seen the dotfiles that the code mentions.
     for path in sorted([*scan.missing, *filter(scan.lacks, collector.hidden)]):
@@ -116,14 +118,19 @@ def _likeliest(scan: unsent.Scan, collector: FileCollector, is_whole_project: bo
             continue
         if UNREAD.search(path, len(top)):
             continue
+        is_mentioned = {name, os.path.basename(shown)} & collector.words
+        if shown != path and objection(shown):
+            shown = path
         if path in collector.hidden:
             mentioned.append(path)
         elif _stem(shown) in input_stems and not name.startswith("."):
             companions.append(shown)
         elif not path.startswith(main_folders):
             continue
-        elif {name, os.path.basename(shown)} & collector.words:
+        elif is_mentioned:
             mentioned.append(shown)
+        elif scan.is_concealed(path):
+            continue
         elif not (UNLIKELY.search(path, len(top)) or downloads.key_of(path) in results):
             others.append(shown)
     others.sort(key=lambda path: not os.path.basename(path).startswith("."))

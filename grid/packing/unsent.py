@@ -7,9 +7,8 @@ names, against which it checks its failed lookups (see `grid.api.folders.unsent_
 
 The list covers all that lies below the *base folders*: the working folder, the script's, and those
 of the user's other code. It also covers the entries of any other folder that the job has, except
-for the tarball's root. It leaves out `.git`, caches, the dotfiles of the home folder, virtual
-environments, peers' data folders (homes), the logs and folders that earlier jobs have left, and
-what `--without` names.
+for the tarball's root. It leaves out `.git`, caches, virtual environments, peers' data folders
+(homes), the logs and folders that earlier jobs have left, and what `--without` names.
 
 The list is JSON. Its paths are relative to the tarball's root, and have three forms:
 
@@ -21,8 +20,9 @@ The list is JSON. Its paths are relative to the tarball's root, and have three f
 For example, desk/ has job.py, a.csv and a folder data/ with a million files. If only job.py is
 sent, the list is ["desk/a.csv", "desk/data", "desk/data/"].
 
-The first two forms have the prefix "./" in a folder above the base folders. Libraries search there
-for their settings, so such an entry counts only for the job's own code.
+The first two forms have the prefix "./" in a folder above the base folders, and for the home's
+dotfiles. Libraries search there for their settings, so such an entry counts only for the job's own
+code.
 
 No name leaves a *personal* folder. That is the home folder or one above it, if the job has its
 entries to list, with all below it except the project (the working folder and the script's). Each
@@ -52,8 +52,9 @@ from typing import Final
 from grid.ipc import advice, patterns
 from grid.ipc.patterns import ABSENT, EMPTY, LINKED, WITHHELD, has_magic, is_hidden, is_peer_home
 from grid.packing import credentials, downloads, named_paths, tarball
-from grid.packing.auto_files import FileCollector, holds_home
+from grid.packing.auto_files import FileCollector
 from grid.packing.checks import is_passed_on
+from grid.packing.inputs import holds_home
 from grid.packing.shared_links import SharedLinks
 from grid.packing.tarball import FolderSnapshot
 from grid.packing.terms import FileSpec, JobOptions
@@ -183,7 +184,7 @@ class Scan:
         names += (
             self._entry(prefix, os.path.dirname(path), patterns.UNNAMED)
             for prefix, path, _ in self._listed
-            if self._is_concealed(path)
+            if self.is_concealed(path)
         )
         linked = (
             path for path in map(Path, _linked(self.sent)) if path.is_relative_to(snapshot.root)
@@ -217,14 +218,21 @@ class Scan:
 
     def _entry(self, prefix: str, path: str, suffix: str = "") -> str:
         """Return an entry of the list, or its hash if the path's name must stay here."""
+        if not prefix and self._is_home_setting(path):
+            prefix = "./"
         entry = prefix + os.path.relpath(path, self._snapshot.root) + suffix
-        if self._is_concealed(path):
+        if self.is_concealed(path):
             return patterns.HASHED + patterns.hashed(entry, self._salt)
         return entry
 
-    def _is_concealed(self, path: str) -> bool:
+    def is_concealed(self, path: str) -> bool:
         """Return True if `path` lies in a personal folder, and is no folder that the job has."""
         return path not in self._job_folders and self._is_personal(os.path.dirname(path))
+
+    def _is_home_setting(self, path: str) -> bool:
+        """Return True for the dotfiles of the home or above it, and all in such dot folders."""
+        is_hidden_name = self.is_concealed(path) and self._is_hidden(path)
+        return is_hidden_name and holds_home(path.partition("/.")[0])
 
     def _lies_in_home(self, folder: str) -> bool:
         """Return True if `folder` is personal. `_is_personal` caches the answers."""
@@ -310,7 +318,7 @@ class Scan:
             for _, path, _ in self._listed
             if downloads.key_of(path) in outputs
             and self._is_in_base_folder(path)
-            and not self._is_concealed(path)
+            and not self.is_concealed(path)
             and not os.path.islink(path)
             and gate.admits(path)
         )
@@ -335,7 +343,8 @@ class Scan:
         folders = {root: None, **self._bases}
         # Parents sort first, so a folder that is left out takes its subfolders with it.
         for path in sorted(self._job_folders):
-            if os.path.dirname(path) in folders and not (_is_ignored(path) or is_private(path)):
+            is_ignored = TOOLS_OWN.fullmatch(os.path.basename(path)) or is_private(path)
+            if os.path.dirname(path) in folders and not is_ignored:
                 folders[path] = None
         # The root only starts the walk. Its own entries are listed only if it is a base folder.
         return [folder for folder in folders if folder != root or folder in self._bases]
@@ -369,7 +378,7 @@ class Scan:
         """List all entries of a folder that the job doesn't have, or "folder/" if too many."""
         if self._has_room() and len(entries := self._entries(folder, NAMES_MAX + 1)) <= NAMES_MAX:
             self._add(entries, "")
-            if not entries and self._is_concealed(folder):
+            if not entries and self.is_concealed(folder):
                 self._listed.append(("", folder, "/."))
             elif not entries:
                 self._empty_folders.append(folder)
@@ -396,14 +405,15 @@ class Scan:
         """Return at most `most` of a folder's unsent entries, sorted by name.
 
         The files that are seen outside hidden folders are also appended to `missing`, from which
-        the user's summary is made.
+        the user's summary is made. The home's dotfiles are not, since few concern the job.
         """
         is_shown = not self._is_hidden(folder)
         entries: list[os.DirEntry[str]] = []
         with contextlib.suppress(OSError), os.scandir(folder) as listing:
             for entry in filter(self._is_unsent, listing):
                 self._entries_read += 1
-                if is_shown and len(entries) < NAMES_MAX and entry.is_file():
+                has_room = is_shown and len(entries) < NAMES_MAX
+                if has_room and entry.is_file() and not self._is_home_setting(entry.path):
                     self.missing.append(entry.path)
                 entries.append(entry)
                 if len(entries) == most:
@@ -412,9 +422,9 @@ class Scan:
 
     def _keeps_link(self, path: str) -> bool:
         """Return True if the tarball gets a link. In a personal folder, the job must name it."""
-        if not self._links or self._is_concealed(os.path.dirname(path)):
+        if not self._links or self.is_concealed(os.path.dirname(path)):
             return False
-        may_name = self._links.is_mentioned(path) or not self._is_concealed(path)
+        may_name = self._links.is_mentioned(path) or not self.is_concealed(path)
         return may_name and self._links.keep(path)
 
     def _is_unsent(self, entry: os.DirEntry[str]) -> bool:
@@ -428,18 +438,12 @@ class Scan:
         if GRID_OUTPUT.fullmatch(entry.name) or self._logs.fullmatch(entry.path):
             return False
         is_meant = self._without.covers(entry.path) or is_passed_on(entry.path, self._options)
-        if is_meant or _is_ignored(entry.path):
+        if is_meant or TOOLS_OWN.fullmatch(entry.name):
             return False
         # These checks raise OSError for a symbolic link that points to itself.
         with contextlib.suppress(OSError):
             return entry.is_file() or entry.is_dir()
         return False
-
-
-def _is_ignored(path: str) -> bool:
-    folder, _, name = path.rpartition("/")
-    is_personal = name.startswith(".") and advice.contains(folder, os.path.expanduser("~"))
-    return is_personal or bool(TOOLS_OWN.fullmatch(name))
 
 
 def _with_parents(paths: Iterable[str]) -> set[str]:

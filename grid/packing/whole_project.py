@@ -25,6 +25,7 @@ from grid.ipc.phrases import first_few, format_size, plural, warning_note
 from grid.packing import auto_files, dotfiles, repositories, tarball, unsent
 from grid.packing.auto_files import FileCollector
 from grid.packing.dotfiles import InGit
+from grid.packing.inputs import holds_home
 from grid.packing.terms import Notes, ReadersNote, Sizes
 
 CACHES: Final = ("__pycache__", "node_modules")
@@ -39,8 +40,8 @@ def choose(
     first, then those below its parent, and so on. Among equally near files, the smallest go first.
     Raises PackError if Git can't list a repository.
     """
-    start = collector.script.parent if _holds_home(collector.cwd) else collector.cwd
-    if _holds_home(start):
+    start = collector.script.parent if holds_home(collector.cwd) else collector.cwd
+    if holds_home(start):
         warning = warning_note(
             f"{start} is or contains your home folder, so only the files that the job "
             "names are sent. To send a whole project, submit from a folder of its own"
@@ -90,7 +91,7 @@ class _Project:
     def __init__(self, start: Path) -> None:
         self._start = start
         repository = repositories.root_of(start)
-        self._root = repository if repository and not _holds_home(repository) else start
+        self._root = repository if repository and not holds_home(repository) else start
         self._allows = functools.cache(self._may_send)
         self._listed: dict[Path, InGit] = {}
         """The entries that `paths` has come across so far, including those that it left out."""
@@ -171,10 +172,6 @@ class _Project:
         if is_hidden(name, is_file) or name in CACHES or unsent.GRID_OUTPUT.fullmatch(name):
             return False
         return self._allows(path.parent) and (not path.is_symlink() or self._allows(path.resolve()))
-
-
-def _holds_home(folder: Path) -> bool:
-    return Path.home().resolve().is_relative_to(folder)
 
 
 def _amount(paths: list[str]) -> str:

@@ -401,6 +401,6 @@ def test_colleagues_job_needs_a_share_for_a_program_in_my_home(grid: Grid, tmp_p
     runs(mine("submit", "--", "backup"), "saved\n")
     done = colleague("submit", "--", "backup")
     assert done.status != 0
-    assert f"--share {program.parent}" in " ".join(done.err.split())
+    assert f"grid set --share {program.parent}" in " ".join(done.err.split())
     assert mine("set", "--share", str(program.parent)).status == 0
     runs(colleague("submit", "--", "backup"), "saved\n")

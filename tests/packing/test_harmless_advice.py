@@ -27,9 +27,22 @@ def test_folder_with_a_key_is_not_offered(desk):
     fill(desk, "deploy/hosts.txt")
     write(desk, "deploy/server.pem", KEY)
     submission = packed(desk, "")
-    assert offered(submission) == []
-    assert "may hold secrets: deploy." in submission.notes[0]
+    assert offered(submission) == ["deploy/hosts.txt"]
+    assert "secrets" not in submission.notes[0]
     assert f"{WITHHELD}deploy/server.pem" in names(submission)
+
+
+def test_secrets_that_the_job_does_not_mention_are_not_named(desk):
+    for name in "data/credentials", "data/.env", "data/.netrc":
+        write(desk, name, "password = hunter2")
+    assert packed(desk, "").notes == []
+
+
+def test_unrelated_files_in_the_home_are_not_named(desk, monkeypatch):
+    monkeypatch.setenv("HOME", str(desk))
+    fill(desk, ".bashrc", "Documents/a.odt", "project/.env", "a.bam", "a.bai")
+    assert packed(desk, "").notes == []
+    assert offered(packed(desk, "open('a.bam')")) == ["a.bai"]
 
 
 def test_link_to_the_home_is_not_offered(desk, monkeypatch):

@@ -121,6 +121,8 @@ def may_have_missed(path: str, setup: wire.Setup) -> str:
 def not_listed(folder: str, paths: list[str], setup: wire.Setup) -> str:
     """Return the warning for a program that has listed a folder without these unsent paths."""
     names = first_few([os.path.relpath(path, setup.workdir) for path in paths], SHOWN_MAX)
+    if folder + patterns.UNNAMED in paths:
+        names = "some of its files"
     remedy = "if it needs any of that, send it with --file"
     if not advice.contains(folder, setup.workdir):
         remedy = how_to_send(os.path.relpath(folder, setup.workdir), setup, "if it needs that, ")

@@ -687,7 +687,7 @@ def _shared_folders(collector: FileCollector) -> set[Path]:
     here, so its empty folders don't count.
     """
     named = {Path(auto_files.fixed_prefix(pattern)) for pattern in collector.groups}
-    entries = () if auto_files.holds_home(collector.cwd) else collector.cwd.iterdir()
+    entries = () if inputs.holds_home(collector.cwd) else collector.cwd.iterdir()
     empty = {
         path
         for path in entries

@@ -243,11 +243,13 @@ class Submissions:
                     spec = await self.place_detached(replace(spec, is_unreserved=False), "here")
                 # If a script makes calls, its resources are for the tasks, which wait for them.
                 if spec.is_unreserved and submission.get("makes_no_calls"):
+                    elsewhere = "If another one has it, add --script-on any. "
                     raise ControlError(
                         "usage",
                         f"no machine that may run the script has {in_words(needs_of(spec))}",
-                        "see what the machines offer with grid status. If another one has it, add "
-                        "--script-on any. To run without it, leave out --gpus, --memory or --tag",
+                        "see what the machines offer with grid status. "
+                        + ("" if script_on(submission) == "any" else elsewhere)
+                        + "To run without it, leave out --gpus, --memory or --tag",
                     )
                 spec = replace(spec, is_unreserved=spec.is_unreserved and is_detached)
         except (ControlError, trio.Cancelled):

@@ -107,7 +107,7 @@ class RetrySpecs:
         old = await self.reuse.find(JobId(bytes.fromhex(submission["retry"])), pins)
         if old.spec.sealed_env and not submission["env"]:
             text = f"job {short_id(old.job)} had --env variables, whose values are not kept"
-            raise ControlError("not-reusable", text, "add each as --env NAME=VALUE")
+            raise ControlError("not-reusable", text, "add each as --env NAME")
         paths = await self._fetch(old, pins)
         # A job's id is the hash of its spec, so the new nonce makes this another job.
         spec = replace(

@@ -710,8 +710,8 @@ def _why_missing(program: str, path: str) -> str:
     if program_path := shutil.which(program, path=path):
         real_path = os.path.realpath(program_path)
         folder = os.path.dirname(real_path)
-        share = command("--share", real_path if objection(folder) else folder)
-        return f"the sandbox hides the program {program}: to show it, join with {share}"
+        share = command("grid", "set", "--share", real_path if objection(folder) else folder)
+        return f"the sandbox hides the program {program}: to show it, type there: {share}"
     advice = ", or is not on the peer's PATH (to send it from conda, add -r environment.yml)"
     return f"the program {program} is not installed{'' if '/' in program else advice}"
 

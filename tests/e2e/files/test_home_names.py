@@ -62,6 +62,7 @@ def test_no_name_reaches_a_colleague(peers, folder, way, tmp_path, monkeypatch):
     for each in home.parent, home, home / "Documents", home / "Pictures/2024":
         write(each, f"{PRIVATE}.odt", "text")
         write(each, f"{PRIVATE}.lock")
+        write(each, f".{PRIVATE}/{PRIVATE}")
         write(each, f"{PRIVATE}.txt", KEY)
         (each / f"{PRIVATE}-drafts").mkdir()
         (each / f"{PRIVATE}-link").symlink_to("/usr/share")
@@ -120,6 +121,7 @@ def test_a_lookup_by_name_is_answered_as_at_home(peer, tmp_path, way):
         ("list(os.walk(n('snur')))", "--file", "runs"),
         ("glob.glob(n('*/tuo'))", "--file", "out"),
         ("glob.glob(n('bd.*'))", "--file", "*.db"),
+        ("glob.glob('*.nomatch')", "--file", "*.nomatch"),
         ("__import__('sqlite3').connect(n('bd.dlo'))", "--file", "old.db"),
         ("os.listdir('.')", "--without", "."),
         ("glob.glob('*')", "--without", "*"),
@@ -130,6 +132,33 @@ def test_a_read_or_a_listing_fails_with_the_option_that_mends_it(peer, line, opt
     assert done.status != 0
     assert printed_options(done, option) == [option, name], done.err
     runs(submit(peer, "script", caught(line), option, name), "went on\n")
+
+
+@pytest.mark.parametrize("name", [".myrc", ".config/tool/settings"])
+def test_the_homes_dotfiles_count_for_the_jobs_own_code(peer, name):
+    write(peer.folder, name, "mine")
+    lookups = f"print(os.path.exists(n({name[::-1]!r})), os.path.exists('.config/none'))"
+    runs(submit(peer, "script", lookups), "True False\n")
+    line = caught(f"open(n({name[::-1]!r}))")
+    done = submit(peer, "script", line)
+    assert done.status != 0
+    assert f"the job needs {name.partition('/')[0]}" in done.err
+    runs(submit(peer, "script", line, "--file", name), "went on\n")
+
+
+def test_a_dotfile_is_missed_by_way_of_the_home_too(peer):
+    write(peer.folder, ".myrc", "mine")
+    done = submit(peer, "script", caught("open(Path.home() / '.myrc')"))
+    assert (done.status != 0, ".myrc" in done.err) == (True, True), done.err
+
+
+def test_a_library_may_search_for_the_homes_dotfiles(peer):
+    write(peer.folder, ".pdbrc", "# mine")
+    runs(submit(peer, "script", "import pdb; pdb.Pdb(); print('went on')"), "went on\n")
+
+
+def test_a_program_that_lists_the_home_is_warned_in_words(peer):
+    assert "listed a folder without some of its files," in peer("submit", "--", "ls").err
 
 
 def test_a_project_that_reaches_up_lists_its_own_folders_but_not_the_home(peer, monkeypatch):

@@ -137,6 +137,8 @@ def test_script_from_a_machine_without_a_sandbox_moves_only_if_asked(grid, sweep
     sweep.release()
     refused = laptop.job("", "-d", "--gpus", "1")
     assert (refused.status, "--script-on any" in " ".join(refused.err.split())) == (2, True)
+    refused = laptop.job("", "-d", "--script-on", "any", "--tag", "x")
+    assert (refused.status, "--script-on" in refused.err) == (2, False)
     job, said = sweep.submit(laptop, 1, "--gpus", "1", "--script-on", "any")
     assert "--script-on" not in said
     runs(laptop("result", job), "1 '0'\n")

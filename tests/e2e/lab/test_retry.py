@@ -110,6 +110,7 @@ def test_later_jobs_that_can_not_follow_are_named(peer: Peer, fault: Path) -> No
 def test_variables_are_asked_for_and_a_new_value_repeats_all(peer: Peer, fault: Path) -> None:
     work, _ = pipeline(peer, "--env", "TOKEN=a-long-secret")
     assert "Add: --env TOKEN=VALUE" in peer("retry", work).error
+    assert peer("retry", work, TOKEN="a-long-secret").error.endswith("Add: --env TOKEN")
     files = [path for path in peer.home.rglob("*") if path.is_file()]
     assert not [path for path in files if b"a-long-secret" in read(path)]
     assert "reused 2 of 3" in peer("retry", "--env", "TOKEN=a-long-secret", work).err
