@@ -49,7 +49,9 @@ CACHED_S = 1.0
 ANSWER_S_MAX = 3.0
 """The time in which the package index must answer one request for the session to wait for it."""
 LOCK_S_MAX = 30.0
-"""The longest wait for an index that does answer. `grid.connect` gives up after 60 s."""
+"""The longest wait for an index that does answer."""
+NEEDED_LOCK_S_MAX = 45.0
+"""The longest wait on a machine that runs no tasks. `grid.connect` gives up after 60 s."""
 _INSTALLED = re.compile(r"(site|dist)-packages$")
 _STANDARD = re.compile(r"(/python\d(\.\d+|\d+\.zip)|/lib-dynload)$")
 """Matches the entries of `sys.path` that hold the standard library."""
@@ -57,13 +59,16 @@ _Pinned: TypeAlias = dict[str, Distribution]
 """The distributions that other machines install from an index, by their names."""
 
 
-def pack(path: Sequence[str], python: str, target: Path, *, alone: bool) -> tuple[str, Notes]:
+def pack(
+    path: Sequence[str], resolver: Resolver, target: Path, *, alone: bool, works: bool = True
+) -> tuple[str, Notes]:
     """Write a process's modules to `target`, and return its lock file and notes for the user.
 
-    `path` is the process's `sys.path`, and `python` is its Python version (major.minor). If `alone`
+    `path` is the process's `sys.path`, and `works` says whether this machine runs tasks. If `alone`
     is true, the grid has no other machine, so no time is spent on resolving packages. The lock file
     then consists of one line that starts with `REFUSED`, which marks it as unusable. No machine
-    installs such a lock file, so machines that join later do not run this process's tasks.
+    installs such a lock file, so machines that join later do not run this process's tasks. If it is
+    unusable for another reason, the first note says why.
     """
     notes: Notes = []
     sites = [entry for entry in path if _INSTALLED.search(entry)]
@@ -71,7 +76,7 @@ def pack(path: Sequence[str], python: str, target: Path, *, alone: bool) -> tupl
     if alone:
         lock = f"{REFUSED}the session began before this peer joined\n"
     else:
-        lock = _lock_in_time(to_pin, to_send, python, notes)
+        lock = _lock_in_time(to_pin, to_send, resolver, notes, works=works)
     modules: NamedFiles = {}
     for entry in path:
         if entry not in sites and not _STANDARD.search(entry):
@@ -127,36 +132,37 @@ def _ask(url: str) -> None:
 def _lock_in_time(
     to_pin: _Pinned,
     to_send: list[Distribution],
-    python: str,
+    resolver: Resolver,
     notes: Notes,
+    *,
+    works: bool,
 ) -> str:
     """Call `_lock`, but give up on the other machines if the package index is slow.
 
     The lock file is part of the signed job, so it can't be supplied later. The resolution still
-    goes on, and a later session finds its result in the resolver's cache.
+    goes on until the resolver is closed, and a later session finds its result in the cache.
 
     There are up to three waits, each of which ends as soon as the lock file is ready:
 
-    1. `CACHED_S` is enough for a cached result.
+    1. `CACHED_S` is enough for a cached result. A machine that runs no tasks has nothing to fall
+       back on, so it waits for `NEEDED_LOCK_S_MAX` instead, and skips the third wait.
     2. Within `ANSWER_S_MAX`, the index must answer a probe, a request for any one package's page.
     3. Only if it has, the resolution gets another `LOCK_S_MAX`.
 
     Unless the wait is given up, the distributions that the index lacks are appended to `to_send`.
     """
-    resolver = Resolver(python)
     # The thread gets its own containers, because it may outlive this call.
     not_on_index: list[Distribution] = []
     lock_notes: Notes = []
     lock = _begin(lambda: _lock(dict(to_pin), not_on_index, resolver, lock_notes))
-    if wait([lock], CACHED_S).not_done:
+    if wait([lock], CACHED_S if works else NEEDED_LOCK_S_MAX).not_done:
         index = without_credentials(resolver.machine.default).rstrip("/")
         probe = _begin(lambda: _ask(f"{index}/{min(to_pin, default='')}/"))
         wait([lock, probe], ANSWER_S_MAX, "FIRST_COMPLETED")
-        if wait([lock], LOCK_S_MAX if probe.done() else 0).not_done:
+        if wait([lock], LOCK_S_MAX if works and probe.done() else 0).not_done:
             notes.append(
-                f"this session's tasks run only on this machine, because the package index {index} "
-                "is slow to answer, and other peers need it for the session's packages: to try "
-                "again, type grid.connect().close() and then grid.connect()"
+                f"other peers can't take part, because the package index {index} is slow to "
+                "answer, and they need it for this session's packages"
             )
             return f"{REFUSED}the package index was too slow when the session began\n"
     to_send += not_on_index
@@ -201,7 +207,6 @@ def _lock(
         to_send += [to_pin.pop(name) for name in unknown]
     notes.append(
         f"other peers can't take part, because they can't install this session's packages: {why}"
-        " (to use them, fix that, then type grid.connect().close() and grid.connect())"
     )
     return f"{REFUSED}the session's packages could not be locked\n"
 

@@ -14,6 +14,7 @@ from grid.packing.commands import programs
 from grid.packing.commands.command import Command
 from grid.packing.commands.pack import pack_command
 from grid.packing.pack import Submission
+from grid.packing.packages.resolver import Resolver
 from grid.worker.tarball import unpack
 from tests.compiler import compile_c, compile_library
 from tests.packing.test_pack import desk, members, packed, told, write
@@ -131,7 +132,9 @@ def test_compiled_command_brings_its_libraries(desk: Path) -> None:
 def test_session_brings_the_libraries_within_its_folder(desk: Path) -> None:
     front(desk / "libfront.so", core(desk / "lib"), "-Wl,-rpath,$ORIGIN/lib")
     front(desk / "far.so", core(desk.parent / "far"), "-Wl,-rpath,$ORIGIN/../far")
-    _, notes = notebook.pack([str(desk)], "3.11", tar := desk.parent / "session.tar", alone=True)
+    _, notes = notebook.pack(
+        [str(desk)], Resolver(), tar := desk.parent / "session.tar", alone=True
+    )
     outside = desk.parent / "far/libcore.so.1"
     remedy = "move it into that folder, or install it on each machine"
     assert notes == [f"{outside} is not sent to other peers: it lies outside {desk}/; {remedy}"]

@@ -107,6 +107,14 @@ class Resolver:
     download from there, but leaves them out of its answers.
     """
     show: Show = lambda text: None
+    _process: subprocess.Popen[str] | None = None
+    _is_closed: bool = False
+
+    def close(self) -> None:
+        """Kill the uv that another thread is waiting for, and any that it starts later."""
+        self._is_closed = True
+        if self._process:
+            self._process.kill()
 
     @cached_property
     def temporary(self) -> Path:
@@ -179,17 +187,23 @@ class Resolver:
         """
         uv, env = self._uv
         try:
-            process = subprocess.run(
+            with subprocess.Popen(
                 [uv, *words, "--project", str(project), "--color", "never"],
                 cwd=cwd or project,
                 stdin=subprocess.DEVNULL,
-                capture_output=True,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
                 encoding="utf-8",
                 errors="replace",
-                timeout=timeout_s,
                 env=env | dict(variables or {}),
-                check=False,
-            )
+            ) as process:
+                self._process = process
+                try:
+                    stdout, stderr = process.communicate(
+                        timeout=0 if self._is_closed else timeout_s
+                    )
+                finally:
+                    process.kill()
         except subprocess.TimeoutExpired:
             raise PackError(
                 f"uv did not finish within {timeout_s:.0f} s",
@@ -201,10 +215,10 @@ class Resolver:
             ) from None
         # uv only warns about settings that it can't read, and goes on with the public index.
         # That is harmless only if they name no URL or path.
-        is_unsafe = "during settings discovery" in process.stderr and "/" in repr(self.settings)
+        is_unsafe = "during settings discovery" in stderr and "/" in repr(self.settings)
         if process.returncode or is_unsafe:
-            raise PackError(_one_line(process.stderr.replace(f"{project}/", "")))
-        return process.stdout
+            raise PackError(_one_line(stderr.replace(f"{project}/", "")))
+        return stdout
 
     @contextlib.contextmanager
     def scratch_project(self, dependencies: Iterable[str] = ()) -> Iterator[Path]:

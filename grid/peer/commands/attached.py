@@ -15,7 +15,7 @@ import os
 import secrets
 import socket
 import tempfile
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -26,8 +26,9 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
-from grid.ipc.control_client import plain
+from grid.ipc.control_client import ControlError, plain
 from grid.packing import notebook
+from grid.packing.packages.resolver import Resolver
 from grid.peer.control import Call
 from grid.protocol.job import (
     CANCELLED,
@@ -43,7 +44,7 @@ from grid.protocol.job import (
 from grid.scheduler.driver import serve_driver
 from grid.scheduler.job_run import JobRun, Links
 from grid.worker.processes.channel import ChildGone
-from grid.worker.processes.environment import Environment
+from grid.worker.processes.environment import REFUSED, Environment
 from grid.worker.processes.process import Child
 from grid.worker.slots import Slots
 from grid.worker.workspace import Caller, Services, Workspace
@@ -126,16 +127,31 @@ async def run_attached(
     can't be created.
     """
     submissions.check_allowed()
+    minor = ".".join(str(call.params["python"]).split(".")[:2])
+    # A slow resolution goes on beside the session, but must not outlive it.
+    with closing(Resolver(minor)) as resolver:
+        await _serve(call, submissions, led, services, resolver, alone=alone)
+
+
+async def _serve(
+    call: Call,
+    submissions: Submissions,
+    led: LedJobs,
+    services: Services,
+    resolver: Resolver,
+    *,
+    alone: bool,
+) -> None:
     params = call.params
     name = str(params.get("name") or "session")
     path = [str(entry) for entry in params["path"]]
     cwd = str(params["cwd"])
-    minor = ".".join(str(params["python"]).split(".")[:2])
+    works = services.slots.total > 0
     pins = f"attached:{secrets.token_hex(8)}"
     with tempfile.TemporaryDirectory(dir=services.jobs) as staging:
         tarball = Path(staging, "code.tar")
         lock, notes = await trio.to_thread.run_sync(
-            partial(notebook.pack, path, minor, tarball, alone=alone)
+            partial(notebook.pack, path, resolver, tarball, alone=alone, works=works)
         )
         submission = {
             "name": name,
@@ -143,12 +159,23 @@ async def run_attached(
             "script": SESSION_SCRIPT,
             "argv": [],
             "code": str(tarball),
-            "python": minor,
+            "python": resolver.python,
             "lock": lock,
             "cwd": notebook.FOLDER,
             "options": {"network": params.get("network")},
         }
         spec, signed, _, _ = await submissions.accept(submission, pins)
+    if lock.startswith(REFUSED):
+        if not works or services.refusal(spec):
+            services.store.unpin(pins)
+            cause = "no other peer is connected" if alone else notes[0]
+            raise ControlError(
+                "usage",
+                f"no machine can run this session's tasks. This one doesn't run them, and {cause}",
+                "fix that and connect again" + ("" if works else ", or type: grid set --work"),
+            )
+        if not alone:
+            notes[0] += " (to try again, type grid.connect().close() and then grid.connect())"
     # If this machine's policy refuses the job, the job gets no slots (capacity for running tasks)
     # here, so all its tasks run on other peers. The driver still runs here, since it is the user's
     # own process.
