@@ -108,8 +108,8 @@ def connect(
     - `network=True` lets tasks use the network. They then run only on machines that have
       `--allow-network`.
     - `env` names variables that tasks get, as in `env=["HF_TOKEN"]`. Every member can read their
-      values. Tasks also get the other variables that this process sets, unless a name marks one as
-      a secret. A task that reads such a withheld variable fails.
+      values. Tasks also get the other variables that this process sets, except secrets. A task
+      fails if it reads such a secret, or if its own code reads a variable from your shell.
 
     Raises `GridError` if no peer runs on this machine, if no machine is allowed to run the tasks,
     if this process belongs to a submitted job, or if it has connected with different arguments.

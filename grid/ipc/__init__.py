@@ -32,6 +32,7 @@ Formats:
 
 Other shared code:
 
+- `ambient.py` recognizes the environment variables that describe a machine, and not a job.
 - `attempts.py` names why a program's attempt has ended, and decides whether another follows.
 - `errors.py` has the base class of errors that are reported to users.
 - `phrases.py` formats lists, counts, sizes, durations and progress for a message.

@@ -23,7 +23,8 @@ SECRETS_MAX = 64
 """The maximum number of secrets on one machine. The limit exists because the peer sends the names
 of all its secrets whenever it asks for tasks.
 """
-
+URL_LOGIN = rb"://([^\s/:@]*:(?!\$)[^\s/@]+|[\w-]{20,})@"
+"""Matches a password or a token after a URL's scheme, but not a variable such as `${TOKEN}`."""
 
 _SECRET_WORD = re.compile(
     r"(api|access|secret|private)?key|\w*(secrets?|token|passw(or)?d|passphrase)|pass|pwd|pat|auth"

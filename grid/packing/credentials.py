@@ -21,6 +21,7 @@ from grid.ipc import advice
 from grid.ipc.errors import PackError
 from grid.ipc.patterns import RECOVERY_KEY, SECRET_PATH, is_hidden
 from grid.ipc.phrases import command
+from grid.ipc.secrets import URL_LOGIN
 from grid.packing import tarball
 from grid.packing.repositories import Encryption
 from grid.packing.terms import FileSpec, OrderedSet
@@ -52,8 +53,8 @@ INDEX_SETTINGS: Final = re.compile(
     r"|(requirements|constraints)/?[^/]*\.(txt|in)$|\.(sh|bash|sbatch|slurm)$|/Makefile$"
 )
 """Matches the paths of files that may hold the URL of a private package index."""
-URL_PASSWORD: Final = re.compile(rb"https?://([^\s/:@]*:(?!\$)[^\s/@]+|[\w-]{20,})@")
-"""Matches a URL with a password or a token, but not with a variable such as `${TOKEN}` instead.
+URL_PASSWORD: Final = re.compile(b"https?" + URL_LOGIN)
+"""Matches the URL of a package index with a password or a token.
 Other files are not searched for it, because code and manuals have such URLs as examples.
 """
 SEARCHED_BYTES: Final = 16 << 10
@@ -65,9 +66,8 @@ SECRET_SETTING: Final = re.compile(
     rb"|(api|access|private)[-_]?key)(?:[-_](?:key|id))?[\"'\]]*[ \t]*(=|:|<-)[ \t]*"
     # The workflows of CI services have references, permissions and switches under such names.
     rb"(?!\$\{\{|(?:read|write|none|true|false)$)[^\s,;]"
-    rb"|://[^\s/:@]*:(?!\$)[^\s/@]+@"
     # These are the formats of .netrc and .pgpass.
-    rb"|\b(login|user)\s+\S+\s+password\s|^[^\s:]+:(\d+|\*)(:[^\s:]+){3}$"
+    rb"|\b(login|user)\s+\S+\s+password\s|^[^\s:]+:(\d+|\*)(:[^\s:]+){3}$|%b" % URL_LOGIN
 )
 """Matches a setting such as `db_password = x`, and a URL of any kind with a password. Only dotfiles
 and files with an `AMBIGUOUS_NAME` are searched for it, because it would match much ordinary code.

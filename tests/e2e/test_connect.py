@@ -187,6 +187,7 @@ import os, subprocess, grid
 os.environ.update(EARLY_KEY="madeupearly", GIVEN_TOKEN="given", MAX_TOKENS="5")
 grid.connect(env=["GIVEN_TOKEN", "SHELL_GIVEN"])
 os.environ.update(LATE_PASSWORD="madeuplate", DATABASE="db://me:madeuplate@host")
+os.environ.update(DATABASE_URL="postgres://u:madeup@db/x", CACHE="redis://:$madeup@db")
 
 def copied():
     return "madeup" in subprocess.check_output("env", env={**os.environ}, text=True)
@@ -205,6 +206,7 @@ for read, name in [
     (lambda name: os.environ.get(name, ""), "LATE_PASSWORD"),
     (lambda name: name in os.environ, "SHELL_SECRET"),
     (os.getenv, "DATABASE"),
+    (os.getenv, "DATABASE_URL"),
     (nested, "EARLY_KEY"),
 ]:
     print(f"env=[{name!r}]" in str(grid.submit(read, name).exception()), end=" ")
@@ -226,10 +228,57 @@ def test_secret_variables_reach_tasks_only_if_they_are_named(peers, monkeypatch)
     monkeypatch.setenv("SHELL_SECRET", "madeupshell")
     monkeypatch.setenv("SHELL_GIVEN", "shell")
     done = session(peers[0], SECRETS)
-    assert done.out == "given shell 5 None\nFalse own own\n" + "True " * 5 + "None\n", done.err
+    assert done.out == "given shell 5 None\nFalse own own\n" + "True " * 6 + "None\n", done.err
 
 
 def test_reading_a_withheld_variable_fails_even_if_the_task_catches_the_error(peers) -> None:
     done = session(peers[0], CAUGHT)
     assert done.status != 0
     assert "grid.connect(env=['API_KEY'])" in done.err
+
+
+SHELL = """
+import os, grid, library, scaled
+grid.connect()
+
+def nested():
+    return grid.submit(os.getenv, "SCALE").result()
+
+def own():
+    os.environ["SCALE"] = "2"
+    return os.environ.pop("SCALE"), os.getenv("SCALE")
+
+def others():
+    return library.read(), os.getenv("DISPLAY") == "madeup", "madeup" in str(os.environ)
+
+print(*grid.submit(own).result(), *grid.submit(others).result())
+for read in lambda: os.getenv("SCALE", "1"), scaled.read, nested:
+    print("grid.connect(env=['SCALE'])" in str(grid.submit(read).exception()), end=" ")
+del os.environ["SCALE"]
+print(grid.submit(scaled.read).result())
+"""
+READER = "import os\ndef read():\n    return os.getenv('SCALE', '1')\n"
+
+
+def test_own_code_fails_if_it_reads_a_variable_of_the_shell(tmp_path, monkeypatch) -> None:
+    with Grid(tmp_path) as grid:
+        peer = grid.found()
+        monkeypatch.setenv("SCALE", "madeup")
+        monkeypatch.setenv("DISPLAY", "madeup")
+        write(peer.home.parent, {"site-packages/library.py": READER})
+        write(peer.folder, {"scaled.py": READER})
+        done = session(peer, SHELL)
+        assert done.out == "2 None 1 False False\nTrue True True 1\n", done.err
+        write(peer.folder, {"early.py": "import os\nN = os.getenv('SCALE')\ndef get(): return N"})
+        done = session(
+            peer, "import grid, early; grid.connect(); print(grid.submit(early.get).result())"
+        )
+        assert done.out == "madeup\n" or "env=['SCALE']" in done.err, done.out
+
+
+def test_connect_raises_if_only_a_machine_without_slots_is_left(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("UV_DEFAULT_INDEX", "http://[unusable")
+    with Grid(tmp_path) as grid:
+        done = session(grid.join(grid.found(), "--no-work"), "import grid; grid.connect()")
+    assert "GridError: no machine can run this session's tasks" in done.err
+    assert "can't install this session's packages" in done.err

@@ -177,7 +177,7 @@ def test_variables_of_the_machine_and_the_login_are_not_asked_for(
     for name in names.split():
         monkeypatch.setenv(name, "/tmp")
     assert not is_refused(f"[os.getenv(name) for name in {names.split()}]")
-    assert not variables.AMBIENT.match("TEMP=300")
+    assert not variables.is_ambient("TEMP", "300")
 
 
 @pytest.mark.parametrize(

@@ -54,6 +54,7 @@ NEWER_MODULES = frozenset(
         "grid.data.sql.language.distinct_values",
         "grid.data.sql.writing",
         "grid.ipc.advice",
+        "grid.ipc.ambient",
         "grid.ipc.attempts",
         "grid.ipc.gpu_memory",
         "grid.ipc.masking",

@@ -152,14 +152,16 @@ values, which refer to another machine or to another process's GPUs.
 def started_with(sent: frozenset[str]) -> Environment:
     """Return the part of this process's initial environment that is not sent to workers.
 
-    They do get the locale, the time zone, the variables in `sent`, and the names of secrets.
+    They do get the locale, the time zone, the variables in `sent`, and the names of secrets. The
+    result has an empty `SHELL` marker, so that even an unchanged environment is packed.
     """
-    return {
+    return {withheld.SHELL: b""} | {
         name: text
         for name, text in processes.initial_environment().items()
         if not name.startswith((b"LANG", b"LC_", b"TZ"))
         and os.fsdecode(name) not in sent
         and not is_secret_variable(os.fsdecode(name))
+        and (not withheld.has_login(text) or withheld.is_per_machine(name, text))
     }
 
 
@@ -217,9 +219,11 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
 def pack_without_secrets(sent: frozenset[str], value: Environment, base: Environment) -> Any:
     """Pack the environment of a connected process, with no secrets but those named in `sent`."""
     # An unchanged variable is not sent anyway, and a per-machine one loses its original text.
-    unchanged = [os.fsdecode(name) for name, _ in value.items() & base.items()]
-    kept = sent.union(unchanged, PER_MACHINE_VARIABLES)
-    return _pack_environment(withheld.replace_secrets(value, kept), base)
+    unchanged = dict(value.items() & base.items())
+    kept = sent.union(map(os.fsdecode, unchanged), PER_MACHINE_VARIABLES)
+    names = sorted(name for name in unchanged if not withheld.is_per_machine(name, value[name]))
+    marker = {withheld.SHELL: withheld.MARK.join(names)}
+    return _pack_environment(withheld.replace_secrets(value, kept) | marker, base)
 
 
 def _unpack_environment(packed: dict[str, Any], base: Environment) -> Environment:

@@ -1,8 +1,12 @@
-"""Keeps the secret variables of a process that has called `grid.connect` away from its tasks.
+"""Keeps a connected process's secrets from its tasks, and fails those that miss a variable.
 
-Such a process sends its environment with its calls, and any member can read those. In place of a
-secret it sends a *marker*, which is an entry with "=" before the name and with no value. No real
-variable can have such a name.
+A process that has called `grid.connect` sends its environment with its calls, and any member can
+read those. In place of a secret it sends a *marker*, which is an entry with "=" before the name and
+with no value. No real variable can have such a name.
+
+The variables from the process's shell are not sent either. There are many, and every function
+carries the markers, so they share the marker `SHELL`. As under `grid submit`, only the job's own
+code is refused for reading one.
 
 A worker keeps the markers here, out of its real environment, so a task that copies the environment
 or starts a program sees nothing of them. `standard.py` counts them as part of the environment, so
@@ -16,17 +20,24 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 import sys
 from collections.abc import Callable, Container
 from typing import Any, Final
 
 from grid.api import patches
+from grid.api.pickling.module_origin import is_installed
+from grid.ipc.ambient import is_ambient
 from grid.ipc.masking import SECRET_CHARS_MIN
-from grid.ipc.secrets import is_secret_variable
+from grid.ipc.secrets import URL_LOGIN, is_secret_variable
 
 MARK: Final = b"="
-_FORWARDING_MODULES: Final = "os", "collections.abc"
-"""These modules turn `getenv`, `get` and `in` into a lookup with brackets."""
+SHELL: Final = b"=="
+"""The marker whose value has the names of the shell's variables, with `MARK` between them."""
+_FORWARDING_MODULES: Final = "os", "collections.abc", "posixpath"
+"""These modules turn `getenv`, `get`, `in` and `expandvars` into a lookup with brackets."""
+_TASK_CALLERS: Final = "grid.worker.child.tasks", "grid.api.pickling.serialize"
+"""These modules call a task's function, which may be `os.getenv` itself."""
 _EXEMPT_MODULES: Final = "grid.data.sql", "grid.ipc.secrets"
 """SQL has its own way to bring credentials to tasks, and its own errors if they are missing."""
 
@@ -36,14 +47,24 @@ fail: Callable[[str], object] = sys.exit
 """Fails the current task with a message. A worker makes it fail the job too."""
 
 
+def has_login(text: bytes) -> bool:
+    """Return True if a variable's value has a URL with a password, which may begin with "$"."""
+    return bool(re.search(URL_LOGIN, text.replace(b"$", b"_")))
+
+
+def is_per_machine(name: bytes, text: bytes) -> bool:
+    return is_ambient(os.fsdecode(name), os.fsdecode(text))
+
+
 def replace_secrets(variables: dict[bytes, bytes], sent: Container[str]) -> dict[bytes, bytes]:
     """Return the variables with a marker in place of each secret, except those named in `sent`.
 
-    A variable also counts if it contains a secret's value, as a URL with a password does.
+    A variable also counts if it contains a secret's value, or a URL with a password.
     """
     unsent = {name: text for name, text in variables.items() if os.fsdecode(name) not in sent}
     secrets = {name for name in unsent if is_secret_variable(os.fsdecode(name))}
     values = [unsent[name] for name in secrets if len(unsent[name]) >= SECRET_CHARS_MIN]
+    secrets |= {name for name, text in unsent.items() if has_login(text)}
     secrets |= {name for name, text in unsent.items() if any(value in text for value in values)}
     kept = {name: text for name, text in variables.items() if name not in secrets}
     return kept | {MARK + name: b"" for name in secrets}
@@ -51,7 +72,7 @@ def replace_secrets(variables: dict[bytes, bytes], sent: Container[str]) -> dict
 
 def receive(variables: dict[bytes, bytes]) -> None:
     """Add the markers among these variables to the current ones."""
-    markers.update({name: b"" for name in variables if name.startswith(MARK)})
+    markers.update({name: text for name, text in variables.items() if name.startswith(MARK)})
     if markers:
         _guard()
 
@@ -65,8 +86,7 @@ def _guard() -> None:
             try:
                 return getter(environ, name)
             except KeyError:
-                if MARK + os.fsencode(name) in markers:
-                    _refuse(os.fsdecode(name))
+                _refuse_if_marked(os.fsdecode(name))
                 raise
 
         return lookup
@@ -77,17 +97,29 @@ def _guard() -> None:
 
 def _forget(call: patches.Call) -> None:
     if call.error is None:
-        markers.pop(MARK + os.fsencode(call.args[0]), None)
+        name = os.fsencode(call.args[0])
+        markers.pop(MARK + name, None)
+        if name in _shell_names():
+            markers[SHELL] = MARK.join(each for each in _shell_names() if each != name)
 
 
-def _refuse(name: str) -> None:
-    """Fail the task that has asked for a withheld variable, unless the grid's SQL has asked."""
+def _shell_names() -> list[bytes]:
+    return markers[SHELL].split(MARK) if markers.get(SHELL) else []
+
+
+def _refuse_if_marked(name: str) -> None:
+    """Fail the task if the code that has asked for a missing variable must not do without it."""
     frame = sys._getframe(2)
     while frame.f_back and frame.f_globals.get("__name__") in _FORWARDING_MODULES:
         frame = frame.f_back
-    if not str(frame.f_globals.get("__name__")).startswith(_EXEMPT_MODULES):
+    module = str(frame.f_globals.get("__name__"))
+    is_library = module.startswith("grid.") or is_installed(str(frame.f_globals.get("__file__")))
+    is_own = not is_library or module in _TASK_CALLERS
+    is_secret = MARK + os.fsencode(name) in markers and not module.startswith(_EXEMPT_MODULES)
+    if is_secret or (is_own and os.fsencode(name) in _shell_names()):
+        why = "seems to hold a secret" if is_secret else "comes from your shell"
         fail(
-            f"a task reads the variable {name}, which seems to hold a secret and so stays in your "
+            f"a task reads the variable {name}, which {why} and so stays in your "
             f"process. To send it, although every member could then read it, connect with "
             f"grid.connect(env=[{name!r}]). If tasks don't need it, first run "
             f"del os.environ[{name!r}]"
