@@ -33,7 +33,7 @@ from __future__ import annotations
 import ast
 import dataclasses
 import os
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -200,6 +200,8 @@ class Prepared(NamedTuple):
     folders: NamedFolders
     launcher: Path | None = None
     """If the job runs an installed Python tool, this is its script, such as .venv/bin/pylint."""
+    own_files: Mapping[Path, Path] = {}
+    """The files of a shell's editable packages (see `editable.py`)."""
 
 
 def prepare(

@@ -19,7 +19,7 @@ from itertools import filterfalse, islice
 from typing import Final
 
 from grid.ipc.phrases import format_size
-from grid.packing import credentials, dotfiles, downloads, unsent
+from grid.packing import credentials, dotfiles, downloads, repositories, unsent
 from grid.packing.auto_files import FileCollector
 from grid.packing.submission import Submission
 from grid.packing.terms import Notes
@@ -55,6 +55,8 @@ def describe(
     submission: Submission,
     item_lists: Container[str] = (),
     stdin: str | None = None,
+    *,
+    is_shell: bool = False,
 ) -> Notes:
     """Return the line as a list of notes, which is empty if there is nothing to say.
 
@@ -64,6 +66,7 @@ def describe(
     - `item_lists` has the absolute paths of files that only list the job's items, such as that of
       `--each-line`. The job doesn't need them.
     - `stdin` is the path of the job's input, if the options no longer have it.
+    - `is_shell` says that nothing shows what the job will read, so any file of the project counts.
 
     `--as-is` has lines of its own for what is sent, and for the project's dotfiles. For
     `--dry-run`, the notes list all files that would be sent.
@@ -76,9 +79,8 @@ def describe(
     if stdin and os.path.isfile(stdin) and (size := os.path.getsize(stdin)):
         sent = [*sent, f"stdin ({format_size(size)})"]
     parts = [f"sent with the job: {', '.join(sent)}"] if sent else []
-    paths = [
-        path for path in _likeliest(scan, collector, is_whole_project) if path not in item_lists
-    ]
+    likeliest = _likeliest(scan, collector, is_whole_project, is_shell)
+    paths = [path for path in likeliest if path not in item_lists]
     harmless = filterfalse(credentials.objection, paths)
     if named := [*islice(harmless, dotfiles.NAMES_MAX)]:
         options = dotfiles.file_options(named) + (" and so on" if any(harmless) else "")
@@ -88,7 +90,9 @@ def describe(
     return ["; ".join(parts)] if parts else []
 
 
-def _likeliest(scan: unsent.Scan, collector: FileCollector, is_whole_project: bool) -> list[str]:
+def _likeliest(
+    scan: unsent.Scan, collector: FileCollector, is_whole_project: bool, is_shell: bool
+) -> list[str]:
     """Return the unsent paths that a program may read, with the likeliest first.
 
     1. A companion shares its folder and its stem with an input, as a.bai does with a.bam.
@@ -98,12 +102,15 @@ def _likeliest(scan: unsent.Scan, collector: FileCollector, is_whole_project: bo
 
     If nothing in data/ is sent, data/a.csv is named as data, unless data/ holds secrets. Outside
     the working folder and the script's, only companions and mentioned dotfiles count. With
-    `is_whole_project`, and in a home folder, the last two groups are left out.
+    `is_whole_project`, and in a home folder, the last two groups are left out. A shell keeps them,
+    with folders first and for its whole repository.
     """
     script = collector.script
     # The project may itself lie in a folder such as node_modules, so only the rest is matched.
     top = os.path.commonpath(collector.bases)
     main_folders = f"{collector.cwd}/", f"{collector.cwd if collector.module else script.parent}/"
+    if is_shell:
+        main_folders = f"{collector.cwd}/", f"{repositories.root_of(collector.cwd) or top}/"
     input_stems = {_stem(path) for path in scan.sent - {str(script)} if not path.endswith(".py")}
     results = downloads.recorded()
     objection = functools.cache(credentials.objection)
@@ -134,6 +141,8 @@ def _likeliest(scan: unsent.Scan, collector: FileCollector, is_whole_project: bo
         elif not (UNLIKELY.search(path, len(top)) or downloads.key_of(path) in results):
             others.append(shown)
     others.sort(key=lambda path: not os.path.basename(path).startswith("."))
+    if is_shell:
+        return sorted(dict.fromkeys(companions + mentioned + others), key=os.path.isfile)
     return [*dict.fromkeys(companions + mentioned + ([] if is_whole_project else others))]
 
 

@@ -23,6 +23,8 @@ OptionValues: TypeAlias = dict[str, Any]
 """`JobOptions` to which entries may be added."""
 OrderedSet: TypeAlias = dict[str, None]
 """Strings without repetitions, in the order in which they were added."""
+OwnFiles: TypeAlias = dict[Path, Path]
+"""Maps each path in a shell's editable packages to the file that it gets there, usually itself."""
 PeersIndex: TypeAlias = Callable[[], str] | None
 """Returns the fingerprint of the default index of this machine's peer."""
 Show: TypeAlias = Callable[[str], None]
@@ -39,6 +41,12 @@ Words: TypeAlias = list[str]
 
 class ReadersNote(str):
     """A note that all members can read what is sent. A grid of one owner has no use for it."""
+
+    __slots__ = ()
+
+
+class RoutineNote(str):
+    """A note that asks nothing of the user. A new shell leaves it out of its opening lines."""
 
     __slots__ = ()
 

@@ -26,7 +26,7 @@ from grid.packing import auto_files, dotfiles, repositories, tarball, unsent
 from grid.packing.auto_files import FileCollector
 from grid.packing.dotfiles import InGit
 from grid.packing.inputs import holds_home
-from grid.packing.terms import Notes, ReadersNote, Sizes
+from grid.packing.terms import Notes, ReadersNote, RoutineNote, Sizes
 
 CACHES: Final = ("__pycache__", "node_modules")
 
@@ -82,7 +82,14 @@ def choose(
     if excess:
         line += ". To send more, add --file PATH"
     readers = ReadersNote("all members of the grid can read the project's files")
-    return chosen, [*filter(None, (line, readers, dotfiles_line))]
+    is_complete = not excess and len(paths) < auto_files.LOOKED_AT_MAX
+    summary = RoutineNote(line) if is_complete else line
+    return chosen, [*filter(None, (summary, readers, dotfiles_line))]
+
+
+def paths_of(folder: Path) -> Iterator[str]:
+    """Yield the paths that the project around a folder may send, the nearest first."""
+    return _Project(folder).paths()
 
 
 class _Project:

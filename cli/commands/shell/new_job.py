@@ -15,10 +15,11 @@ from cli.submitting import folders
 from grid.ipc import terminal
 from grid.ipc.answers.following import Accepted, Note
 from grid.ipc.control_client import Client, typed
+from grid.ipc.phrases import WarningNote
 from grid.packing.commands.command import Command
 from grid.packing.commands.pack import imports_grid
 from grid.packing.commands.programs import Program, program_of
-from grid.packing.terms import OptionValues
+from grid.packing.terms import Notes, OptionValues, ReadersNote, RoutineNote
 from grid.peer.home import Home
 from grid.protocol.traits import Trait
 
@@ -51,6 +52,7 @@ def submit(
         submission = pack_job(job, staging, client)
         submission["needs"].append(Trait.SHELLS)
         submission["options"]["idle-timeout"] = idle_s
+        job.notes[:] = _opening_lines(job.notes)
         job.print_notes()
         console.busy("Handing the shell to the grid")
         for name, data, _body in client.stream("submit", submission=submission, detach=True):
@@ -70,10 +72,21 @@ def submit(
                 return
 
 
+def _opening_lines(notes: Notes) -> Notes:
+    """Return the warnings among the notes of packing, and one line for all else that matters."""
+    warnings = [note for note in notes if isinstance(note, WarningNote)]
+    parts = [
+        note for note in notes if not isinstance(note, WarningNote | RoutineNote | ReadersNote)
+    ]
+    if any(isinstance(note, ReadersNote) for note in notes):
+        parts.append("all members of the grid can read what is sent")
+    return [*warnings, "; ".join(parts)] if parts else [*warnings]
+
+
 def _command_of(words: Sequence[str]) -> Command:
     words = [*words] or [terminal.DEFAULT_SHELL]
     program = program_of(words)
     # Packing would refuse a script that imports grid, and advise to submit it.
     if imports_grid(program) or (words[0] in PROVIDED and not program.file):
         program = Program(words)
-    return Command(program, None)
+    return Command(program, None, is_shell=True)

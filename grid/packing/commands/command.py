@@ -52,6 +52,8 @@ class Command(NamedTuple):
     """
     sources: Sequence[tuple[Source, Items]] = ()
     """Each option that supplies items, such as one `--each`, paired with its own items."""
+    is_shell: bool = False
+    """True for the command of `grid shell`."""
 
     @property
     def name(self) -> str:

@@ -51,6 +51,7 @@ from grid.packing import (
     checks,
     credentials,
     databases,
+    editable,
     imports,
     inputs,
     job_path,
@@ -330,10 +331,19 @@ def _write_tarball(
     submission.unsent_stamps = stamps(scan.missing)
     item_source_files = {os.path.abspath(source.file) for source, _ in command.sources}
     submission.notes += sent_line.describe(
-        files.labels, scan, collector, submission, item_source_files, plan_files.get(plan.STDIN)
+        files.labels,
+        scan,
+        collector,
+        submission,
+        item_source_files,
+        plan_files.get(plan.STDIN),
+        is_shell=command.is_shell,
     )
 
     add_script(snapshot, staging)
+    for path, built in prepared.own_files.items():
+        if path != built and path.is_relative_to(snapshot.root):
+            snapshot.substitutes[snapshot.name(path)] = built
     # A program that isn't executable, or has Windows line ends, is replaced by a corrected copy.
     if program.file in files.in_tarball and (runnable := runnable_copy(program, staging)):
         snapshot.substitutes[snapshot.name(collector.script)] = runnable
@@ -503,6 +513,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     inputs.check(specs, folders.walk)
     recipient.show("Choosing the job's packages")
     package_request = Wanted(Path(os.path.relpath(script)), header, options, script_imports)
+    package_request.is_shell = command.is_shell
     if program.is_python:
         package_request.code = [script, *script_imports.files]
     elif "as-is" in options:
@@ -513,7 +524,11 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
         _collect_mentions(command, mentions, lambda word: False)
         package_request.imports = python_files.foreign_imports(mentions.groups)
     shipment = pack_packages(
-        package_request, staging, peers_index=recipient.peers_index, show=recipient.show
+        package_request,
+        staging,
+        peers_index=recipient.peers_index,
+        show=recipient.show,
+        make_editable=editable.convert if command.is_shell else None,
     )
 
     # The plan has the commands, so a batch job's `argv` is free to list the required programs.
@@ -537,7 +552,15 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
         submission.needs.append(Trait.RESUMABLE)
     code_files = [script, *script_imports.files] if program.file else []
     return Prepared(
-        text, collector, script_imports, code_files, specs, submission, shipment.has_conda, folders
+        text,
+        collector,
+        script_imports,
+        code_files,
+        specs,
+        submission,
+        shipment.has_conda,
+        folders,
+        own_files=shipment.own_files,
     )
 
 
@@ -636,7 +659,9 @@ def _split_by_size(
             credentials.objection(absolute[0])
             or "give --file a relative path, or share the folder with: grid set --share",
         )
-    sizes = relative_files | tarball.sizes_of(prepared.code)
+    in_packages = (str(path) for path, file in prepared.own_files.items() if path == file)
+    admitted = filter(collector.gate.admits, filterfalse(collector.is_meant_to_lack, in_packages))
+    sizes = relative_files | tarball.sizes_of([*prepared.code, *admitted])
     # Fill the tarball with the required files first, then with the mentioned ones, and then with
     # the shared libraries that any of them need. `add_libraries` also extends both lists of groups.
     in_tarball, free_bytes = tarball.fit(sizes, tarball.BYTES_MAX)

@@ -29,7 +29,8 @@ the lock. With `--with pandas`, which depends on numpy, rule 2 is enough.
 
 With `--as-is`, nothing shows what a command or a tool will import. Unless it has `-r`, it gets all
 packages of the environment in which the user works. A script gets the plug-ins and optional imports
-that it would find there (`optional.py`), unless a header, a lock or `-r` decides its packages.
+that it would find there (`optional.py`), unless a header, a lock or `-r` decides its packages. If
+there is no such environment, a shell gets what `uv sync` would install from the project's lock.
 
 A file of `-r` may also be a conda environment file. If its packages include Python, they replace
 the project and the user's environment, and only `--with`, `-r` and the header add to them.
@@ -65,6 +66,7 @@ from grid.packing.terms import (
     ImportSites,
     JobOptions,
     Notes,
+    RoutineNote,
     Show,
     TomlTable,
     Variables,
@@ -101,6 +103,8 @@ class Wanted:
     """True for a Python job, whose processes import peergrid. False for a batch job."""
     whole_environment: bool = False
     """True if the job may import any package of the user's environment."""
+    is_shell: bool = False
+    """True for a shell job, which gets the project's lock if the user has no environment."""
     code: Sequence[Path] = ()
     """The files of the script and of the user's modules."""
 
@@ -329,12 +333,13 @@ class _Chooser:
         for file in self._requirement_files:
             settings.text_of(file)
         # `--as-is` without `-r` takes the user's whole environment.
-        if (
-            wanted.whole_environment
-            and not self._requirement_files
-            and _is_users_environment(self._environments[0])
-        ):
-            return self._all_of(self._environments[0])
+        if wanted.whole_environment and not self._requirement_files:
+            if _is_users_environment(self._environments[0]):
+                return self._all_of(self._environments[0])
+            locks = [each for each in self._project_files(None, ()) if each.is_lock]
+            if wanted.is_shell and locks:
+                # The last one includes the tools for development.
+                return self._all_locked(locks[-1])
         has_named_packages = self._named or self._requirement_files
         if not has_named_packages and not self._imports.foreign:
             return Choice(resolver)
@@ -573,7 +578,9 @@ class _Chooser:
         self._choose_python(environment)
         names = environment.distributions.keys() - self._names_with_version
         packages = environment.packages(names, resolver, required=False)
-        note = f"packages come from the environment {environment.environment.prefix}"
+        note: str = RoutineNote(
+            f"packages come from the environment {environment.environment.prefix}"
+        )
         if (size := environment.size(names)) > WHOLE_BYTES_WARN:
             largest = sorted(names, key=lambda name: -environment.size([name]))
             note = (
@@ -592,6 +599,15 @@ class _Chooser:
         if self._named:
             packages = self._resolve_named(packages, keep_all=True)
         return Choice(resolver, packages, self._notes)
+
+    def _all_locked(self, lock: Source) -> Choice:
+        """Return all packages of a project's lock, and the named ones."""
+        self._resolver.settings = self._settings()
+        self._choose_python(None)
+        packages = lock.read()
+        if self._named:
+            packages = self._resolve_named(packages, keep_all=True)
+        return Choice(self._resolver, packages, self._notes)
 
     def _from_surroundings(self, absent: ImportSites, is_certain: bool) -> Packages:
         """Return packages that provide the `absent` modules, or [] if none are found.
@@ -646,7 +662,7 @@ class _Chooser:
                     continue
             if environment is not None and not source.is_lock:
                 packages = self._as_installed(packages, environment)
-            self._notes.append(f"packages come from {os.path.relpath(source.path)}")
+            self._notes.append(RoutineNote(f"packages come from {os.path.relpath(source.path)}"))
             self._searched, self._is_beyond_lock = environment, not source.is_lock
             if environment is not None and _is_users_environment(environment):
                 self._warn_of_other_versions(packages, environment)
@@ -772,7 +788,7 @@ class _Chooser:
                 if environment is None or not _is_users_environment(environment):
                     raise
         if resolver.python != default_python:
-            self._notes.append(f"the job runs on Python {resolver.python}")
+            self._notes.append(RoutineNote(f"the job runs on Python {resolver.python}"))
 
 
 def _is_users_environment(installed: Installed) -> bool:

@@ -24,8 +24,8 @@ import hashlib
 import os
 import shutil
 import sysconfig
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -38,7 +38,7 @@ from grid.packing.packages import pinned, provided, wheels
 from grid.packing.packages.choose import Choice, Wanted, choose
 from grid.packing.packages.pinned import Package
 from grid.packing.packages.resolver import Resolver, cache_key
-from grid.packing.terms import Notes, PeersIndex, ReadersNote, Show, Variables
+from grid.packing.terms import Notes, OwnFiles, PeersIndex, ReadersNote, Show, Variables
 from grid.worker.processes.indexes import PYPI
 
 COMMON_PLATFORM: Final = "x86_64-manylinux_2_28"
@@ -61,6 +61,8 @@ class Shipment:
     has_conda: bool = False
     env: Variables = field(default_factory=dict)
     at_home: Mapping[str, str] = field(default_factory=dict)
+    own_files: OwnFiles = field(default_factory=dict)
+    """The files of a shell's editable packages."""
 
 
 def pack_packages(
@@ -69,8 +71,9 @@ def pack_packages(
     cache: Path | None = None,
     peers_index: PeersIndex = None,
     show: Show = lambda text: None,
+    make_editable: Callable[[Choice], OwnFiles] | None = None,
 ) -> Shipment:
-    """Choose a job's packages, and ship them (see `choose` and `ship`).
+    """Choose a job's packages, and ship them (see `choose`, `ship` and `grid.packing.editable`).
 
     Raises PackError also if no package provides a module that the script imports.
     """
@@ -86,7 +89,8 @@ def pack_packages(
         typed = wanted.typed or command(wanted.script)
         misplaced_error = misplaced.imports(wanted.script, typed, choice.absent)
         raise misplaced_error or provided.undeclared(typed, choice.absent, choice.private)
-    return ship(choice, staging, peers_index)
+    own_files = make_editable(choice) if make_editable else {}
+    return replace(ship(choice, staging, peers_index), own_files=own_files)
 
 
 def ship(choice: Choice, staging: Path, peers_index: PeersIndex = None) -> Shipment:

@@ -10,6 +10,8 @@ import tempfile
 from importlib.machinery import PathFinder
 from typing import Final
 
+FOLDER: Final = "GRID_SHELL_FOLDER"
+"""The variable by which editable packages find their code (see `grid.packing.editable`)."""
 LENT_PACKAGES: Final = "grid", "cloudpickle", "msgspec"
 """A job's own processes get these from the peer (see `grid.worker.child.bootstrap`)."""
 
@@ -25,6 +27,7 @@ def for_commands(env: dict[bytes, bytes], scratch_folder: str) -> dict[bytes, by
             filter(None, [os.environ.get("PYTHONPATH"), _lend_packages(scratch_folder)])
         ),
         "GRID_IN_PROCESS": "1",
+        FOLDER: os.getcwd(),
         # Without a sandbox, bash would save keystrokes in the machine owner's own file.
         "HISTFILE": "",
     }

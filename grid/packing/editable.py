@@ -1,0 +1,152 @@
+"""Makes the project's own packages editable in a shell job.
+
+An editable install at home points to the user's folder in a way that differs for each build tool,
+and may not exist yet. We therefore build the ordinary wheel, and look for its files in the project:
+
+- The wheel that is sent keeps its metadata and programs, but none of the packages that were found.
+  No frozen copy thus exists, from which a removed module could come back.
+- In their place it gets `editable_hook.py`, which finds them relative to the shell's folder. The
+  wheel has no path of one job, so shells can share an environment without seeing each other's code.
+- The packages' files are sent even if Git ignores them. Those that only the build makes, such as
+  compiled modules, are put beside the source in the shell.
+
+A *unit* is a part of a wheel that comes from one place: an outermost regular package, such as
+`lab` or `company/lab`, or else a top-level module or namespace.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import os
+import time
+from collections import Counter, defaultdict
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from grid.packing import auto_files, editable_hook, repositories, whole_project
+from grid.packing import project as projects
+from grid.packing.inputs import holds_home
+from grid.packing.packages import wheels
+from grid.packing.packages.choose import Choice
+from grid.packing.packages.pinned import Package
+from grid.packing.packages.resolver import Resolver
+from grid.packing.terms import NamedFiles, OwnFiles
+from grid.worker.child.shell.variables import FOLDER
+
+CODE: Final = "*.py", "*.so"
+"""A package may import such files although Git ignores them and its wheel lacks them."""
+
+
+def convert(choice: Choice) -> OwnFiles:
+    """Give the project's packages in `choice` editable wheels. Raises PackError.
+
+    Return the files that the shell needs in its folder for them.
+    """
+    cwd = Path.cwd()
+    project = projects.find(cwd / projects.PYPROJECT)
+    around = [each.root for each in project.outwards] if project else []
+    roots = [root for root in (cwd, repositories.root_of(cwd), *around) if root]
+    roots = [root for root in roots if not holds_home(root)]
+    own = [
+        package
+        for package in choice.packages
+        if package.folder and any(map(package.folder.is_relative_to, roots))
+    ]
+    started_s = time.time()
+    built = wheels.unpacked(choice.resolver, own)
+    own_files: OwnFiles = {}
+    for package in own:
+        if package.folder and package.name in built:
+            files = wheels.files_in(built[package.name])
+            places = _places(files, package.folder)
+            leftovers = _leftovers(package.folder, started_s)
+            own_files |= _take_out(files, places, leftovers)
+            wheel = _wheel(package, files, places, choice.resolver)
+            choice.packages[choice.packages.index(package)] = replace(package, wheel=wheel)
+    return own_files
+
+
+def _leftovers(root: Path, started_s: float) -> set[str]:
+    """Return the modules that an earlier build has left in `build/`, by their names in a wheel.
+
+    setuptools puts them into each new wheel, even if the user has removed their source.
+    """
+    return {
+        str(path.relative_to(folder))
+        for folder in root.glob("build/lib*")
+        for path in folder.rglob("*.py")
+        if path.stat().st_ctime < started_s
+    }
+
+
+def _unit_of(name: str, files: NamedFiles) -> Path:
+    path = Path(name)
+    regular = (each for each in reversed(path.parents) if f"{each}/__init__.py" in files)
+    return next(regular, Path(path.parts[0]))
+
+
+def _places(files: NamedFiles, root: Path) -> dict[Path, Path]:
+    """Return the place of each of a wheel's units in the project `root`, if it has one.
+
+    Each Python file votes for the places in which it has the same path, or the same content.
+    """
+    sources = defaultdict(list)
+    for path in islice(whole_project.paths_of(root), auto_files.LOOKED_AT_MAX):
+        if path.startswith(f"{root}/") and not path.startswith(f"{root}/build/"):
+            sources[os.path.basename(path)].append(path)
+    votes: dict[Path, Counter[Path]] = defaultdict(Counter)
+    for name in (name for name in files if name.endswith(".py") and ".data/" not in name):
+        unit = _unit_of(name, files)
+        rest = name.removeprefix(str(unit))
+        for source in sources[os.path.basename(name)]:
+            if source.endswith(rest) and os.path.isfile(source):
+                is_copy = os.path.getsize(source) > 0 and filecmp.cmp(source, files[name])
+                if score := source.endswith(f"/{name}") + is_copy:
+                    votes[unit][Path(source.removesuffix(rest))] += score
+    return {
+        unit: min(scores, key=lambda place: (-scores[place], len(place.parts)))
+        for unit, scores in votes.items()
+    }
+
+
+def _take_out(files: NamedFiles, places: dict[Path, Path], leftovers: set[str]) -> OwnFiles:
+    """Remove the files of the units in `places` from a wheel's `files`, and return the shell's."""
+    own_files = {
+        path: path for place in places.values() for code in CODE for path in place.rglob(code)
+    }
+    for name, unit in [(name, _unit_of(name, files)) for name in files]:
+        if unit in places:
+            built = files.pop(name)
+            path = places[unit] / Path(name).relative_to(unit)
+            if path.is_file():
+                own_files[path] = path
+            elif name not in leftovers:
+                own_files[path] = built
+        elif name in leftovers and places:
+            del files[name]
+    return own_files
+
+
+def _wheel(
+    package: Package, files: NamedFiles, places: dict[Path, Path], resolver: Resolver
+) -> Path:
+    """Return a wheel with `files`, and with the hook that finds the units at their `places`."""
+    folders, renamed = set(), {}
+    for unit, place in sorted(places.items()):
+        if str(place).endswith(f"/{unit}"):
+            folders.add(os.path.relpath(place.parents[len(unit.parts) - 1]))
+        else:
+            renamed[".".join(unit.with_suffix("").parts)] = os.path.relpath(place)
+    hook = f"_editable_{package.name.replace('-', '_')}"
+    files[f"{hook}.py"] = Path(editable_hook.__file__)
+    record = next(name for name in files if name.endswith(".dist-info/RECORD"))
+    texts = {
+        f"{hook}.pth": f"import {hook}; {hook}.install{(FOLDER, sorted(folders), renamed)!a}\n",
+        record: "".join(f'"{name}",,\n' for name in sorted([*files, f"{hook}.pth"])),
+    }
+    for name, text in texts.items():
+        files[name] = resolver.temporary / f"{hook}-{os.path.basename(name)}"
+        files[name].write_text(text, "utf-8")
+    return wheels.zipped(files, resolver)
