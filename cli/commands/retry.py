@@ -116,7 +116,7 @@ def retry(
     def follow(job_id: str) -> int:
         for new_id in retries[job_id]:
             if Trait.SHELLS in client.ask(Description, "show", job=new_id).needs:
-                from cli.commands.shell import keyboard
+                from cli.commands.shell import keyboard, packages
                 from cli.commands.shell.visit import Visit
 
                 # The end of a script's stdin would end the shell at once.
@@ -126,6 +126,7 @@ def retry(
 
                 visit = Visit(home, new_id, is_new=True)
                 with visit.cancelling_if_unused():
+                    packages.restore(visit, job_id)
                     return visit.run()
             logs(new_id, follow=True, task=None, json=False)
             if status := status_of_outcome(client.ask(Ending, "wait", job=new_id)):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -26,12 +27,16 @@ def remember(home: Home, job: str, folder: str = os.curdir) -> None:
     """Save `folder` as that of `job`, where "" means that it is unknown. Errors of the disk are
     ignored.
     """
+    _store(home, job, folder and os.path.abspath(folder))
+
+
+def _store(home: Home, key: str, value: str) -> None:
     with suppress(OSError), open(home.path / f"{FOLDERS}.lock", "wb") as lock:
         # Commands that run at once would otherwise lose each other's entries.
         fcntl.flock(lock, fcntl.LOCK_EX)
         # Keep the newest entries, with room for this one.
         folders = dict(list(_folders(home).items())[1 - FOLDERS_MAX :])
-        folders[job] = folder and os.path.abspath(folder)
+        folders[key] = value
         write_file(home.path / FOLDERS, json.dumps(folders).encode())
 
 
@@ -48,6 +53,17 @@ def remember_output(home: Home, job: str, folder: str) -> None:
 def output_of(home: Home, *jobs: str) -> str:
     """Return the `--output` of the first of these shell jobs that has one, or ""."""
     return next(filter(None, (of_job(home, f"{job} output") for job in jobs)), "")
+
+
+def remember_packages(home: Home, job: str, requirements: Sequence[str]) -> None:
+    """Save the `--with` that was added to a running shell job, and the folder it was typed in."""
+    additions = [*packages_of(home, job), (os.getcwd(), requirements)]
+    _store(home, f"{job} packages", json.dumps(additions))
+
+
+def packages_of(home: Home, job: str) -> list[tuple[str, list[str]]]:
+    """Return all that `remember_packages` has saved for a job, oldest first."""
+    return list(json.loads(of_job(home, f"{job} packages") or "[]"))
 
 
 def _folders(home: Home) -> dict[str, str]:

@@ -372,6 +372,11 @@ class ShellFlags(Flags, frozen=True):
         metavar="PATH",
         help="Send this file, folder or pattern, also into a running shell. Repeatable.",
     )
+    requirement: Repeated = option(
+        "--with",
+        metavar="REQUIREMENT",
+        help="Install this package, also into a running shell. Repeatable.",
+    )
     output: Path | None = option(metavar="DIR", help="When the shell ends, save its files in DIR.")
     gpus: str | None = _new(metavar="N", help="GPUs, or a part of one, e.g. 0.5.")
     gpu_memory: str | None = _new(
@@ -380,9 +385,6 @@ class ShellFlags(Flags, frozen=True):
     cpus: int | None = _new(metavar="N", min=1, max=4096, help="CPU cores (default 1).")
     memory: str | None = _new(metavar="SIZE", help="Memory, e.g. 4G.")
     tag: Repeated = _new(metavar="T", help="Use only a machine with this tag. Repeatable.")
-    requirement: Repeated = _new(
-        "--with", metavar="REQUIREMENT", help="Install this package. Repeatable."
-    )
     requirements: Repeated = requirements_option(NEW_SHELL)
     env: Repeated = _new(metavar="NAME[=VALUE]", help="Set an environment variable. Repeatable.")
     network: bool = _new(help="Give it network access, on a machine that allows this.")

@@ -10,7 +10,9 @@ the socket's bytes. For a terminal or a command, these are the frames below (see
 from __future__ import annotations
 
 import struct
-from typing import Final, TypeAlias
+from typing import Annotated, Final, TypeAlias
+
+import msgspec
 
 from grid import msgpack
 from grid.ipc.wire import Message
@@ -34,6 +36,9 @@ FINAL_RECEIPT: Final = 1 << 40
 """A shell's count of its transfers becomes this at its end, since it has then had them all."""
 DEFAULT_SHELL: Final = "bash"
 """As a whole command, this word stands for the machine's best shell."""
+SHIPMENT_SIZE: Final = struct.Struct("<Q")
+ANSWER_BYTES_MAX: Final = 1 << 20
+"""These belong to a stream that installs packages (see `grid.peer.shells.installing`)."""
 
 Size: TypeAlias = tuple[int, int]
 """A terminal's rows and columns."""
@@ -80,6 +85,33 @@ class DropBackup(Message, tag=6, frozen=True):
     """Deletes the last file's backup, which has no edit. The answer is `Exit`."""
 
 
+class ListPackages(Message, tag=30, frozen=True):
+    """Asks for a shell job's `Packages`."""
+
+
+class Packages(Message, tag=31, frozen=True):
+    """A shell's version of Python, such as "3.12", and those of its packages by their names."""
+
+    python: Annotated[str, msgspec.Meta(pattern=r"^3\.\d+$")]
+    versions: dict[str, str]
+    extras: dict[str, list[str]]
+    """The requirements that each package has only with one of its extras."""
+
+
+class AddPackages(Message, tag=32, frozen=True):
+    """Follows `Packages`, and names a folder to copy more from. `Exit` answers with any error."""
+
+    environment: str
+
+
+class Installed(msgspec.Struct, frozen=True):
+    """The host's answer on a stream that installs packages: their folder, or else an error."""
+
+    environment: str
+    error: str = ""
+    is_index_error: bool = False
+
+
 class Attached(Message, tag=10, frozen=True):
     """The answer to `Attach`. Output follows."""
 
@@ -112,7 +144,9 @@ class Exit(Message, tag=13, frozen=True):
     """In that answer, the number of transfers that the shell has had, by the id of each attempt."""
 
 
-ToServer: TypeAlias = Attach | Input | Resize | File | ReadBackup | DropBackup
-FromServer: TypeAlias = Attached | Replaced | Output | Exit
+ToServer: TypeAlias = (
+    Attach | ListPackages | AddPackages | Input | Resize | File | ReadBackup | DropBackup
+)
+FromServer: TypeAlias = Attached | Packages | Replaced | Output | Exit
 to_server_decoder: msgpack.Decoder[ToServer] = msgpack.Decoder(ToServer)
 from_server_decoder: msgpack.Decoder[FromServer] = msgpack.Decoder(FromServer)

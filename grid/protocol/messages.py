@@ -1192,6 +1192,8 @@ class Enter(Message, tag=175, frozen=True):
     job: bytes
     task: tuple[int, int] | None
     port: Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
+    installs: bool = False
+    """True if the stream leads to the host's installer of packages instead."""
 
 
 class Entered(Message, tag=176, frozen=True):

@@ -64,6 +64,7 @@ from grid.worker.in_place.lease import FolderLease
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.spares import Kind
+from grid.worker.processes.uv_command import uv_program
 from grid.worker.runner import TaskRunner
 from grid.worker.sandbox import network as network_settings
 from grid.worker.sandbox import visible
@@ -77,6 +78,7 @@ if TYPE_CHECKING:
     from grid.protocol.messages import Inherited
     from grid.worker.processes.environment import Environment
     from grid.worker.processes.fork_server import ForkServer
+    from grid.worker.processes.installer import Installer
     from grid.worker.processes.pool import JobProcesses
 
 
@@ -323,6 +325,11 @@ class _Builder:
         if self._models is not None:
             await model_cache.fill(self._models, self._data, self._services.name)
             variables |= model_cache.variables(self._models, spec.options.network)
+        if Trait.SHELLS in spec.needs:
+            # `grid.worker.child.shell.installers` reads these.
+            variables["GRID_UV"] = uv_program()
+            if self._sandbox_spec is not None and not spec.options.network:
+                variables["GRID_OFFLINE_SHELL"] = short_id(self._job)
         variables |= dict(spec.env) | decrypted
         if spec.is_batch:
             return thread_limits.added_to(variables, spec, self._services.slots.total)
@@ -630,6 +637,8 @@ async def _choose_sandbox(
     has_cache = Trait.CACHE in spec.needs and not spec.options.verify
     if has_cache and sandbox_spec and services.caches:
         sandbox_spec = replace(sandbox_spec, cache=services.caches.path_of(spec.owner))
+    if sandbox_spec and Trait.SHELLS in spec.needs:
+        sandbox_spec = replace(sandbox_spec, readable=(*sandbox_spec.readable, uv_program()))
     spares = services.slots.pool.spares
     spare = None if caller else spares.take(Kind(sandbox_spec, _software(spec)))
     return sandbox_spec if spare is None else spare.sandbox_spec, spare
@@ -676,17 +685,22 @@ async def _prepare_environment(
         services.installing.pop(data.job, None)
 
 
+def installer_for(job: JobId, spec: JobSpec, services: Services) -> Installer:
+    """Return an installer with the rights that this machine gives to a job."""
+    from grid.worker.processes.installer import Installer
+
+    may_build = services.allows_network or services.trusts(spec)
+    sandbox = services.sandbox and services.sandbox.for_job(services.trusts(spec))
+    return Installer(sandbox, services.limits, may_build, services.members(job, spec))
+
+
 async def install_packages(spec: JobSpec, services: Services, data: JobData) -> Environment:
     """Return the cached environment with the job's packages, and build it if there is none."""
     from grid.worker.processes import environment
-    from grid.worker.processes.installer import Installer
     from grid.worker.processes.wheels import Wheel
 
     lock = (await data.read(spec.lock)).decode() if spec.lock is not None else ""
-    may_build = services.allows_network or services.trusts(spec)
-    fallback_peers = services.members(data.job, spec)
-    sandbox = services.sandbox and services.sandbox.for_job(services.trusts(spec))
-    installer = Installer(sandbox, services.limits, may_build, fallback_peers)
+    installer = installer_for(data.job, spec, services)
     wheels = [
         Wheel(each.name, partial(data.copy, each.blob), each.blob.id.hex()) for each in spec.wheels
     ]

@@ -4,6 +4,7 @@
 - `new_job.py` submits a shell job.
 - `visit.py` connects to a job, waits and reconnects, and fetches the files of a shell that ends.
 - `keyboard.py` passes the user's input on, and puts the local terminal into raw mode and back.
+- `packages.py` adds packages to a running shell job.
 - `ports.py` forwards ports.
 - `uploads.py` sends files into a running shell job.
 """

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from cli.commands.shell import packages
 from cli.commands.shell import ports as forwarding
 from cli.commands.shell.visit import Visit
 from cli.display.console import console
@@ -81,7 +82,13 @@ def _enter(flags: ShellFlags, job: str, command: Sequence[str], ports: forwardin
     home, client = open_client()
     with client:
         job_id = _resolve(home, client, job)
-        is_shell = Trait.SHELLS in client.ask(Description, "show", job=job_id).needs
+        description = client.ask(Description, "show", job=job_id)
+    is_shell = Trait.SHELLS in description.needs
+    if not is_shell and flags.requirement:
+        raise UsageError(
+            f"--with adds packages only to a job of grid shell, and {job} is none",
+            "submit the job again with --with",
+        )
     if not is_shell and (flags.file or flags.output):
         raise UsageError(
             f"--file and --output are only for a job of grid shell, and {job} is none",
@@ -91,12 +98,16 @@ def _enter(flags: ShellFlags, job: str, command: Sequence[str], ports: forwardin
     if flags.output:
         folders.remember_output(home, job_id, str(flags.output))
     visit = Visit(home, job_id, task, command)
+    if description.state not in ENDED:
+        packages.restore(visit, description.reuses or "")
+    if flags.requirement:
+        packages.add(visit, flags.requirement)
     if flags.file:
         from cli.commands.shell import uploads
 
         uploads.send(visit, flags.file)
-        if not (command or ports):
-            return 0
+    if (flags.file or flags.requirement) and not (command or ports):
+        return 0
     with forwarding.forwarded(home, job_id, task, ports):
         return visit.run()
 

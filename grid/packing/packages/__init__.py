@@ -13,6 +13,7 @@ The modules are:
 
 - `choose.py` picks the source of a job's packages. Start there.
 - `shipment.py` turns that choice into the lock and the wheels.
+- `additions.py` chooses further packages for a shell that is running.
 - `sources.py` reads the packages of a project.
 - `conda.py` reads conda's environment files, and chooses their packages.
 - `optional.py` adds the plug-ins and optional imports that `sought.py` finds, for `--as-is`.

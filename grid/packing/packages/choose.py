@@ -141,6 +141,11 @@ def choose(wanted: Wanted, cache: Path | None = None, show: Show = lambda text: 
     return _Chooser(wanted, resolver).choose()
 
 
+def choose_additions(wanted: Wanted, resolver: Resolver, present: Packages) -> Packages:
+    """Return what the named packages need beyond `present`, and the changes that they force."""
+    return _Chooser(wanted, resolver).additions(present)
+
+
 class _Chooser:
     """Makes the choice for one job. `_required` is the main path.
 
@@ -220,6 +225,17 @@ class _Chooser:
             self._for_conda(solved, conda_spec.names) if solved.python else self._without_conda()
         )
         return replace(choice, conda=solved, variables=conda_spec.variables)
+
+    def additions(self, present: Packages) -> Packages:
+        """Do what `choose_additions` says. The project's pins and private sources apply."""
+        self._resolver.settings = self._settings()
+        names = names_in(present)
+        pins = [each for each in self._pins_for_named() if each.name not in names]
+        # An older release of a named package may fit, so first require the present versions.
+        try:
+            return self._resolve_named(pins, present=present, kept=present)
+        except PackError:
+            return self._resolve_named(pins, present=present)
 
     def _for_conda(self, solved: Solved, file_names: str) -> Choice:
         """Return the packages that conda's Python needs in addition to conda's own.
@@ -509,11 +525,18 @@ class _Chooser:
         named = (Requirement(text) for text in self._declared if name_of(text) == name)
         return all(not each.url and (not version or version in each.specifier) for each in named)
 
-    def _resolve_named(self, pins: Sequence[Package], keep_all: bool = False) -> Packages:
+    def _resolve_named(
+        self,
+        pins: Sequence[Package],
+        keep_all: bool = False,
+        present: Sequence[Package] = (),
+        kept: Sequence[Package] = (),
+    ) -> Packages:
         """Return the named packages and their dependencies, preferring the versions in `pins`.
 
         A pinned package that isn't public can only come from where it is pinned, unless the user
         names another path or URL. If `keep_all` is true, the result includes all of `pins`.
+        The job has the packages `present` already, and those in `kept` must not change.
         """
         resolver = self._resolver
         named = self._named
@@ -529,7 +552,9 @@ class _Chooser:
             named,
             self._requirement_files,
             preferred=[each for each in pins if each.version],
-            constraints=[each.exact for each in private_pins if each.name not in names_with_url],
+            constraints=[each.exact for each in private_pins if each.name not in names_with_url]
+            + [each.pin for each in kept],
+            installed=present,
         )
         resolution = resolver.resolve(request)
         chosen: Packages = []

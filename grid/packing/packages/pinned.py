@@ -8,7 +8,7 @@ of pip's requirements files, has only names, versions, markers and hashes.
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -33,6 +33,8 @@ class Package:
     """The package's table in `pylock.toml`, with absolute paths."""
     wheel: Path | None = field(default=None, compare=False)
     """A wheel of the package that has been made already."""
+    extras: Sequence[str] = field(default=(), compare=False)
+    """For a package that is installed, the requirements that apply only with one of its extras."""
 
     @property
     def name(self) -> str:

@@ -464,6 +464,7 @@ def _write_stub(package: Package, folder: Path) -> None:
     stem = f"{package.name.replace('-', '_')}-{package.version}"
     with zipfile.ZipFile(folder / f"{stem}-py3-none-any.whl", "w") as wheel:
         text = f"Metadata-Version: 2.1\nName: {package.name}\nVersion: {package.version}\n"
+        text += "".join(f"Requires-Dist: {line}\n" for line in package.extras)
         for name, content in ("METADATA", text), ("WHEEL", "Wheel-Version: 1.0\n"), ("RECORD", ""):
             wheel.writestr(f"{stem}.dist-info/{name}", content)
 

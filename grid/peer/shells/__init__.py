@@ -9,5 +9,6 @@ which `grid.transport.streams` carries between them, and `grid.worker.child.shel
 - `locating.py` runs on the job's leader, which says where the host is.
 - `hosting.py` runs on the host, which decides who gets in.
 - `entering.py` runs on the user's machine, and handles the two commands.
+- `installing.py` runs on the host, which installs the packages of `grid shell JOB --with`.
 - `copying.py` copies the bytes.
 """

@@ -54,12 +54,14 @@ class _Target:
     """The program that a command has named, and the place where it was found last."""
 
     request: Locate
+    installs: bool = False
     place: Located | None = None
 
     @classmethod
     def of(cls, call: Call) -> _Target:
         stage, index = call.params["stage"], call.params["index"]
-        return cls(Locate(job_in(call.params), None if stage is None else (stage, index)))
+        request = Locate(job_in(call.params), None if stage is None else (stage, index))
+        return cls(request, bool(call.params.get("installs")))
 
 
 @dataclass
@@ -183,7 +185,7 @@ class Entering:
     ) -> Carry:
         """Open a connection at `place`, which `stack` closes."""
         host = PeerId(place.host)
-        request = Enter(target.request.job, place.task, port)
+        request = Enter(target.request.job, place.task, port, target.installs)
         if host == self.mesh.id:
             user = self.hosting.access.membership.certificate
             return await stack.enter_async_context(self.hosting.entered(user, request))

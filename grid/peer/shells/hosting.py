@@ -24,6 +24,7 @@ from grid.peer.shells.locating import Locating, not_running
 from grid.protocol.job import JobId, JobSpec, why_nobody_enters
 from grid.protocol.messages import Enter
 from grid.protocol.policy import Refusal
+from grid.protocol.traits import Trait
 from grid.worker.processes.fork_server import WorkerStartError
 
 if TYPE_CHECKING:
@@ -69,6 +70,12 @@ class Hosting:
         if not workspaces or (spec := workspaces[0].spec) is None:
             raise not_running(job, request.task)
         self._check(user, spec)
+        if request.installs and Trait.SHELLS in spec.needs:
+            # This import would slow down every start of the peer.
+            from grid.peer.shells import installing
+
+            yield partial(installing.serve, self.services, workspaces[-1])
+            return
         connection = server = None
         gone = OSError, trio.ClosedResourceError, WorkerStartError
         with trio.move_on_after(CONNECT_S), contextlib.suppress(*gone):

@@ -22,7 +22,8 @@ from collections.abc import Callable
 from typing import Final
 
 from grid.api.commands import process
-from grid.api.commands.resumable import start
+from grid.api.commands.resumable import environments, start
+from grid.api.commands.resumable.folder import scan
 from grid.api.commands.resumable.place import lasting_path
 from grid.api.folders import changes, folder
 from grid.api.session.current import current
@@ -52,6 +53,7 @@ def execute(
         root = ""
         if folder.current is not None and not session.setup.in_place:
             root = stack.enter_context(lasting_path(folder.current, session.setup, session.task[1]))
+        submitted = scan(root) if root and session.setup.is_shell else None
         with start.exiting_at_stop():
             saver, number, line = start.begin(root, command if has_items else [])
         streams = [stack.enter_context(open(path, "ab", 0)) for path in saver.output_paths]
@@ -85,6 +87,9 @@ def execute(
                     streams[1].write(ALL_HAVE_FAILED)
         # No job may resume from what a program has computed to its end without some of its files.
         record.has_succeeded = not ended.status or ended.why == process.WENT_ON
+        # This follows the last snapshot, so that a retry still has the environments.
+        for name in environments.leave_behind(root, submitted) if submitted is not None else ():
+            streams[1].write(os.fsencode(f"grid: the environment {name} stays behind\n"))
         saver.finish()
     if record.has_fallen_back:
         # The peer queues the task of such a worker again, and counts no failure.

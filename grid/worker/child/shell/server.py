@@ -31,6 +31,7 @@ from grid.ipc.phrases import format_duration
 from grid.platform import holding, open_filter, processes, shutdown, termination
 from grid.worker.child import import_path
 from grid.worker.child.shell import transfers, variables
+from grid.worker.child.shell.layer import Layer
 from grid.worker.child.shell.session import LOOK_S, Session
 
 UNATTENDED: Final = terminal.Attach(term="xterm-256color")
@@ -72,8 +73,14 @@ def run_as_command(arguments: Sequence[str]) -> NoReturn:
     job, job_name, machine, receipts_path, scratch_folder, grace_s, *command = arguments
     # Python may have changed its own locale, which the user's programs must not inherit.
     env = variables.for_commands(processes.initial_environment(), scratch_folder)
+    layer = Layer(scratch_folder)
+    env[b"PATH"] = os.fsencode(layer.prefix / "bin") + b":" + env[b"PATH"]
+    if command[0] == layer.base_python:
+        command[0] = layer.python
     uploads = transfers.Uploads(job, os.path.abspath(receipts_path))
-    Server(job_name, machine, env, [*map(os.fsencode, command)], float(grace_s), uploads).run()
+    Server(
+        job_name, machine, env, [*map(os.fsencode, command)], float(grace_s), uploads, layer
+    ).run()
 
 
 class Server:
@@ -87,6 +94,7 @@ class Server:
         command: Sequence[bytes] = (),
         grace_s: float = 0.0,
         uploads: transfers.Uploads | None = None,
+        layer: Layer | None = None,
     ) -> None:
         # A shell would expand other characters in its prompt.
         self._place = re.sub(r"[^\w .+@-]", "_", f"{job_name}@{machine}")
@@ -94,6 +102,7 @@ class Server:
         # Commands are looked up on this process's own PATH.
         os.environb[b"PATH"] = env[b"PATH"]
         self._uploads = uploads
+        self._layer = layer
         self._command = command
         self._grace_s = grace_s
         self._main: Session | None = None
@@ -202,6 +211,8 @@ class Server:
             request, _ = channel.receive()
             if isinstance(request, terminal.Attach):
                 self._attach(connection, channel, request)
+            elif self._layer and isinstance(request, terminal.ListPackages):
+                self._layer.serve(channel)
             elif self._uploads:
                 self._uploads.receive(channel, request)
 
