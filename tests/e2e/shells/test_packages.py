@@ -49,7 +49,8 @@ def test_packages_reach_a_running_python_and_no_other_job(desk: Desk, tmp_path_f
         text = said(
             desk,
             job,
-            "gridnew gridlate; pip install --no-index bypip*.whl; uv pip install --no-index byuv*.whl; "
+            "gridnew gridlate; pip install --no-index bypip*.whl; "
+            "uv pip install --no-index byuv*.whl; "
             "gridbase bypip; uv run gridbase byuv; ls -a; python -m venv --without-pip .venv",
         )
         for value in "41", "bypip", "byuv":

@@ -18,7 +18,7 @@ PARTS: Final = "bin etc include lib lib64 man share pyvenv.cfg CACHEDIR.TAG .git
 
 
 def leave_behind(root: str, submitted: Container[str]) -> list[str]:
-    """Remove the environments below `root` that are not among `submitted`, and return them."""
+    """Remove the environments below `root` that are not among `submitted`, and list their paths."""
     names = scan(root)
     folders = [os.path.dirname(name) for name in names if name.endswith("/pyvenv.cfg")]
     made = [each for each in folders if each not in submitted and f"{each}/bin/python" in names]
@@ -27,4 +27,4 @@ def leave_behind(root: str, submitted: Container[str]) -> list[str]:
             changes.remove(f"{root}/{folder}/{part}")
         if not os.listdir(f"{root}/{folder}"):
             os.rmdir(f"{root}/{folder}")
-    return made
+    return [os.path.relpath(f"{root}/{folder}") for folder in made]
