@@ -150,9 +150,11 @@ def reap(clean_up: Callable[[int], None]) -> tuple[int, int] | None:
     is reaped, so the pid can't yet have been reused for another process or process group.
     """
     try:
-        if _waitid:
-            if (ended := _waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is None:
-                return None
+        ended = _waitid and _waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        if _waitid and not ended:
+            return None
+        # macOS also reports a child that is only stopped, and keeps doing so in place of others.
+        if ended and ended.si_code in (os.CLD_EXITED, os.CLD_KILLED, os.CLD_DUMPED):
             clean_up(ended.si_pid)
             pid, status = os.waitpid(ended.si_pid, 0)
         else:

@@ -31,6 +31,8 @@ class ShellServer:
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, ORDERS_BUFFER_BYTES)
         self._orders = trio.socket.from_stdlib_socket(ours)
         self._sending = trio.Lock()
+        self._in_transit: set[trio.socket.SocketType] = set()
+        """The ends that await the server's answer. macOS may flush one that no process has open."""
         self.input_bytes = 0
         """The number of bytes that users have sent to terminals and commands."""
         self.forwarded_bytes = 0
@@ -48,16 +50,19 @@ class ShellServer:
         Raises OSError or trio.ClosedResourceError if the server is gone.
         """
         ours, theirs = trio.socket.socketpair()
+        self._in_transit.add(theirs)
         try:
-            with theirs:
-                for end in ours, theirs:
-                    end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
-                await self.order(terminal.CONNECT, port, [theirs.fileno()])
+            for end in ours, theirs:
+                end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
+            await self.order(terminal.CONNECT, port, [theirs.fileno()])
             if not (answer := await ours.recv(1)):
                 raise ConnectionResetError
         except BaseException:
             ours.close()
             raise
+        finally:
+            self._in_transit.remove(theirs)
+            theirs.close()
         if answer == terminal.CONNECTED:
             return trio.SocketStream(ours)
         ours.close()
@@ -67,3 +72,5 @@ class ShellServer:
         """Close the socket for orders. Connections stay open until their users have read them."""
         self._orders.close()
         self.far_end.close()
+        for end in self._in_transit:
+            end.close()

@@ -14,7 +14,7 @@ import subprocess
 import sys
 
 LINUX_ONLY = {
-    "os": r"memfd_create|MFD_\w+|copy_file_range|splice|SPLICE_\w+|pidfd_open|P_PIDFD|waitid|pipe2|eventfd\w*|EFD_\w+|timerfd_\w+"
+    "os": r"memfd_create|MFD_\w+|copy_file_range|splice|SPLICE_\w+|pidfd_open|P_PIDFD|pipe2|eventfd\w*|EFD_\w+|timerfd_\w+"
     r"|O_(PATH|TMPFILE|NOATIME|DIRECT|LARGEFILE|RSYNC)|fdatasync|posix_fadvise|POSIX_FADV_\w+|posix_fallocate|RWF_\w+"
     r"|sched_[gs]et(affinity|scheduler|param)|SCHED_(BATCH|IDLE)|(get|set|list|remove)xattr|[gs]etres[ug]id|getrandom|unshare|setns",
     "socket": r"SOCK_(SEQPACKET|CLOEXEC|NONBLOCK)|SO_(PEERCRED|PASSCRED|DOMAIN|PROTOCOL|BINDTODEVICE|MARK|PRIORITY)"
@@ -61,6 +61,12 @@ def strip():
             delattr(module, attribute)
             if attribute in getattr(module, "__all__", ()):
                 module.__all__.remove(attribute)
+    # On macOS, Python has `waitid` from 3.13 on, and that also reports stopped children.
+    if waitid := vars(os).pop("waitid", None):
+        if sys.version_info >= (3, 13):
+            os.waitid = lambda kind, id_, options: waitid(kind, id_, options | os.WSTOPPED)
+        elif "waitid" in os.__all__:
+            os.__all__.remove("waitid")
     sys.addaudithook(refuse)
     access, start = os.access, subprocess.Popen.__init__
     os.access = lambda path, *more, **options: (
