@@ -73,8 +73,8 @@ ALL = option(
 )
 STATE = option(
     metavar="STATE",
-    help="Like --all, but only pending (queued), running, finished (done), failed, cancelled or "
-    "removed jobs. Repeatable.",
+    help="Like --all, but only pending (queued), running, finished (done), failed, cancelled, "
+    "idle or removed jobs. Repeatable.",
 )
 
 

@@ -34,7 +34,7 @@ from grid.protocol.traits import Trait
 UNSUCCESSFUL = "failed", "cancelled"
 LIVE = "pending", "running"
 ENDED = "finished", *UNSUCCESSFUL
-STATES = *LIVE, *ENDED, "removed"
+STATES = *LIVE, *ENDED, "idle", "removed"
 SYNONYMS = {"queued": "pending", "done": "finished"}
 USUAL_STATES = {"jobs": STATES, "cancel": LIVE, "retry": UNSUCCESSFUL, "forget": ENDED}
 """The states that a command searches for without `--state`. Other commands take all but removed."""
@@ -124,7 +124,10 @@ class Selection:
                 continue
             try:
                 job = self.resolve(word, every)
-                if not states or self.client.ask(Description, "show", job=job).state in states:
+                if (
+                    not states
+                    or _state_of(self.client.ask(Description, "show", job=job), states) in states
+                ):
                     self.jobs.append(job)
             except ControlError as error:
                 # A workflow tool cancels all of its jobs at once, so go on after an unknown one.
@@ -201,7 +204,9 @@ class Selection:
 
     def _search(self, names: set[str], states: Collection[str]) -> tuple[list[str], str]:
         """Return the user's jobs with these names and states, and a note on the others or ""."""
-        state_by_job = {job: self.rows[job].state for name in names for job in self._own[name]}
+        state_by_job = {
+            job: _state_of(self.rows[job], states) for name in names for job in self._own[name]
+        }
         # "retried" is not a real state and is never wanted, so such a job counts as left out.
         if self._command in OUTCOME_COMMANDS:
             state_by_job |= {job: "retried" for name in names for job in self._retried(name)}
@@ -377,6 +382,11 @@ class Selection:
         if short(job) not in problem.message:
             problem.message = f"{self.label(job)}: {problem.message}"
         console.fail(problem)
+
+
+def _state_of(job: Description | JobRow, wanted: Collection[str]) -> str:
+    """Return a job's state for `--state`. An idle shell is one kind of cancelled job."""
+    return "idle" if job.is_idle and "idle" in wanted else job.state
 
 
 def _ends_after(row: JobRow, moment_s: float) -> bool:

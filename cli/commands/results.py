@@ -408,6 +408,8 @@ def end_line(name: str, outcome: Ending, description: Description) -> Line:
     # A `Line` is a list of spans, each a pair of a text and its style.
     elapsed = time_taken(description)
     elapsed_span = (f" after {elapsed}" if elapsed else "", "")
+    if outcome.is_idle:
+        return [(f"{name} was idle, and ended", "yellow"), elapsed_span]
     if outcome.state == "cancelled":
         return [(f"{name} was cancelled", "yellow"), elapsed_span]
     if outcome.signal:

@@ -116,7 +116,7 @@ def retry(
     def follow(job_id: str) -> int:
         for new_id in retries[job_id]:
             if Trait.SHELLS in client.ask(Description, "show", job=new_id).needs:
-                from cli.commands.shell import keyboard, packages
+                from cli.commands.shell import keyboard, packages, ports
                 from cli.commands.shell.visit import Visit
 
                 # The end of a script's stdin would end the shell at once.
@@ -125,7 +125,8 @@ def retry(
                     continue
 
                 visit = Visit(home, new_id, is_new=True)
-                with visit.cancelling_if_unused():
+                forwarding = ports.forwarded(home, new_id, None, [], is_main=True)
+                with visit.cancelling_if_unused(), forwarding:
                     packages.restore(visit, job_id)
                     return visit.run()
             logs(new_id, follow=True, task=None, json=False)
@@ -187,4 +188,5 @@ def _submit(
     if detach and not is_terminal(sys.stderr):
         say_how_to_fetch(old.name, ids[0], in_place=job.in_place)
     folders.remember(home, ids[0], folders.of_job(home, old.id))
+    folders.remember_ports(home, ids[0], folders.ports_of(home, old.id))
     return ids[0], status

@@ -258,6 +258,8 @@ def state_word(job: JobRow) -> str:
     if not job.reachable:
         return "silent"
     if job.state not in LIVE_STATES:
+        if job.is_idle:
+            return "idle"
         return "done" if job.state == "finished" else job.state
     if job.is_stuck or job.phase == "awaiting-machine":
         return "stuck"

@@ -66,6 +66,17 @@ def packages_of(home: Home, job: str) -> list[tuple[str, list[str]]]:
     return list(json.loads(of_job(home, f"{job} packages") or "[]"))
 
 
+def remember_ports(home: Home, job: str, ports: Sequence[tuple[int, int]]) -> None:
+    """Save the local and remote ports of a shell job's `--port`, for a return or a retry."""
+    if ports:
+        _store(home, f"{job} ports", json.dumps(ports))
+
+
+def ports_of(home: Home, job: str) -> list[tuple[int, int]]:
+    """Return the ports that this machine has last forwarded for a shell job's main terminal."""
+    return [*map(tuple, json.loads(of_job(home, f"{job} ports") or "[]"))]
+
+
 def _folders(home: Home) -> dict[str, str]:
     try:
         return dict(json.loads((home.path / FOLDERS).read_bytes()))

@@ -34,6 +34,8 @@ FIRST_READER_S: Final = 90.0
 """
 FINAL_RECEIPT: Final = 1 << 40
 """A shell's count of its transfers becomes this at its end, since it has then had them all."""
+IDLE_RECEIPT: Final = FINAL_RECEIPT + 1
+"""The final count of a shell that ends for idleness. Any program could exit with its status."""
 DEFAULT_SHELL: Final = "bash"
 """As a whole command, this word stands for the machine's best shell."""
 SHIPMENT_SIZE: Final = struct.Struct("<Q")
@@ -55,6 +57,8 @@ class Attach(Message, tag=1, frozen=True):
     """After a lost connection, the `Attached.ticket` of that connection."""
     offset: int = 0
     """With a ticket, the number of bytes of output that have arrived."""
+    modes: dict[str, int] = {}
+    """The modes of the user's terminal (see `terminal_modes.py`), which a new command gets."""
 
 
 class Input(Message, tag=2, frozen=True):
@@ -142,6 +146,8 @@ class Exit(Message, tag=13, frozen=True):
     """In the answer to a `File`, the size of its backup, if it has one."""
     receipts: dict[str, int] = {}
     """In that answer, the number of transfers that the shell has had, by the id of each attempt."""
+    goes_on: bool = False
+    """True if a main terminal's job goes on, for the sake of a program under nohup."""
 
 
 ToServer: TypeAlias = (

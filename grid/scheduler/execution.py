@@ -27,12 +27,14 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
+from grid.ipc.answers.jobs import IDLE_REMARK
 from grid.ipc.attempts import SCRIPT, Cause, may_repeat
 from grid.ipc.masking import secret_forms
 from grid.platform import capacity, shutdown
 from grid.protocol import queueing
 from grid.protocol.errors import PeerError
 from grid.protocol.job import (
+    CANCELLED,
     FAILED,
     FINISHED,
     Outcome,
@@ -377,7 +379,7 @@ class Execution:
         status = driver.status if driver.status is not None else 1
         # A negative status is a signal, which is reported as 128 + its number, as in a shell.
         exit_code = status if status >= 0 else 128 - status
-        files, error, *_ = await self.files.store(script, recorder, on_progress)
+        files, error, *_ = kept = await self.files.store(script, recorder, on_progress)
         error = await self.files.check_spread(lost_blobs) or error
         # A broken protocol is reported first, and then lost files. The extensions' objections count
         # only if the script has exited with 0.
@@ -385,6 +387,8 @@ class Execution:
             return Outcome(FAILED, exit_code, driver_error, files=files)
         if error := error or ("" if exit_code else "; ".join(objections)):
             return Outcome(FAILED, exit_code or 1, error, files=files)
+        if exit_code and kept.is_of_idle_shell(self._run.job):
+            return Outcome(CANCELLED, exit_code, files=files, code=IDLE_REMARK)
         return Outcome(
             FINISHED if exit_code == 0 else FAILED, exit_code, files=files, signal=max(0, -status)
         )

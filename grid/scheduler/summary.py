@@ -29,6 +29,7 @@ from msgspec.structs import replace
 from dht.core.identity import PeerId, peer_from_hex
 from grid.ipc.answers.following import Ending, Problem
 from grid.ipc.answers.jobs import (
+    IDLE_REMARK,
     Description,
     EarlierJob,
     JobRow,
@@ -38,6 +39,7 @@ from grid.ipc.answers.jobs import (
     Verification,
 )
 from grid.ipc.answers.values import NAME_CHARS_MAX
+from grid.ipc.phrases import format_duration
 from grid.ipc.wire import CHECK_STAGE, CommandCounts
 from grid.protocol import answers, codec, listing, queueing, remarks
 from grid.protocol.codec import CodecError
@@ -131,6 +133,9 @@ def _remarks(spec: JobSpec, known: Description, outcome: Outcome | None) -> list
     is_early_end = outcome is not None and outcome.ended_s - started_s < EARLY_END_S
     if outcome is not None and outcome.state != FINISHED and is_early_end and not known.stages:
         by_code.pop(remarks.ONE_MACHINE, None)
+    if outcome is not None and outcome.code == IDLE_REMARK:
+        text = f"the shell was idle for {format_duration(spec.idle_s)}, its --idle-timeout"
+        by_code[IDLE_REMARK] = Remark(IDLE_REMARK, text)
     if spec.is_unreserved:
         text = (
             f"the script was started without {in_words(queueing.needs_of(spec))}, because no "

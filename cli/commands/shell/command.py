@@ -108,7 +108,7 @@ def _enter(flags: ShellFlags, job: str, command: Sequence[str], ports: forwardin
         uploads.send(visit, flags.file)
     if (flags.file or flags.requirement) and not (command or ports):
         return 0
-    with forwarding.forwarded(home, job_id, task, ports):
+    with forwarding.forwarded(home, job_id, task, ports, is_main=is_shell and not command):
         return visit.run()
 
 
@@ -133,7 +133,7 @@ def _start(flags: ShellFlags, command: Sequence[str], ports: forwarding.Ports) -
         new_job.submit(home, submit_flags.job_options(), command, idle_s, on_submitted)
         if flags.output:
             folders.remember_output(home, visit.job, str(flags.output))
-        with forwarding.forwarded(home, visit.job, None, ports):
+        with forwarding.forwarded(home, visit.job, None, ports, is_main=True):
             return visit.run()
 
 
@@ -155,7 +155,7 @@ def forward(
         job_id = _resolve(home, client, job)
         try:
             with termination_raises():
-                stream = forwarding.listen(
+                stream, _ = forwarding.listen(
                     client, job_id, parse_task(task) if task else None, pairs
                 )
                 show_notes(stream)

@@ -19,10 +19,12 @@ from grid.ipc.channel import Channel, ChannelClosed
 READ_BYTES: Final = 256 << 10
 CTRL_C: Final = b"\x03"
 RESET: Final = (
-    b"\x1b[?1047l\x1b[?1000;1002;1003;1004;1006;2004l\x1b[?1l\x1b>\x1b7\x1b[r\x1b8\x1b[m\x1b[?25h"
+    b"\x1b[?1047l\x1b[?1000;1002;1003;1004;1006;2004;2048l"
+    b"\x1b[?1l\x1b>\x1b7\x1b[r\x1b8\x1b[m\x1b[?25h"
 )
 """Undoes what a full-screen program may have left when its user detaches: the alternate screen,
-reports of the mouse and of pastes, the keys' modes, a scrolling region, colours, a hidden cursor.
+reports of the mouse, pastes and size, the keys' modes, a scrolling region, colours, and a hidden
+cursor.
 """
 
 

@@ -26,9 +26,9 @@ from cli.errors import DETACHED, GRID_FAILED, TIMED_OUT, status_of_outcome
 from cli.interrupts import termination_raises
 from cli.selection import ENDED
 from cli.submitting import folders, reruns
-from grid.ipc import frames, terminal
+from grid.ipc import frames, terminal, terminal_modes
 from grid.ipc.answers.following import Result
-from grid.ipc.answers.jobs import Description, Explanation
+from grid.ipc.answers.jobs import IDLE_REMARK, Description, Explanation
 from grid.ipc.answers.watching import Place
 from grid.ipc.channel import Channel, ChannelClosed
 from grid.ipc.control_client import Client, ConnectionLost, ControlError, NoPeer
@@ -65,13 +65,17 @@ class Visit:
     _last_byte: bytes = b"\n"
     _has_lost_output: bool = False
     _has_ended: bool = False
+    _explain_at_s: float = 0.0
+    _told_kind: str = ""
+    """The kind of the latest reason for waiting that the user was told."""
+    _has_told_doubt: bool = False
 
     def run(self) -> int:
         """Return the exit status of `grid shell`. Raises ControlError."""
         id_ = short(self.job)
         try:
             with termination_raises():
-                status = self._converse()
+                exit_ = self._converse()
         except JobEnded:
             return self._finish()
         except KeyboardInterrupt:
@@ -80,11 +84,13 @@ class Visit:
             return 0 if self._keyboard.has_detached else DETACHED
         except BrokenPipeError:
             return 128 + signal.SIGPIPE
-        if status is None:
+        if exit_ is None:
             console.say(f"The terminal was opened elsewhere. To take it back: grid shell {id_}")
             return DETACHED
-        if self._is_main:
-            status = self._finish()
+        if exit_.goes_on:
+            console.say(f"The shell goes on. To return to it: grid shell {id_}")
+            return 0
+        status = self._finish() if self._is_main else exit_.status
         return GRID_FAILED if self._has_lost_output else status
 
     @contextlib.contextmanager
@@ -108,9 +114,8 @@ class Visit:
         Raises JobEnded or ControlError.
         """
         stage, index = self.task or (None, None)
-        explain_at_s = time.monotonic() + QUIET_S
-        told = ""
-        is_doubt_told = False
+        self._explain_at_s = time.monotonic() + QUIET_S
+        self._has_told_doubt = False
         while True:
             try:
                 with Client.open(self.home.path) as client:
@@ -118,23 +123,7 @@ class Visit:
                         place = client.ask(Place, "enter", job=self.job, stage=stage, index=index)
                         return Channel(client.detach(), terminal.from_server_decoder), place.machine
                     except ControlError as error:
-                        description = client.ask(Description, "show", job=self.job)
-                        # A machine that is cut off may wrongly think that the job has failed.
-                        if description.state in ENDED and not description.failed_alone:
-                            self._has_ended = True
-                            raise JobEnded from None
-                        if error.code not in (*PASSING, "task-ended" if self._is_main else ""):
-                            raise
-                        why = error.message
-                        if description.failed_alone and not is_doubt_told:
-                            is_doubt_told = True
-                            self._notice(
-                                "the shell's machine is off, or this one is cut off from it. If it "
-                                f"is gone for good, type Ctrl-C and grid retry {short(self.job)}"
-                            )
-                    if self._attached is None and time.monotonic() > explain_at_s:
-                        explain_at_s = time.monotonic() + QUIET_S
-                        told = self._say_why(client, why, told)
+                        self._wait_or_raise(client, error)
             except ControlError as error:
                 # A laptop that has just woken may not have found its grid, or its own peer, again.
                 is_passing = isinstance(error, NoPeer | ConnectionLost) or error.code in PASSING
@@ -142,21 +131,40 @@ class Visit:
                     raise
             time.sleep(RETRY_S)
 
-    def _say_why(self, client: Client, error: str, told: str) -> str:
-        """Say what the visit waits for, unless `told` is of the same kind. Return the kind."""
+    def _wait_or_raise(self, client: Client, error: ControlError) -> None:
+        """Raise JobEnded or `error`, unless a later attempt to enter may succeed."""
+        description = client.ask(Description, "show", job=self.job)
+        # A machine that is cut off may wrongly think that the job has failed.
+        if description.state in ENDED and not description.failed_alone:
+            self._has_ended = True
+            raise JobEnded from None
+        if error.code not in (*PASSING, "task-ended" if self._is_main else ""):
+            raise error
+        if description.failed_alone and not self._has_told_doubt:
+            self._has_told_doubt = True
+            self._notice(
+                "the shell's machine is off, or this one is cut off from it. If it is gone for "
+                f"good, type Ctrl-C and grid retry {short(self.job)}"
+            )
+        if self._attached is None and time.monotonic() > self._explain_at_s:
+            self._explain_at_s = time.monotonic() + QUIET_S
+            self._say_why(client, error.message)
+
+    def _say_why(self, client: Client, error: str) -> None:
+        """Say what the visit waits for, unless the last reason was of the same kind."""
         # The job's own reasons say nothing about one task.
         reasons = [] if self.task else client.ask(Explanation, "explain", job=self.job).reasons
         kind = " ".join(reason.code for reason in reasons) or error
-        if kind != told:
+        if kind != self._told_kind:
             why = "; ".join(reason.text or reason.code for reason in reasons) or error
             # The running task is the very one to be entered, but would be taken for another job's.
             if kind in ("running", "elsewhere"):
                 why = "the job is starting its command"
             ctrl_c = "Ctrl-C cancels the shell" if self.is_new else "Ctrl-C stops waiting"
             console.say(f"Waiting: {clean(why)}. {ctrl_c}.", "cyan")
-        return kind
+        self._told_kind = kind
 
-    def _converse(self) -> int | None:
+    def _converse(self) -> terminal.Exit | None:
         """Return the command's exit status, or None if another connection has replaced ours."""
         with contextlib.ExitStack() as stack:
             while True:
@@ -194,6 +202,7 @@ class Visit:
             keyboard.size() if keyboard.has_terminal() else (24, 80),
             earlier.ticket if earlier else 0,
             self._offset,
+            terminal_modes.read(0) if keyboard.has_terminal() and not earlier else {},
         )
         channel.send(attach)
         answer, _ = channel.receive()
@@ -232,11 +241,11 @@ class Visit:
         line = f"\r\ngrid: {text}\r\n" if self._keyboard.is_raw else f"grid: {text}\n"
         _write(2, line.encode())
 
-    def _show_output(self, channel: Channel) -> int:
+    def _show_output(self, channel: Channel) -> terminal.Exit:
         while True:
             message, body = channel.receive()
             if isinstance(message, terminal.Exit):
-                return message.status
+                return message
             _write(2 if message.fd == 2 else 1, body)
             self._offset += len(body)
             self._last_byte = bytes(body[-1:]) or self._last_byte
@@ -256,9 +265,14 @@ class Visit:
             id_ = short(self.job)
             if not (self._is_main or self.is_new):
                 is_shell = Trait.SHELLS in description.needs and description.state != "finished"
+                why = "".join(
+                    f", because {each.text}"
+                    for each in description.remarks or ()
+                    if each.code == IDLE_REMARK
+                )
                 raise ControlError(
                     "job-ended",
-                    f"{description.name} ({id_}) has ended",
+                    f"{description.name} ({id_}) has ended{why}",
                     f"to open it again: grid retry {id_}"
                     if is_shell
                     else f"see: grid status {id_}",
@@ -267,7 +281,7 @@ class Visit:
             outcome = client.ask(Result, "result", job=self.job, stdout=False)
             see_files(client, self.job)
             # A shell's log has only the grid's own lines, which name errors and files left behind.
-            if outcome.error or outcome.state != "cancelled":
+            if outcome.error or outcome.is_idle or outcome.state != "cancelled":
                 logs(self.job, follow=False, task=None, json=False)
             # The working folder stands for the script's folder, within which files may be written.
             script, files = Path("shell"), outcome.files

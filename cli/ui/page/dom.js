@@ -115,7 +115,10 @@ const button = (text, action, more = {}) => h("button", { "data-action": action,
 const isLive = (job) => job.state === "running" || job.state === "pending";
 
 function stateBadge(job) {
-  const state = job.reachable === false ? "silent" : job.state;
+  // A row has only the codes of a job's remarks.
+  const codes = (job.remarks ?? []).map((remark) => remark.code ?? remark);
+  const isIdle = job.state === "cancelled" && codes.includes("idle");
+  const state = job.reachable === false ? "silent" : isIdle ? "idle" : job.state;
   const tones = { running: "busy", finished: "good", failed: "bad", silent: "warn" };
   return h(`span.badge.${tones[state] ?? "plain"}`, state);
 }

@@ -175,7 +175,9 @@ class CommandStage(MapStage):
             statuses = [each.ended.status for each in results if not each.ended.is_unfinished]
             self.returned += len(statuses)
             self._unfinished += arrived.tasks - len(statuses)
-            if failure_count := sum(status != 0 for status in statuses):
+            failure_count = sum(status != 0 for status in statuses)
+            # A shell that ends for idleness has a status too. The job's state tells the two apart.
+            if failure_count and not self.session.setup.is_shell:
                 self.add_failures(failure_count)
             elif self._unfinished:
                 self._report()

@@ -62,6 +62,8 @@ NEWER_MODULES = frozenset(
         "grid.ipc.progress",
         "grid.ipc.sweeps",
         "grid.ipc.terminal",
+        "grid.ipc.terminal_modes",
+        "grid.platform.background",
         "grid.ipc.thread_variables",
         "grid.platform.disk_use",
         "grid.platform.gpu_trial",

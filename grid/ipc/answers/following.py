@@ -115,8 +115,8 @@ class Ending(Struct):
     state: str
     """`finished`, `failed` or `cancelled`."""
     exit_code: int | None
-    """The script's exit status, or 124 after the job's timeout. It is null if the job was
-    cancelled, and may be if the grid failed it. Check `state` and `error` too.
+    """The script's exit status, or 124 after the job's timeout or a shell's idle limit. It is null
+    if a user cancelled the job, and may be if the grid failed it. Check `state` and `error` too.
     """
     signal: Annotated[int, Meta(ge=0, le=127)] | None
     """The signal that ended the script."""
@@ -127,10 +127,15 @@ class Ending(Struct):
     recovered: bool | Later = UNSET
     """True if the job continued on a branch, after most of its replicas were lost."""
 
+    @property
+    def is_idle(self) -> bool:
+        """True for a shell that has ended because nobody used it."""
+        return self.state == "cancelled" and self.exit_code == TIMED_OUT
+
 
 def status_of_outcome(outcome: Ending) -> int:
     """Return the exit status for a job that has ended."""
-    if outcome.error and outcome.error.code == "timeout":
+    if outcome.is_idle or (outcome.error and outcome.error.code == "timeout"):
         return TIMED_OUT
     if outcome.state == "cancelled":
         return DETACHED

@@ -113,6 +113,8 @@ SNAPSHOT_REMARK = "snapshot"
 """The code of the only remark that is good news."""
 ONE_MACHINE_REMARK = "one-machine"
 """The code of the remark that says why a job with `--as-is` has left machines idle."""
+IDLE_REMARK = "idle"
+"""The code of the remark on a shell that its idle limit has cancelled."""
 
 
 class Remark(Struct):
@@ -120,7 +122,7 @@ class Remark(Struct):
 
     code: Name
     """`restarted`, `without-resources`, `without-shared-folders`, `failed-once`, `snapshot`,
-    `no-snapshot` or `one-machine`.
+    `no-snapshot`, `one-machine` or `idle`.
     """
     text: str
     """The fact, for people."""
@@ -230,6 +232,11 @@ class Description(Struct):
     """The time at which the job first left the queue, if it has started and that is known."""
 
     @property
+    def is_idle(self) -> bool:
+        """True for a shell that has ended because nobody used it."""
+        return any(remark.code == IDLE_REMARK for remark in self.remarks or ())
+
+    @property
     def progress(self) -> str:
         """A phrase such as "7 of 10 tasks done, 1 failed", or "" for a job without tasks."""
         total = sum(s.total for s in self.stages)
@@ -330,6 +337,11 @@ class JobRow(Struct, kw_only=True):
     """The resources that the job holds, if any. Only the rows of a "pulse" have this key."""
     running_on: list[Name] | UnsetType = UNSET
     """The names of up to eight machines that have a job's unfinished commands."""
+
+    @property
+    def is_idle(self) -> bool:
+        """True for a shell that has ended because nobody used it."""
+        return self.state == "cancelled" and IDLE_REMARK in (self.remarks or ())
 
 
 def running_s(job: Description | JobRow, now_s: float) -> float | None:

@@ -174,7 +174,7 @@ def summary_of(name: str, ending: Ending, shown: Description) -> str:
     """Return one printable line that says how a job ended."""
     verbs = {"finished": "finished", "cancelled": "was cancelled", "unknown": "is gone"}
     verb = verbs.get(ending.state, f"failed with exit status {status_of_outcome(ending)}")
-    text = f"{name} {verb}"
+    text = f"{name} {'was idle, and ended' if ending.is_idle else verb}"
     if elapsed := time_taken(shown):
         text += f" after {elapsed}"
     if details := ending.error.message if ending.error else shown.progress:

@@ -214,6 +214,8 @@ class Presence:
         description = self._jobs.describe(job)
         if state != FINISHED or not (elapsed := time_taken(description)):
             verb = f"was {state}" if state == CANCELLED else state
+            if description.is_idle:
+                verb = "was idle, and ended"
             return f"{label} {verb}{self._progress(job)}"
         tasks = sum(stage.done for stage in description.stages)
         return f"{label} finished in {elapsed}" + (f": {plural(tasks, 'task')}" if tasks else "")

@@ -35,10 +35,12 @@ from itertools import groupby, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
 
+import msgspec
 import trio
 
 from grid.ipc import frames
 from grid.ipc.patterns import MARKS, RECEIPTS, REMOVAL_MARK, REMOVED_INPUTS
+from grid.ipc.terminal import IDLE_RECEIPT
 from grid.platform.notifications import COUNTING
 from grid.platform.stubs import Content
 from grid.protocol import codec, listing
@@ -94,6 +96,13 @@ class KeptOutput(NamedTuple):
     """The value for `Outcome.removed`."""
     receipts: bytes = b""
     """The value for `Outcome.receipts`."""
+
+    def is_of_idle_shell(self, job: bytes) -> bool:
+        """Return True if `job` is a shell that has ended because nobody used it."""
+        with suppress(msgspec.DecodeError):
+            counts = msgspec.json.decode(self.receipts, type=dict[str, int])
+            return counts.get(job.hex()) == IDLE_RECEIPT
+        return False
 
 
 async def keep_output(

@@ -161,7 +161,17 @@ def test_a_forgotten_shell_ends_with_its_files(desk: Desk) -> None:
         assert shell.finish() == 124
         assert b"is idle, and ends in 2" in shell.written
         assert b"because it was idle for 4" in shell.written
-    assert (desk.laptop.folder / "notes.txt").read_text() == "kept\n"
+        job = shell.job
+    laptop = desk.laptop
+    assert (laptop.folder / "notes.txt").read_text() == "kept\n"
+    for command, status in ("wait", 124), ("result", 124), ("status", 0), ("shell", 125):
+        done = laptop(command, job)
+        assert done.status == status, done.err
+        assert "was idle for 4" in done.out + done.err
+        assert "fail" not in done.out + done.err
+    assert "(idle)" in laptop("jobs", "--state", "idle").out
+    assert job not in laptop("jobs", "--state", "failed").out
+    assert not any(stage["failed"] for stage in laptop.show(job)["stages"])
 
 
 def test_a_shell_says_what_it_waits_for_and_ctrl_c_cancels_it(desk: Desk) -> None:

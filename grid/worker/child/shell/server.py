@@ -17,7 +17,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NoReturn
 
 import msgspec
@@ -27,8 +27,8 @@ from grid.api.folders import opens
 from grid.api.settings import locales
 from grid.ipc import frames, terminal, umask, wire
 from grid.ipc.channel import Channel
-from grid.ipc.phrases import format_duration
-from grid.platform import holding, open_filter, processes, shutdown, termination
+from grid.ipc.phrases import first_few, format_duration
+from grid.platform import background, holding, open_filter, processes, shutdown, termination
 from grid.worker.child import import_path
 from grid.worker.child.shell import transfers, variables
 from grid.worker.child.shell.layer import Layer
@@ -40,6 +40,8 @@ THREAD_STACK_BYTES: Final = 512 << 10
 """Each connection has two threads, whose stacks count against the job's memory."""
 LAST_OUTPUT_S: Final = 1.0
 """The time that a stopped shell's last output gets to reach its reader."""
+SETTLE_S: Final = 0.5
+"""After a main command's end, the programs that it leaves get this long to start or to end."""
 
 
 def run_beside(sock: socket.socket) -> NoReturn:
@@ -84,7 +86,11 @@ def run_as_command(arguments: Sequence[str]) -> NoReturn:
 
 
 class Server:
-    """The server. With a `command`, it has a main terminal, and exits when that ends."""
+    """The server. With a `command`, it has a main terminal, and exits when that ends.
+
+    If an interactive shell leaves a program under nohup, the server *lingers* until that has ended
+    too. A user who returns meanwhile gets a new main terminal.
+    """
 
     def __init__(
         self,
@@ -109,7 +115,7 @@ class Server:
         self._sessions: list[Session] = []
         self._lock = threading.RLock()
         """Held while a session starts, whose process would otherwise be taken for an orphan."""
-        self._is_stopping = False
+        self._is_stopping = self._is_lingering = False
         self._idle_end: termination.Termination | None = None
         self._kill_at_s = math.inf
 
@@ -131,16 +137,19 @@ class Server:
                 unattended_s = math.inf
                 with self._lock:
                     if self._main is None:
-                        _in_thread(self._start(UNATTENDED, is_main=True).pump)
+                        _in_thread(self._pump, self._start(UNATTENDED, is_main=True))
         if self._uploads:
-            self._uploads.count_transfer(is_end=True)
-        if not self._is_stopping and self._main and self._main.status is not None:
-            os._exit(self._main.status)
+            receipt = terminal.IDLE_RECEIPT if self._idle_end else terminal.FINAL_RECEIPT
+            self._uploads.count_transfer(receipt)
+        if not self._is_stopping and self._main and self._main.exit:
+            if names := [*filter(None, map(background.name_of, self._orphans()))]:
+                _log(f"the shell has ended, and killed what still ran in it: {first_few(names, 5)}")
+            os._exit(self._main.exit.status)
         status = TIMED_OUT if self._idle_end else 128 + signal.SIGTERM
         if self._main is not None:
             # The programs' last words come first.
             time.sleep(LOOK_S)
-            _in_thread(self._main.finish, status).join(LAST_OUTPUT_S)
+            _in_thread(self._main.finish, terminal.Exit(status)).join(LAST_OUTPUT_S)
         os._exit(status)
 
     def _obey(self, kind: int, number: int, fds: list[int]) -> None:
@@ -176,14 +185,16 @@ class Server:
 
     def _has_ended(self) -> bool:
         if not self._is_stopping:
-            return self._main is not None and self._main.status is not None
+            with self._lock:
+                self._is_lingering = self._is_lingering and any(self._under_nohup())
+                return bool(self._main and self._main.exit) and not self._is_lingering
         if self._idle_end is not None:
             self._idle_end.advance()
         return time.monotonic() > self._kill_at_s or not termination.has_programs()
 
     def _announce(self, text: str) -> None:
         """Show a notice in all terminals, and in the job's log."""
-        print(f"grid: {text}", file=sys.stderr, flush=True)
+        _log(text)
         self._show(text)
 
     def _show(self, text: str) -> None:
@@ -191,13 +202,39 @@ class Server:
             line = f"\r\ngrid: {text}\r\n" if session.has_terminal else f"grid: {text}\n"
             _in_thread(session.emit, 2, line.encode())
 
+    def _orphans(self) -> list[int]:
+        """Return the processes whose parents have ended, and that this one has adopted."""
+        own = {session.pid for session in self._sessions}
+        return [pid for pid in holding.children(os.getpid()) if pid not in own]
+
     def _reap_orphans(self) -> None:
         with self._lock:
-            self._sessions = [each for each in self._sessions if each.status is None]
-            own = {session.pid for session in self._sessions}
-            for pid in set(holding.children(os.getpid())) - own:
+            self._sessions = [each for each in self._sessions if each.exit is None]
+            for pid in self._orphans():
                 with contextlib.suppress(ChildProcessError):
                     os.waitpid(pid, os.WNOHANG)
+
+    def _under_nohup(self) -> Iterator[str]:
+        terminals = [session.pid for session in self._sessions if session.has_terminal]
+        return background.under_nohup([*self._orphans(), *terminals])
+
+    def _pump(self, session: Session) -> None:
+        """Pass on a command's output and its status. At a main one's end, decide on lingering."""
+        status = session.pump()
+        names = []
+        if session is self._main and not self._is_stopping:
+            if self._orphans():
+                time.sleep(SETTLE_S)
+            program, *arguments = map(os.fsdecode, self._command)
+            is_shell = os.path.basename(program) in termination.SHELLS
+            if session.has_terminal and is_shell and all(word[:1] == "-" for word in arguments):
+                names = [*self._under_nohup()]
+        if names:
+            text = f"grid: this only detaches, and the job ends with {first_few(names, 5)}\r\n"
+            session.emit(2, os.fsencode(text))
+            with self._lock:
+                self._is_lingering = True
+        session.finish(terminal.Exit(status, goes_on=bool(names)))
 
     def _serve(self, connection: socket.socket, port: int) -> None:
         # ChannelClosed is an OSError too.
@@ -223,6 +260,8 @@ class Server:
             # A script that pipes commands in wants a shell of its own, and not the user's terminal.
             if session is not None and session.has_terminal and not (attach.term or attach.ticket):
                 is_main = False
+            if is_main and self._is_lingering and not attach.ticket:
+                session, self._is_lingering = None, False
             if is_new := session is None or not is_main:
                 session = self._start(attach, is_main=is_main)
         assert session is not None
@@ -231,7 +270,7 @@ class Server:
         finally:
             # The pump begins only now, so that the first reader gets all output.
             if is_new:
-                _in_thread(session.pump)
+                _in_thread(self._pump, session)
         if is_attached:
             session.serve(channel)
 
@@ -246,7 +285,7 @@ class Server:
                 # The machine's startup files would replace the prompt, and perhaps the job's PATH.
                 argv, prompt = [b"bash", b"--norc"], f"{self._place}:\\W\\$ "
         if attach.term:
-            env |= {b"TERM": attach.term.encode(), b"PS1": prompt.encode()}
+            env |= {b"TERM": variables.known_term(attach.term).encode(), b"PS1": prompt.encode()}
         try:
             session = Session(argv, env, attach, is_main)
         except OSError as error:
@@ -258,6 +297,10 @@ class Server:
         if is_main:
             self._main = session
         return session
+
+
+def _log(text: str) -> None:
+    print(f"grid: {text}", file=sys.stderr, flush=True)
 
 
 def _in_thread(function: Callable[..., None], *arguments: Any) -> threading.Thread:

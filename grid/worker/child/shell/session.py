@@ -18,16 +18,18 @@ import select
 import signal
 import socket
 import struct
+import subprocess
 import termios
 import threading
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
-from io import FileIO
+from collections.abc import Iterable, Mapping, Sequence
+from io import BytesIO, FileIO
 from typing import Final
 
-from grid.ipc import terminal
+from grid.ipc import terminal, terminal_modes
 from grid.ipc.channel import Channel, ChannelClosed
+from grid.worker.child.shell import replay
 
 READ_BYTES: Final = 64 << 10
 BACKLOG_BYTES_MAX: Final = 8 << 20
@@ -44,6 +46,8 @@ LINGER_S: Final = 2.0
 """After a command's end, pipes that other processes hold are read until they are silent so long."""
 LAST_READS_MAX: Final = 64
 """This many reads empty a terminal after its command's end. Background jobs may write for ever."""
+USUAL_MODES: Final = {"IUTF8": 1}
+"""A terminal gets these if its user's modes are unknown."""
 DEFAULT_SIGNALS: Final = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
 
 
@@ -62,8 +66,8 @@ class Session:
         is_main: bool,
     ) -> None:
         self.has_terminal = bool(attach.term)
-        self.status: int | None = None
-        """The exit status, once all output has been sent."""
+        self.exit: terminal.Exit | None = None
+        """The last message, once all output has been sent."""
         self._is_main = is_main
         self._exit_code: int | None = None
         self._lock = threading.Lock()
@@ -77,46 +81,54 @@ class Session:
         self._backlog_bytes = self._output_bytes = self._input_bytes = 0
         self._outputs: dict[FileIO, int] = {}
         with contextlib.ExitStack() as far_ends:
-            connect = self._open_terminal if self.has_terminal else self._open_pipes
-            actions = connect(far_ends)
-            self._resize(attach.size)
-            self.pid = os.posix_spawnp(
-                argv[0],
-                [*argv],
-                env,
-                file_actions=actions,
-                setsid=True,
-                setsigdef=DEFAULT_SIGNALS,
-                setsigmask=(),
+            if self.has_terminal:
+                stdin = stdout = stderr = self._open_terminal(far_ends, attach)
+            else:
+                stdin, stdout, stderr = (self._open_pipe(far_ends, fd) for fd in range(3))
+            # `posix_spawn` can't give the command a controlling terminal on macOS.
+            self._process = subprocess.Popen(
+                argv,
+                stdin=stdin,
+                stdout=stdout,
+                stderr=stderr,
+                env=env,
+                start_new_session=True,
+                preexec_fn=self._prepare_child,
             )
+        self.pid = self._process.pid
 
-    def _open_terminal(self, far_ends: contextlib.ExitStack) -> list[tuple[object, ...]]:
+    def _prepare_child(self) -> None:
+        """Run between fork and exec, where no lock may be taken that another thread could hold."""
+        if self.has_terminal:
+            # This is what gives Ctrl-C and Ctrl-Z their effect.
+            fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+        for number in DEFAULT_SIGNALS:
+            signal.signal(number, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+    def _open_terminal(self, far_ends: contextlib.ExitStack, attach: terminal.Attach) -> int:
         master, slave = os.openpty()
         far_ends.callback(os.close, slave)
         self._input = FileIO(master, "r+")
         self._outputs[self._input] = 1
-        # A process that has begun a session makes the first terminal that it opens its own. That
-        # is what gives Ctrl-C and Ctrl-Z their effect.
-        opening = os.POSIX_SPAWN_OPEN, 0, os.ttyname(slave), os.O_RDWR, 0
-        return [opening, (os.POSIX_SPAWN_DUP2, 0, 1), (os.POSIX_SPAWN_DUP2, 0, 2)]
+        terminal_modes.apply(slave, attach.modes or USUAL_MODES)
+        self._resize(attach.size)
+        return slave
 
-    def _open_pipes(self, far_ends: contextlib.ExitStack) -> list[tuple[object, ...]]:
-        actions: list[tuple[object, ...]] = []
-        for fd in 0, 1, 2:
-            read_end, write_end = os.pipe()
-            if fd:
-                self._outputs[FileIO(read_end)] = fd
-            else:
-                self._input = FileIO(write_end, "w")
-            far_end = write_end if fd else read_end
-            far_ends.callback(os.close, far_end)
-            actions.append((os.POSIX_SPAWN_DUP2, far_end, fd))
-        return actions
+    def _open_pipe(self, far_ends: contextlib.ExitStack, fd: int) -> int:
+        read_end, write_end = os.pipe()
+        if fd:
+            self._outputs[FileIO(read_end)] = fd
+        else:
+            self._input = FileIO(write_end, "w")
+        far_end = write_end if fd else read_end
+        far_ends.callback(os.close, far_end)
+        return far_end
 
     # ---- output ----
 
-    def pump(self) -> None:
-        """Pass the output on until the command has ended, and then its exit status."""
+    def pump(self) -> int:
+        """Pass the output on until the command has ended, and return the status for `finish`."""
         poll = select.poll()
         files = {file.fileno(): file for file in self._outputs}
         for fd in files:
@@ -141,20 +153,17 @@ class Session:
                 sent_s = time.monotonic()
                 self.emit(1, b"")
         assert self._exit_code is not None
-        self.finish(self._exit_code)
+        return self._exit_code
 
-    def finish(self, status: int) -> None:
+    def finish(self, exit_: terminal.Exit) -> None:
         """Send the exit status. This blocks while a reader is stalled."""
         with self._lock:
-            self._send(terminal.Exit(status))
-            self.status = status
+            self._send(exit_)
+            self.exit = exit_
 
     def _has_exited(self) -> bool:
-        if self._exit_code is None:
-            pid, wait_status = os.waitpid(self.pid, os.WNOHANG)
-            if pid:
-                code = os.waitstatus_to_exitcode(wait_status)
-                self._exit_code = code if code >= 0 else 128 - code
+        if (code := self._process.poll()) is not None:
+            self._exit_code = code if code >= 0 else 128 - code
         return self._exit_code is not None
 
     def emit(self, fd: int, data: bytes) -> None:
@@ -206,16 +215,26 @@ class Session:
             position = self._output_bytes - sum(len(data) for _, data in self._backlog)
             offset = max(offset, position)
             channel.send(terminal.Attached(ticket, self.has_terminal, offset, self._input_bytes))
-            for fd, data in self._backlog:
+            for fd, data in self._replayed():
                 if unseen := data[max(0, offset - position) :]:
                     channel.send(terminal.Output(fd), unseen)
                 position += len(data)
             self._reader = channel
+            if self.exit is not None:
+                channel.send(self.exit)
         if attach.term and self.has_terminal and offset + len(self._backlog):
             # A full-screen program redraws itself at this signal, even if the size is the same.
             self._resize(attach.size)
             self._signal(signal.SIGWINCH)
         return True
+
+    def _replayed(self) -> Iterable[tuple[int, bytes]]:
+        """Return the backlog as a new reader gets it."""
+        if not self.has_terminal:
+            return self._backlog
+        # A query may be split over several pieces.
+        output = BytesIO(replay.without_queries(b"".join(data for _, data in self._backlog)))
+        return [(fd, output.read(len(data))) for fd, data in self._backlog]
 
     def serve(self, channel: Channel) -> None:
         """Pass a connection's input on, until that raises ChannelClosed."""

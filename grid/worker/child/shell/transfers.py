@@ -81,10 +81,10 @@ class Uploads:
                 channel.send(terminal.Exit(0))
             request, _ = channel.receive()
 
-    def count_transfer(self, *, is_end: bool = False) -> dict[str, int]:
-        """Count an upload, or the end of the shell, which a download follows. Return all counts."""
+    def count_transfer(self, final: int = 0) -> dict[str, int]:
+        """Count an upload, or set the `final` count at the shell's end. Return all counts."""
         with self._lock:
-            count = terminal.FINAL_RECEIPT if is_end else self._receipts.get(self._job, 0) + 1
+            count = final or self._receipts.get(self._job, 0) + 1
             self._receipts = self._receipts | {self._job: count}
             # Without the count, a retry's download merely keeps both versions of a file.
             with contextlib.suppress(OSError), open(self._receipts_path, "w") as file:

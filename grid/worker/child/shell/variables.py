@@ -8,12 +8,16 @@ import shutil
 import sys
 import tempfile
 from importlib.machinery import PathFinder
+from itertools import product
 from typing import Final
 
 FOLDER: Final = "GRID_SHELL_FOLDER"
 """The variable by which editable packages find their code (see `grid.packing.editable`)."""
 LENT_PACKAGES: Final = "grid", "cloudpickle", "msgspec"
 """A job's own processes get these from the peer (see `grid.worker.child.bootstrap`)."""
+TERMINFO_FOLDERS: Final = "/etc/terminfo", "/lib/terminfo", "/usr/share/terminfo"
+COMMON_TERMS: Final = "xterm-256color", "xterm", "vt100"
+"""Nearly every terminal understands what these descriptions say, the best of which is first."""
 
 
 def for_commands(env: dict[bytes, bytes], scratch_folder: str) -> dict[bytes, bytes]:
@@ -32,6 +36,17 @@ def for_commands(env: dict[bytes, bytes], scratch_folder: str) -> dict[bytes, by
         "HISTFILE": "",
     }
     return env | {os.fsencode(name): os.fsencode(value) for name, value in changes.items()}
+
+
+def known_term(term: str) -> str:
+    """Return `term` if this machine has a description of that terminal, or else a common one."""
+    for name in term, *COMMON_TERMS:
+        # macOS names the subfolder by the first letter's code.
+        subfolders = name[0], f"{ord(name[0]):x}"
+        for folder, subfolder in product(TERMINFO_FOLDERS, subfolders):
+            if os.path.exists(f"{folder}/{subfolder}/{name}"):
+                return name
+    return term
 
 
 def _path() -> str:
