@@ -20,6 +20,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `path_literals.py` finds the strings in a module that may be paths.
 - `auto_files.py` turns those strings into the files to send.
 - `whole_project.py` adds the rest of the project for `--as-is`.
+- `editable.py` makes a shell import the project from its own folder, through `editable_hook.py`.
 - `dotfiles.py` chooses the project's settings, and `credentials.py` withholds files with secrets.
 - `named_folders.py` adds the dotfiles of the folders that the user has named.
 - `libraries.py` finds the shared libraries that compiled files need.

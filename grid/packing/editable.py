@@ -120,9 +120,10 @@ def _take_out(files: NamedFiles, places: dict[Path, Path], leftovers: set[str]) 
         if unit in places:
             built = files.pop(name)
             path = places[unit] / Path(name).relative_to(unit)
-            if path.is_file():
+            # versioneer's file asks Git, unless a build has replaced it. The shell has no `.git`.
+            if path.is_file() and (path.name != "_version.py" or filecmp.cmp(path, built)):
                 own_files[path] = path
-            elif name not in leftovers:
+            elif path.is_file() or name not in leftovers:
                 own_files[path] = built
         elif name in leftovers and places:
             del files[name]

@@ -13,11 +13,17 @@ have in such a cache:
   network may add other models. It lies outside the job's working folder, so it is not output.
 - The cache is filled before any of the job's code runs here, so it holds no links that the job
   could have planted.
+- With `--cache`, the job also finds the downloads of earlier jobs there, and leaves its own to
+  later ones (see `with_kept_downloads`).
 """
 
 from __future__ import annotations
 
+import contextlib
+import os
 import shutil
+from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -26,10 +32,16 @@ import trio
 from grid.ipc import patterns
 from grid.ipc.phrases import format_limit
 from grid.protocol.errors import RefusedError
+from grid.storage import trees
 from grid.storage.job_blobs import JobData
 
 COMMIT_BYTES: Final = 40
 """The size of a file in `refs/`, which holds a Git hash in hex."""
+KEPT_MAX: Final = 1000
+"""At most this many repositories pass between a job's cache and the kept one, in each direction."""
+HUB: Final = "work/.models/hub"
+KEPT_HUB: Final = "huggingface/hub"
+"""The folders of the repositories, in a job's workspace and in `~/.cache`."""
 
 
 def folder_in(workspace: Path) -> Path:
@@ -78,8 +90,44 @@ def _put(source: Path, place: Path) -> None:
         place.symlink_to(source)
 
 
-def variables(folder: Path, network: bool) -> dict[str, str]:
+@contextlib.contextmanager
+def with_kept_downloads(workspace: Path, cache: Path) -> Iterator[None]:
+    """Link the repositories of `cache`, a job's `~/.cache`, into its filled cache of models.
+
+    The libraries know only one folder of repositories. It can't be the kept one, because two jobs
+    may bring different commits of a model. The job's own downloads therefore move there after the
+    block, when its processes must have ended. Jobs write to both folders, so no link is followed.
+    A failure only costs another download.
+    """
+    (workspace / HUB).mkdir(parents=True, exist_ok=True)
+    sent = os.listdir(workspace / HUB)
+    with contextlib.suppress(OSError), trees.opened(cache, KEPT_HUB) as kept:
+        for name in _names_in(kept).difference(sent):
+            (workspace / HUB / name).symlink_to(cache / KEPT_HUB / name)
+    yield
+    with contextlib.suppress(OSError), trees.opened(workspace, HUB) as own:
+        for parent, name in ("", "huggingface"), ("huggingface", "hub"):
+            with trees.opened(cache, parent) as folder, contextlib.suppress(FileExistsError):
+                os.mkdir(name, dir_fd=folder)
+        with trees.opened(cache, KEPT_HUB) as kept:
+            for name in _names_in(own).difference(sent):
+                # This fails if another job has left the same repository in the meantime.
+                with contextlib.suppress(OSError):
+                    os.rename(name, name, src_dir_fd=own, dst_dir_fd=kept)
+
+
+def _names_in(folder: int) -> set[str]:
+    """Return the names of the real subfolders of an open folder."""
+    with os.scandir(folder) as entries:
+        folders = (entry.name for entry in entries if entry.is_dir(follow_symlinks=False))
+        return {*islice(folders, KEPT_MAX)}
+
+
+def variables(folder: Path, network: bool, *, keeps_downloads: bool) -> dict[str, str]:
     """Return the environment variables that make Hugging Face's libraries use the cache."""
-    env = {"HF_HOME": str(folder), "HF_HUB_CACHE": str(folder / "hub")}
+    env = {"HF_HUB_CACHE": str(folder / "hub")}
+    # By default, prepared data sets and all else that is no repository go into `~/.cache`.
+    if not keeps_downloads:
+        env["HF_HOME"] = str(folder)
     # Without the offline mode, the libraries would retry for each optional file that they look for.
     return env if network else env | {"HF_HUB_OFFLINE": "1"}

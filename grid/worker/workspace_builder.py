@@ -324,7 +324,13 @@ class _Builder:
             variables |= network_settings.variables(self._services.trusts(spec), names_set_by_job)
         if self._models is not None:
             await model_cache.fill(self._models, self._data, self._services.name)
-            variables |= model_cache.variables(self._models, spec.options.network)
+            cache = self._sandbox_spec.cache if self._sandbox_spec else Path.home() / ".cache"
+            keeps = Trait.CACHE in spec.needs
+            if keeps and cache:
+                self._leases.enter_context(model_cache.with_kept_downloads(self.folder, cache))
+            variables |= model_cache.variables(
+                self._models, spec.options.network, keeps_downloads=keeps
+            )
         if Trait.SHELLS in spec.needs:
             # `grid.worker.child.shell.installers` reads these.
             variables["GRID_UV"] = uv_program()

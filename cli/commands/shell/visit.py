@@ -229,8 +229,8 @@ class Visit:
             console.say("This shell was started without a terminal. Ctrl-C detaches.", "green")
             return
         console.say(
-            f"Shell {short(self.job)} on {clean(machine)}. A shell gets more packages with --with "
-            "NAME, and the internet with --network. ~. detaches, and exit ends it.",
+            f"Shell {short(self.job)} on {clean(machine)}. ~. detaches, and exit ends it. "
+            "Packages: --with NAME. Internet: --network.",
             "green",
         )
 

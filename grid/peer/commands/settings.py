@@ -58,10 +58,11 @@ class Settings:
         """Recompute this machine's tags after the user has added or removed a secret.
 
         Tasks select machines by tags. A machine has the tags that the user gave it. It also has
-        tags for its own identity and for the secrets that it stores.
+        tags for its own identity and name, and for the secrets that it stores.
         """
         slots = self.services.slots
-        slots.tags = slots.given_tags | own_tags(self.home.path, self.services.me.hex())
+        automatic = own_tags(self.home.path, self.services.me.hex())
+        slots.tags = slots.given_tags | automatic | {f"machine:{self.services.name}"}
 
     async def set(self, call: Call) -> Offer:
         """Save and apply the request's `change`, and return the values that are then in force.

@@ -123,3 +123,31 @@ except hub().errors.EntryNotFoundError:
     done = peer("submit", "--file", "hf://org/large", peer.script(""), **user)
     assert done.status != 0
     assert "the job's models take 9 MiB, but peer0 has room for 8 MiB" in done.err
+
+
+@pytest.mark.parametrize("has_sandbox", [True, False])
+def test_cache_keeps_the_downloads_beside_a_sent_model(
+    grid: Grid, hub: Hub, tmp_path: Path, has_sandbox: bool
+) -> None:
+    peer = grid.home()
+    (tmp_path / "home/.cache").mkdir(parents=True)
+    if not has_sandbox:
+        peer.wrapper += ["env", "GRID_SANDBOX=off", f"HOME={tmp_path}/home"]
+    peer.start("--share", SITE, "--allow-network")
+    hub.push("org/model", FILES)
+    hub.push("org/other", {"config.json": b"other"})
+    script = """
+print(Path(hub().hf_hub_download("org/other", "config.json")).read_text())
+data_sets = Path(hub().constants.HF_HOME, "datasets")
+print(data_sets.exists(), os.path.getsize(hub().hf_hub_download("org/model", "onnx/model.onnx")))
+data_sets.mkdir(parents=True, exist_ok=True)
+"""
+    options = "--network", "--env", "HF_ENDPOINT", "--env", "HF_HUB_DISABLE_TELEMETRY", "--cache"
+    words = *BORROW, *options, "--file", "hf://org/model", peer.script(LIBRARY + script)
+    user = hub.variables(tmp_path / "cache")
+    runs(peer("submit", *words, **user), f"other\nFalse {len(WEIGHTS)}\n")
+    top = peer.home if has_sandbox else tmp_path / "home"
+    until(lambda: [*top.glob("**/huggingface/hub/models--org--other")], "the download is kept")
+    runs(peer("submit", *words, **user), f"other\nTrue {len(WEIGHTS)}\n")
+    assert hub.downloads["org/other/config.json"] == 1
+    assert not [*top.glob("**/huggingface/hub/models--org--model")]

@@ -106,7 +106,7 @@ def test_edits_take_effect_from_a_subfolder_of_a_workspace(desk: Desk) -> None:
         python -c 'import lab.gone' 2>&1 | tail -1
         exit
     """
-    done = piped(desk.laptop, data=lines.encode())
+    done = piped(desk.laptop, "--tag", "machine:ws", data=lines.encode())
     assert done.stdout.decode().splitlines() == [
         "old old old ignored the build 1.0",
         "newer newer newer ignored the build 1.0",
