@@ -403,7 +403,7 @@ class _Download:
         as_uploaded = {
             name
             for name, file in (zip(names, files, strict=True) if uploads else ())
-            if (upload := uploads.get(self._path(name)))
+            if (upload := uploads.get(self._path(name)) or uploads.get(self._source(file)))
             and upload.version == version_of(file, self._packs.bodies)
         }
 
@@ -414,7 +414,7 @@ class _Download:
         # 2. Decide on each file. Another download must not come between a decision and its record.
         if names:
             os.makedirs(into, exist_ok=True)
-        with _locked(into), contextlib.closing(self._history):
+        with locked(into), contextlib.closing(self._history):
             for file_number, (name, file) in enumerate(_logs_last(wanted()), 1):
                 path = destination.path_of(name, _mode(file))
                 if path is None:
@@ -449,6 +449,11 @@ class _Download:
     def _path(self, name: str) -> str:
         """Return the absolute path of a file."""
         return os.path.normpath(os.path.join(self._into, name))
+
+    def _source(self, file: File) -> str:
+        """Return the path from which a file would have been sent, wherever it is downloaded to."""
+        name = file.name.replace(unfinished_folder(self._job), "", 1)
+        return os.path.normpath(os.path.join(self._history.originals.folder, name))
 
     def _deliver(
         self, destination: Destination, name: str, path: str, file: File, is_project_file: bool
@@ -638,8 +643,8 @@ class _Download:
 
 
 @contextlib.contextmanager
-def _locked(folder: str) -> Iterator[None]:
-    """Wait until no other download writes into `folder`, if it exists and its disk has locks."""
+def locked(folder: str) -> Iterator[None]:
+    """Wait until no other transfer is busy with `folder`, if it exists and its disk has locks."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):
             descriptor = os.open(folder, os.O_RDONLY)

@@ -42,6 +42,8 @@ BYTES_MAX: Final = 1 << 30
 """The older half of the record is dropped at this size, which holds about two million transfers."""
 UNSAVED_MAX: Final = 10_000
 """The number of transfers that are saved in one transaction, during which other commands wait."""
+ABSENT: Final = Version(-1, b"")
+"""The shared version of a removed file. A file that the user puts back there is a new one."""
 LOCK_WAIT_S: Final = 60.0
 ATTEMPTS_MAX: Final = 1_000
 """The number of retries through which a job is traced back to its submission."""
@@ -59,6 +61,7 @@ class Kind(IntEnum):
     SUBMISSION = 0
     """One row without a path stands for all submitted files. Its `result` has the `Originals`."""
     UPLOAD = 1
+    """A file that went into a shell, or with the version `ABSENT` its removal there."""
     EARLY_COPY = 2
     """A download with `grid result --now`."""
     DOWNLOAD = 3
@@ -94,6 +97,10 @@ class Originals(msgspec.Struct):
     unsent: Versions = {}
     """The stamps of the nearby files that the job doesn't get."""
     taken_s: float = 0.0
+    specs: list[str] = []
+    """A shell's `--file` options, which are relative to `folder`."""
+    needed: list[str] = []
+    """The files that a shell was sent for its command or its options, and not as its project."""
 
 
 class Record:
@@ -101,7 +108,7 @@ class Record:
 
     def __init__(self, home: Path | None = None) -> None:
         self._unsaved: list[Transfer] = []
-        self._database = sqlite3.connect(":memory:")
+        self._database = sqlite3.connect(":memory:", check_same_thread=False)
         self._path: Path | None = None
         with suppress(OSError, sqlite3.Error):
             if home is not None:
@@ -111,7 +118,9 @@ class Record:
                 folder.mkdir(parents=True, exist_ok=True)
                 self._path = folder / FILE
                 self._path.touch(0o600)
-                self._database = sqlite3.connect(self._path, timeout=LOCK_WAIT_S)
+                self._database = sqlite3.connect(
+                    self._path, timeout=LOCK_WAIT_S, check_same_thread=False
+                )
         for statement in SCHEMA.split(";"):
             self._run(statement)
 
@@ -176,6 +185,7 @@ class History:
         self.has_succeeded = any(
             each.state == "finished" and not each.exit_code for each in descriptions[:1]
         )
+        self.is_in_place = any(each.in_place for each in descriptions)
         self.is_shell = any(Trait.SHELLS in each.needs for each in descriptions)
         self._job = job
         self.attempts = [job, *(each.reuses for each in descriptions if each.reuses)]

@@ -17,11 +17,7 @@ from itertools import takewhile
 
 from cli.aside import Aside, Reason
 from cli.destination import lies_within
-from cli.history import History, Kind
-from grid.packing.versions import Version
-
-ABSENT = Version(-1, b"")
-"""The shared version of a removed file. A file that the user puts back there is a new one."""
+from cli.history import ABSENT, History, Kind
 
 
 def carry_out(
@@ -40,11 +36,13 @@ def carry_out(
     removed = {os.path.normpath(f"{folder}/{name}") for name in names if not name.endswith("/")}
     cleared = {os.path.normpath(f"{folder}/{name}") for name in names if name.endswith("/")}
     # A file that was sent into a running shell is output for as long as it exists there.
-    uploads = history.latest(Kind.UPLOAD).keys()
+    uploads = history.latest(Kind.UPLOAD)
     if not (names or uploads):
         return []
     paths = {path for path in sent if not removed.isdisjoint(_upwards(path))}
     paths |= {*uploads, *_files_at(cleared, folder)} - sent.keys()
+    # The shell lacks these because the user had removed them. Any that are here again are new.
+    paths -= {path for path, upload in uploads.items() if upload.version == ABSENT}
     written = {*outputs}
     # On a disk that ignores case, a.txt is the very file that the job has renamed to A.txt.
     by_folded_name = {path.casefold(): path for path in written}

@@ -705,7 +705,11 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     job.notes.extend(submission.notes)
     # The versions of the user's files stay on this machine.
     job.originals.sent, job.originals.unsent = submission.versions, submission.unsent_stamps
-    return plain(replace(submission, versions={}, unsent_stamps={})) | {"locale": variables}
+    if job.is_shell:
+        job.originals.specs = [*options.get("files", ())]
+        job.originals.needed = sorted(submission.versions.keys() - submission.project)
+    public = replace(submission, versions={}, unsent_stamps={}, project=[])
+    return plain(public) | {"locale": variables}
 
 
 def _send_replaceable(job: Job, options: OptionValues) -> None:

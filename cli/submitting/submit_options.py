@@ -377,6 +377,7 @@ class ShellFlags(Flags, frozen=True):
         metavar="REQUIREMENT",
         help="Install this package, also into a running shell. Repeatable.",
     )
+    no_sync: bool = option(help="Don't send the edits that you make here into the shell.")
     output: Path | None = option(metavar="DIR", help="When the shell ends, save its files in DIR.")
     gpus: str | None = _new(metavar="N", help="GPUs, or a part of one, e.g. 0.5.")
     gpu_memory: str | None = _new(

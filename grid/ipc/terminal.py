@@ -116,6 +116,23 @@ class Installed(msgspec.Struct, frozen=True):
     is_index_error: bool = False
 
 
+class Inspect(Message, tag=20, frozen=True):
+    """Asks for a file's size and the receipts, which come as `Exit`. `ReadBackup` then reads it."""
+
+    path: bytes
+
+
+class Remove(Message, tag=21, frozen=True):
+    """Removes the file of the last `Inspect`, unless it has changed since. The answer is `Exit`,
+    with the status 1 if the file stays. Either way, this counts as a transfer.
+    """
+
+    is_unedited: bool
+    """False if the file must stay."""
+    folders: list[bytes]
+    """These are then removed in this order, if they are empty."""
+
+
 class Attached(Message, tag=10, frozen=True):
     """The answer to `Attach`. Output follows."""
 
@@ -151,7 +168,16 @@ class Exit(Message, tag=13, frozen=True):
 
 
 ToServer: TypeAlias = (
-    Attach | ListPackages | AddPackages | Input | Resize | File | ReadBackup | DropBackup
+    Attach
+    | ListPackages
+    | AddPackages
+    | Input
+    | Resize
+    | File
+    | ReadBackup
+    | DropBackup
+    | Inspect
+    | Remove
 )
 FromServer: TypeAlias = Attached | Packages | Replaced | Output | Exit
 to_server_decoder: msgpack.Decoder[ToServer] = msgpack.Decoder(ToServer)

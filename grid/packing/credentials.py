@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
+from pathlib import Path
 from typing import Final
 
 from grid.ipc import advice
@@ -81,14 +82,14 @@ NAMES_SEARCHED_MAX: Final = 2_000
 class Gate:
     """Decides which of one job's files stay here. All paths are absolute."""
 
-    def __init__(self, specs: Iterable[FileSpec] = ()) -> None:
-        """`specs` are the job's `--file` options."""
+    def __init__(self, specs: Iterable[FileSpec] = (), folder: Path | None = None) -> None:
+        """`specs` are the job's `--file` options, and `folder` is its own, if not the current."""
         self.withheld: OrderedSet = {}
         """The files that have been held back so far."""
         self._real_folder = functools.cache(os.path.realpath)
         self._named = {self._place(str(base / os.path.expanduser(spec))) for spec, base in specs}
         self._is_secret = functools.cache(is_secret)
-        self._is_encrypted = Encryption().covers
+        self._is_encrypted = Encryption(folder).covers
 
     def admits(self, path: str) -> bool:
         """Return whether a file may be sent, and record it if not. Raises PackError."""

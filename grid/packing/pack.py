@@ -331,6 +331,7 @@ def add_project(
         collector, {*in_tarball, *pack_files}, room, is_dry_run="dry-run" in submission.options
     )
     submission.notes += lines
+    submission.project = [*files]
     return files
 
 

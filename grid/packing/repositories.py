@@ -49,6 +49,19 @@ def filters(repository: Path | None, paths: list[Path]) -> dict[Path, str]:
     return {path: value for path, value in pairs if value not in ("unspecified", "unset")}
 
 
+def ignored(repository: Path | None, paths: list[Path]) -> set[Path]:
+    """Return those of a repository's paths that match a rule for ignoring, even if tracked."""
+    if repository is None:
+        return set()
+    names = b"".join(b"./%b\0" % bytes(path.relative_to(repository)) for path in paths)
+    try:
+        found = git(repository, ["check-ignore", "--no-index", "--stdin"], names)
+    except PackError:
+        # This is also how Git says that it ignores none of them.
+        return set()
+    return {repository / name for name in found}
+
+
 def ignored_or_filtered(repository: Path) -> set[Path]:
     """Return the files and folders that Git ignores, and the tracked files that have a filter.
 
@@ -67,7 +80,8 @@ def ignored_or_filtered(repository: Path) -> set[Path]:
 class Encryption:
     """Knows which files Git encrypts. Such a file is readable in the working folder."""
 
-    def __init__(self) -> None:
+    def __init__(self, working_folder: Path | None = None) -> None:
+        self._working_folder = working_folder
         self._encrypted_around = functools.cache(self._around)
         self._encrypted_in = functools.cache(self._list)
 
@@ -89,7 +103,7 @@ class Encryption:
                 raise
             return set()
         # Untracked files are sought only where a project has them. The repository may be a home.
-        cwd = Path.cwd()
+        cwd = self._working_folder or Path.cwd()
         if root_of(cwd) == repository and cwd != Path.home():
             words = ["ls-files", "--others", "--exclude-standard", WITH_FILTER]
             paths += [cwd / name for name in git(cwd, words)]

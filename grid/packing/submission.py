@@ -85,8 +85,10 @@ class Submission:
     linked: list[str] = field(default_factory=list)
     """The shared folders that the job needs (see `shared_links.py`)."""
     versions: Versions = field(default_factory=dict)
-    """The versions of the user's files that are sent. The peer gets neither these nor the next."""
+    """The versions of the user's files that are sent. The peer gets no field from here on."""
     unsent_stamps: Versions = field(default_factory=dict)
+    project: list[str] = field(default_factory=list)
+    """The files that are sent only because of `--as-is`."""
 
     @property
     def options_with_env(self) -> JobOptions:

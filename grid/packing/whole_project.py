@@ -15,7 +15,7 @@ import contextlib
 import functools
 import os
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from itertools import filterfalse, islice
 from pathlib import Path
 from typing import Final
@@ -47,7 +47,7 @@ def choose(
             "names are sent. To send a whole project, submit from a folder of its own"
         )
         return {}, [warning]
-    project = _Project(start)
+    project = Project(start)
     paths = [*islice(project.paths(), auto_files.LOOKED_AT_MAX)]
     wanted = filterfalse(collector.is_meant_to_lack, filter(os.path.isfile, paths))
     sizes = {path: os.path.getsize(path) for path in wanted if path not in sent}
@@ -92,10 +92,11 @@ def paths_of(folder: Path) -> Iterator[str]:
     return _Project(folder).paths()
 
 
-class _Project:
-    """The project around the folder `start`."""
+class Project:
+    """The project around the folder `start`, or its part whose absolute paths are `is_wanted`."""
 
-    def __init__(self, start: Path) -> None:
+    def __init__(self, start: Path, is_wanted: Callable[[str], bool] = bool) -> None:
+        self._is_wanted = is_wanted
         self._start = start
         repository = repositories.root_of(start)
         self._root = repository if repository and not holds_home(repository) else start
@@ -116,6 +117,21 @@ class _Project:
                 if path.is_dir() and not any(map(path.samefile, path.parents)):
                     folders.append(path)
 
+    def folders(self) -> Iterator[Path]:
+        """Yield the folders in which a new file may belong to the project. No link is followed."""
+        level = [self._start]
+        while level:
+            yield from level
+            by_repository = defaultdict(list)
+            for folder in level:
+                with contextlib.suppress(OSError), os.scandir(folder) as entries:
+                    below = [Path(each) for each in entries if each.is_dir(follow_symlinks=False)]
+                    for path in filter(self._allows, below):
+                        by_repository[repositories.root_of(folder)].append(path)
+            level = []
+            for repository, paths in by_repository.items():
+                level += filterfalse(repositories.ignored(repository, paths).__contains__, paths)
+
     def dotfiles(self, sent: Collection[str]) -> dict[Path, InGit]:
         """Return the dotfiles that a program might read, except those `sent`. Call `paths` first.
 
@@ -127,6 +143,7 @@ class _Project:
             for folder in (self._start, *self._start.parents)
             if folder.is_relative_to(self._root)
             for path in folder.glob(".*")
+            if self._is_wanted(str(path))
         ]
         candidates = dict.fromkeys(nearby, InGit.IGNORED) | self._listed
         found = {
@@ -153,7 +170,8 @@ class _Project:
         """List a folder. Git lists recursively, but stops at links and at other repositories."""
         if repositories.root_of(folder) is None:
             with contextlib.suppress(OSError):
-                return dict.fromkeys(sorted(folder.iterdir()), InGit.UNTRACKED)
+                paths = (f"{folder}/{name}" for name in sorted(os.listdir(folder)))
+                return dict.fromkeys(map(Path, filter(self._is_wanted, paths)), InGit.UNTRACKED)
             return {}
         words = ["ls-files", "-t", "--cached"]
         if folder.is_relative_to(self._start):
@@ -162,7 +180,7 @@ class _Project:
         for line in repositories.git(folder, words):
             tag, _, name = line.partition(" ")
             # In a submodule that is not checked out, Git lists the folder itself.
-            if name != "./":
+            if name != "./" and self._is_wanted(f"{folder}/{name}".rstrip("/")):
                 entries[folder / name] = InGit.UNTRACKED if tag == "?" else InGit.TRACKED
         return entries
 

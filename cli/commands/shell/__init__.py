@@ -7,4 +7,7 @@
 - `packages.py` adds packages to a running shell job.
 - `ports.py` forwards ports.
 - `uploads.py` sends files into a running shell job.
+- `mirror.py` decides which edits at home a shell lacks, and sends them.
+- `watch.py` reports the paths that change in the project's folders.
+- `sync.py` runs those two during a visit, and holds their messages back until there is a prompt.
 """

@@ -97,7 +97,7 @@ def _enter(flags: ShellFlags, job: str, command: Sequence[str], ports: forwardin
         )
     if flags.output:
         folders.remember_output(home, job_id, str(flags.output))
-    visit = Visit(home, job_id, task, command)
+    visit = Visit(home, job_id, task, command, syncs=is_shell and not flags.no_sync)
     if description.state not in ENDED:
         packages.restore(visit, description.reuses or "")
     if flags.requirement:
@@ -127,7 +127,7 @@ def _start(flags: ShellFlags, command: Sequence[str], ports: forwarding.Ports) -
         0.0 if flags.idle_timeout == "0" else parse_duration(flags.idle_timeout or IDLE_TIMEOUT)
     )
     home = Home.open()
-    visit = Visit(home, "", is_new=True)
+    visit = Visit(home, "", is_new=True, syncs=not flags.no_sync)
     with termination_raises(), visit.cancelling_if_unused():
         on_submitted = partial(setattr, visit, "job")
         new_job.submit(home, submit_flags.job_options(), command, idle_s, on_submitted)

@@ -20,6 +20,7 @@ from typing import Final
 from cli.commands.results import logs, point_to_results, see_files
 from cli.commands.shell import keyboard
 from cli.commands.shell.keyboard import Keyboard
+from cli.commands.shell.sync import Sync
 from cli.display.console import console
 from cli.display.text import clean, short
 from cli.errors import DETACHED, GRID_FAILED, TIMED_OUT, status_of_outcome
@@ -58,6 +59,9 @@ class Visit:
     command: Sequence[str] = ()
     is_new: bool = False
     """True if the job was submitted for this visit."""
+    syncs: bool = False
+    """True if the user's edits are to follow into the job."""
+    _sync: Sync = field(default_factory=Sync)
     _keyboard: Keyboard = field(default_factory=Keyboard)
     _attached: terminal.Attached | None = None
     """The server's answer on the latest connection."""
@@ -167,9 +171,12 @@ class Visit:
     def _converse(self) -> terminal.Exit | None:
         """Return the command's exit status, or None if another connection has replaced ours."""
         with contextlib.ExitStack() as stack:
+            stack.callback(self._sync.close)
             while True:
                 channel, machine = self.enter()
                 try:
+                    if self.syncs:
+                        self._sync.begin(self.home, self.job, self._notice)
                     is_first = self._attached is None
                     if (attached := self._attach(channel)) is None:
                         return None
@@ -246,7 +253,8 @@ class Visit:
             message, body = channel.receive()
             if isinstance(message, terminal.Exit):
                 return message
-            _write(2 if message.fd == 2 else 1, body)
+            with self._sync.notices.showing(body):
+                _write(2 if message.fd == 2 else 1, body)
             self._offset += len(body)
             self._last_byte = bytes(body[-1:]) or self._last_byte
 

@@ -1,13 +1,15 @@
-"""Connects a forwarded port to the job's own localhost, and receives `grid shell --file`."""
+"""Connects a forwarded port to the job's own localhost, and receives the user's files."""
 
 from __future__ import annotations
 
 import contextlib
 import filecmp
+import glob
 import itertools
 import json
 import os
 import socket
+import stat
 import threading
 from typing import Final
 
@@ -51,7 +53,7 @@ def _copy(source: socket.socket, target: socket.socket) -> None:
 
 
 class Uploads:
-    """Receives the files of `grid shell --file` for the job `job`.
+    """Receives the files of `grid shell --file`, and the user's live edits, for the job `job`.
 
     The file at `receipts_path` counts the transfers. It is part of the job's snapshots, so the
     user's machine can tell which of them a retry still has (see `cli.history`).
@@ -68,11 +70,21 @@ class Uploads:
     def receive(self, channel: Channel, request: terminal.ToServer) -> None:
         """Serve `request` and those that follow it, until that raises ChannelClosed."""
         backup = b""
+        stamp = None
         while True:
             if isinstance(request, terminal.File):
                 backup = self._write(channel, request)
+            elif isinstance(request, terminal.Inspect):
+                backup, stamp = request.path, _stamp(request.path)
+                channel.send(terminal.Exit(0, stamp[0] if stamp else -1, self._receipts))
+            elif isinstance(request, terminal.Remove):
+                if request.is_unedited and _stamp(backup) == stamp:
+                    _remove(backup, request.folders)
+                stays = os.path.isfile(backup)
+                channel.send(terminal.Exit(int(stays), receipts=self.count_transfer()))
             elif isinstance(request, terminal.ReadBackup):
-                with open(backup, "rb") as file:
+                # A file that can't be read looks empty, and so counts as edited.
+                with contextlib.suppress(OSError), open(backup, "rb") as file:
                     while piece := file.read(COPY_BYTES):
                         channel.send(terminal.Output(1), piece)
                 channel.send(terminal.Output(1))
@@ -112,6 +124,7 @@ class Uploads:
                 os.link(file.path, backup)
                 backup_bytes = os.path.getsize(backup)
             os.chmod(partial, file.mode)
+            _outdate_bytecode(file.path, partial)
             os.replace(partial, file.path)
             channel.send(terminal.Exit(0, backup_bytes, self.count_transfer()), backup)
         except OSError as error:
@@ -121,3 +134,38 @@ class Uploads:
                 pass
             channel.send(terminal.Exit(1), str(error.strerror).encode())
         return backup
+
+
+def _stamp(path: bytes) -> tuple[int, int, int] | None:
+    """Return a regular file's size, inode and time of change, or None if there is no such file."""
+    with contextlib.suppress(OSError):
+        if stat.S_ISREG((status := os.stat(path)).st_mode):
+            return status.st_size, status.st_ino, status.st_ctime_ns
+    return None
+
+
+def _outdate_bytecode(path: bytes, successor: bytes) -> None:
+    """Give the successor of a Python file a later second than the file has.
+
+    Python and pytest take cached bytecode for valid if the source has the same size and second.
+    """
+    if path.endswith(b".py") and os.path.isfile(path):
+        later_s = int(os.path.getmtime(path)) + 1
+        if os.path.getmtime(successor) < later_s:
+            os.utime(successor, (later_s, later_s))
+
+
+def _remove(path: bytes, folders: list[bytes]) -> None:
+    """Remove a file with its bytecode, and those of `folders` that are then empty.
+
+    Python would import a folder that is left over as an empty package.
+    """
+    folder, name = os.path.split(path)
+    cache = os.path.join(folder, b"__pycache__")
+    stem = glob.escape(os.path.join(cache, name.removesuffix(b".py")))
+    for file in [path, *glob.glob(stem + b".*.pyc")]:
+        with contextlib.suppress(OSError):
+            os.unlink(file)
+    for each in [cache, *folders]:
+        with contextlib.suppress(OSError):
+            os.rmdir(each)

@@ -5,6 +5,7 @@ had it has replaced it. The oracle checks these rules too:
 
 - A file that only one side has changed takes that change, and no copy is made.
 - A shell's version never displaces an edit at home, and `--file` always delivers.
+- While the user is attached, a shell gets each edit and removal, and keeps its own edits.
 - Rows that jobs have appended are there exactly once, or the download has failed.
 - `--now` replaces and removes no file of the user's.
 - A sent file that a successful job has removed leaves its place, unless the user has changed it.

@@ -64,6 +64,14 @@ class Submit(Step):
     """The job starts with all files of the user's folder."""
 
 
+class Attach(Step):
+    """`grid shell JOB` catches up. Every change at home then follows, until `Detach` or the end."""
+
+
+class Detach(Step):
+    """The user leaves the shell running."""
+
+
 class Peek(Step):
     """`grid result JOB -o . --now`, while the job runs."""
 
@@ -114,7 +122,12 @@ def draw(seed: int) -> Scenario:
     states = dict.fromkeys(jobs, "new")
     steps: list[Step] = []
 
+    # Only every fourth seed has live edits. The others cover `--no-sync` and a closed laptop.
+    visits = random.Random(-seed) if seed % 4 == 1 else None
+
     def add(step: Step) -> None:
+        if visits and states.get(SHELL) == "running" and visits.random() < 0.4:
+            steps.append(visits.choice([Attach, Attach, Detach])(SHELL))
         steps.append(step)
         if type(step) in _STATE_AFTER:
             states[step.side] = _STATE_AFTER[type(step)]

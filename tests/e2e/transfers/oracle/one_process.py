@@ -29,6 +29,7 @@ from msgspec.structs import replace
 
 from cli import download, download_now
 from cli.commands.shell import uploads
+from cli.commands.shell.mirror import Mirror
 from cli.errors import Failure
 from cli.history import History, Originals, Record
 from grid.ipc import terminal
@@ -61,7 +62,10 @@ def check(scenario: Scenario) -> Outcome:
                 uploads.Client, "open", return_value=contextlib.nullcontext(driver.peer)
             ),
         ):
-            return referee.check(scenario, driver)
+            try:
+                return referee.check(scenario, driver)
+            finally:
+                driver.detach(SHELL)
 
 
 @dataclass
@@ -74,12 +78,16 @@ class _Attempt:
     touched: dict[str, bool] = field(default_factory=dict)
     """The names that have changed since the submission, with True if only by appends."""
 
+    _uploads: Uploads | None = None
+
     def copy(self, folder: Path) -> _Attempt:
         shutil.copytree(self.folder, folder)
         return _Attempt(self.description, folder, self.submitted, dict(self.touched))
 
     def uploads(self) -> Uploads:
-        return Uploads(self.description.id, str(self.folder / RECEIPTS))
+        """Return the receiver, which all connections to the shell share."""
+        self._uploads = self._uploads or Uploads(self.description.id, str(self.folder / RECEIPTS))
+        return self._uploads
 
 
 class _Reply(list[tuple[str, dict[str, Any], bytes]]):
@@ -150,7 +158,10 @@ class _ShellsChannel(Channel):
 
     def receive(self) -> tuple[Any, bytearray]:
         message, body = super().receive()
-        if isinstance(message, terminal.File):
+        if isinstance(message, terminal.Remove):
+            folders = [os.path.join(self._folder, each) for each in message.folders]
+            message = replace(message, folders=folders)
+        if isinstance(message, terminal.File | terminal.Inspect):
             message = replace(message, path=os.path.join(self._folder, message.path))
         return message, body
 
@@ -169,6 +180,7 @@ class OneProcess:
         self._latest: dict[str, _Attempt] = {}
         self._snapshots: dict[str, _Attempt] = {}
         self._folders = 0
+        self._visit = contextlib.ExitStack()
 
     def submit(self, job: str, names: list[str]) -> None:
         folder = self._new_folder()
@@ -202,6 +214,30 @@ class OneProcess:
                 home=home, job=self._id(job), enter=lambda: (channel, "ws")
             )
             uploads.send(visit, [name])
+
+    def attach(self, job: str) -> None:
+        history = History.of(self._peers_home, self.peer, self._id(job))
+        channel = self._visit.enter_context(_connection(self._latest[job]))
+        self._uploader = uploads.Uploader(channel, history, lambda _: None)
+        self._uploader.inspect("")
+        self._mirror = Mirror(history, lambda _: None)
+        self._update(job, [""])
+
+    def follow(self, job: str, names: list[str]) -> None:
+        self._update(job, [str(self.home / name) for name in names])
+
+    def detach(self, job: str) -> None:
+        self._visit.close()
+
+    def _update(self, job: str, changed: list[str]) -> None:
+        attempt = self._latest[job]
+
+        def inodes() -> dict[str, int]:
+            return {name: (attempt.folder / WORK / name).stat().st_ino for name in self.files(job)}
+
+        before = inodes()
+        self._mirror.update(self._uploader, changed)
+        attempt.touched |= {name: False for name, _ in inodes().items() - before.items()}
 
     def peek(self, job: str) -> None:
         history = History.of(self._peers_home, self.peer, self._id(job))

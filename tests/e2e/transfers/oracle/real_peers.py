@@ -48,6 +48,7 @@ class RealPeers:
         self.home = self._laptop.folder
         shutil.copy(program.__file__, self.home / program.SCRIPT)
         self._options = "--env", f"MAILBOXES={self._mailboxes}"
+        self._no_sync = [] if python else ["--no-sync"]
         self._ids: dict[str, str] = {}
 
     def submit(self, job: str, names: list[str]) -> None:
@@ -67,6 +68,17 @@ class RealPeers:
 
     def send(self, job: str, name: str) -> None:
         self._type("shell", self._ids[job], "--file", name)
+
+    def attach(self, job: str) -> None:
+        self._visit = self._laptop.begin("shell", self._ids[job], "--", "sleep", "1000")
+        self.follow(job, [])
+
+    def follow(self, job: str, names: list[str]) -> None:
+        """Race the attached command with a second one, whose end shows that all has been sent."""
+        self._type("shell", self._ids[job], "--", "true")
+
+    def detach(self, job: str) -> None:
+        self._visit.kill()
 
     def peek(self, job: str) -> None:
         self._type("result", self._ids[job], "-o", ".", "--now")
@@ -99,7 +111,7 @@ class RealPeers:
 
     def _enter(self, job: str, *words: str) -> None:
         """Run `grid shell` until its program has started. Only a step must download its files."""
-        command = self._laptop.begin("shell", *words)
+        command = self._laptop.begin("shell", *self._no_sync, *words)
         self.files(job)
         command.kill()
 

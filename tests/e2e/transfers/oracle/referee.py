@@ -32,6 +32,9 @@ class Driver(Protocol):
     def files(self, job: str) -> Files: ...
     def change(self, job: str, change: Change) -> None: ...
     def send(self, job: str, name: str) -> None: ...
+    def attach(self, job: str) -> None: ...
+    def follow(self, job: str, names: list[str]) -> None: ...
+    def detach(self, job: str) -> None: ...
     def peek(self, job: str) -> None: ...
     def exit(self, job: str, status: int) -> None: ...
     def cancel(self, job: str) -> None: ...
@@ -106,7 +109,7 @@ class Referee:
         self._lines_written = 0
         self._past: list[_Side] = []
         """The shell after each step, to one of which a lost machine takes it back."""
-        self._is_lost = self._is_cancelled = False
+        self._is_lost = self._is_cancelled = self._is_attached = False
         self._succeeded: set[str] = set()
         self._rows: dict[str, list[str]] = {}
         """The rows that each job has appended."""
@@ -123,7 +126,16 @@ class Referee:
         job, driver = step.side, self._driver
         if not isinstance(step, draws.Edit | draws.AppendRow):
             self.trace.append(repr(step))
+        at_home = self._home.files
+        leaving = draws.Attach | draws.Detach | draws.Exit | draws.Fail | draws.Cancel | draws.Lose
+        if self._is_attached and job == SHELL and isinstance(step, leaving):
+            driver.detach(job)
+            self._is_attached = False
         match step:
+            case draws.Attach():
+                driver.attach(job)
+                self._is_attached = True
+                self._check_followed({*at_home, *self._sides[job].files, *self._sides[job].shared})
             case draws.Edit():
                 self._edit(step)
             case draws.AppendRow():
@@ -152,7 +164,11 @@ class Referee:
                 self._is_lost = True
             case draws.Retry():
                 self._retry(job)
-        if job == SHELL and not self._is_lost:
+        changed = sorted({name for name, _ in at_home.items() ^ self._home.files.items()})
+        if has_followed := self._is_attached and changed:
+            driver.follow(SHELL, changed)
+            self._check_followed({*changed})
+        if (job == SHELL or has_followed) and not self._is_lost:
             self._past.append(copy.deepcopy(self._sides[SHELL]))
 
     # ---- edits ----
@@ -260,7 +276,8 @@ class Referee:
                 UNCLEAR,
             )
             is_replaced = any((name, text) in sender.replaced for sender in senders)
-            is_succeeded = is_replaced and name in receiver.files
+            is_removed = source == HOME and name not in self._home.files
+            is_succeeded = is_replaced and (name in receiver.files or is_removed)
             is_kept = any(_has_copy(holder.files, text) for holder in holders)
             where = "in the shell" if source == HOME else "at home"
             _require(
@@ -281,6 +298,53 @@ class Referee:
             _require(shell.files == before | {name: text}, "--file made a needless copy", name)
         shell.shared[name] = shell.sent[name] = text
         shell.edited.discard(name)
+
+    def _check_followed(self, names: set[str]) -> None:
+        """Check the shell after the changes of these names at home have been sent."""
+        shell, home = self._sides[SHELL], self._home.files
+        before, edited = self._receive(SHELL)
+        self._check_losses(SHELL, HOME, before, edited)
+        is_emptied = not any(
+            shell.shared.get(name) == shell.sent[name] for name in shell.sent.keys() & home.keys()
+        )
+        may_copy = False
+        for name in sorted({*names, *before}):
+            mine, theirs, now = home.get(name), before.get(name), shell.files.get(name)
+            base = shell.shared.get(name)
+            details = f"{name}: shared {base!r}, home {mine!r}, shell {theirs!r}, and now {now!r}"
+            if name.startswith("grid-") or mine == base:
+                _require(now == theirs, "the shell changed without an edit at home", details)
+                continue
+            if name not in names and now == theirs:
+                continue
+            is_plain = base != UNCLEAR and theirs in (base, None)
+            if mine is not None:
+                # A file that the shell has made itself may stay.
+                may_stay = base == UNCLEAR or (base is None and theirs is not None)
+                _require(
+                    now == mine or (may_stay and now == theirs),
+                    "an edit at home did not follow",
+                    details,
+                )
+                may_copy |= not is_plain and theirs != mine
+                if now == mine and (now != theirs or not may_stay):
+                    shell.shared[name] = shell.sent[name] = mine
+                    shell.edited.discard(name)
+                else:
+                    shell.shared[name] = UNCLEAR
+                continue
+            if base != UNCLEAR and theirs != base:
+                _require(now == theirs, "a removal at home took an edit in the shell", details)
+            elif is_plain and base == shell.sent.get(name) and not is_emptied:
+                is_preview = (SHELL, name, base) in self._early_copies
+                _require(now is None or is_preview, "a removal at home did not follow", details)
+            shell.shared[name] = UNCLEAR
+            if now is None:
+                shell.sent.pop(name, None)
+        if all(name.startswith("grid-") for name in home):
+            _require(shell.files == before, "an emptied folder was followed", "")
+        added = sorted(shell.files.keys() - before.keys() - home.keys())
+        _require(may_copy or not added, "a live edit made a needless copy", f"{added}")
 
     def _peek(self, job: str) -> None:
         self._driver.peek(job)

@@ -1,0 +1,252 @@
+"""Decides which of the edits in the user's folder a shell lacks, and sends them.
+
+A file is sent if a new shell would get it, and it differs from its shared version (see
+`cli.history`). `uploads.py` then keeps an edit that was made in the shell. Two more rules protect
+the shell's files:
+
+- A file is removed only if it was shared and is gone here. If all shared files are gone, the folder
+  has vanished or been emptied, and only those are removed that have reappeared under another name.
+- A file that the shell has made itself is never replaced or removed. One of that name here is
+  likely a copy, as from rsync, and may be older than the log or checkpoint that is being written.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+from collections.abc import Callable, Collection
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from cli.commands.shell.uploads import Uploader
+from cli.display.text import short
+from cli.download import locked
+from cli.history import ABSENT, History, Kind
+from grid.ipc import patterns
+from grid.ipc.control_client import ControlError
+from grid.ipc.phrases import command, first_few
+from grid.packing import dotfiles, inputs, repositories, tarball, without
+from grid.packing.auto_files import FILES_MAX, LOOKED_AT_MAX
+from grid.packing.credentials import Gate
+from grid.packing.named_folders import NamedFolders
+from grid.packing.versions import Version, chunks_of, is_at
+from grid.packing.whole_project import Project
+
+CLOCK_SLACK_S: Final = 2.0
+"""Some disks round a file's times by this much."""
+SMALL_BYTES: Final = 1 << 20
+"""A project that is at the limit on bytes still gets edits that add no more than this to a file."""
+CHANGES_MAX: Final = 200
+"""After more changes at once, all files are compared, since the system may have dropped events."""
+UNREADABLE: Final = FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError
+
+
+class Mirror:
+    """The user's files that a shell follows. `history` must have the shell's receipts."""
+
+    def __init__(self, history: History, warn: Callable[[str], None]) -> None:
+        self._history = history
+        self._warn = warn
+        originals = history.originals
+        self.folder = Path(originals.folder)
+        self._specs = [(spec, self.folder) for spec in originals.specs]
+        # The shell has the folders above its own only as far as it was sent files from there.
+        repository = f"{repositories.root_of(self.folder) or self.folder}/"
+        in_repository = (path for path in originals.sent if path.startswith(repository))
+        self._top = os.path.commonpath([self.folder, *in_repository]) + "/"
+        transfers = history.latest(Kind.DOWNLOAD) | history.latest(Kind.UPLOAD)
+        versions = originals.sent | {path: each.version for path, each in transfers.items()}
+        self.sizes = {
+            path: version.size
+            for path, version in versions.items()
+            if version != ABSENT and path.startswith(self._top)
+        }
+        """The sizes of the files that both sides have had, by their absolute paths."""
+        self._needed = {*originals.needed}
+        self._modes: dict[str, int] = {}
+        self._links: dict[str, None] = {}
+        """The links among the files and their folders. Their targets change without an event."""
+
+    def folders(self) -> set[str]:
+        """Return the folders in which a change may concern the shell."""
+        found = {*map(str, islice(Project(self.folder).folders(), LOOKED_AT_MAX))}
+        found.update(map(os.path.dirname, self.sizes))
+        for spec, _ in self._specs:
+            if (root := self._root_of(spec)).startswith(self._top):
+                found.update(map(str, islice(Project(Path(root)).folders(), LOOKED_AT_MAX)))
+        # A folder that is watched under two names would report its changes under only one.
+        aliases = {
+            path for path in found if (real := os.path.realpath(path)) != path and real in found
+        }
+        return {*filter(os.path.isdir, found - aliases)}
+
+    def update(self, uploader: Uploader, changed: Collection[str]) -> None:
+        """Bring the shell up to date at and below the absolute paths `changed`, where "" is all.
+
+        Raises ChannelClosed, PackError or OSError.
+        """
+        if not self.folder.is_dir():
+            return
+        has_new_rules = any(path.endswith("/.gitignore") for path in changed)
+        is_all = "" in changed or has_new_rules or len(changed) > CHANGES_MAX
+        is_wanted = bool if is_all else _around([*changed, *self._links])
+        with locked(str(self.folder)), contextlib.ExitStack() as stack:
+            stack.callback(self._history.record.save)
+            named, project = self._select(is_wanted)
+            # A folder's time of change shows whether it was moved into its place.
+            is_old = functools.cache(self._is_old)
+            edited = [path for path in named | project if self._is_edited(path, is_old)]
+            # Removals come first, because a new file may take a folder's name, or the reverse.
+            self._remove(uploader, [*filter(_is_gone, filter(is_wanted, self.sizes))], edited)
+            gate = Gate(self._specs, self.folder)
+            for path in filter(gate.admits, self._fit(edited, project, named)):
+                try:
+                    self._send(uploader, path)
+                except UNREADABLE:
+                    # The file has just changed again, which brings another event.
+                    continue
+                except ControlError as error:
+                    self._warn(error.message)
+            if withheld := [path for path in gate.withheld if not is_old(path)]:
+                self._warn(dotfiles.as_secrets(withheld))
+
+    def _select(self, is_wanted: Callable[[str], bool]) -> tuple[dict[str, int], dict[str, int]]:
+        """Return the sizes of the wanted files that the shell has asked for, and the project's."""
+        options = {"without": without.in_settings([], self.folder)}
+        named = sorted(filter(is_wanted, self._needed))
+        walk = NamedFolders(options).walk
+        for spec, base in self._specs:
+            if is_wanted(root := self._root_of(spec)) and os.path.exists(root):
+                named += filter(is_wanted, inputs.expand(spec, base, [], walk))
+        project = Project(self.folder, is_wanted)
+        paths = [*islice(project.paths(), LOOKED_AT_MAX)]
+        paths += dotfiles.choose(project.dotfiles(()), tarball.BYTES_MAX)[0]
+        self._links |= dict.fromkeys(filter(os.path.islink, paths))
+        is_unwanted = without.Without(options).covers
+        return self._sizes_of(named), self._sizes_of([p for p in paths if not is_unwanted(p)])
+
+    def _sizes_of(self, paths: list[str]) -> dict[str, int]:
+        sizes = {}
+        for path in paths:
+            with contextlib.suppress(OSError):
+                if path.startswith(self._top) and os.path.isfile(path):
+                    sizes[path] = os.path.getsize(path)
+        return sizes
+
+    def _root_of(self, spec: str) -> str:
+        return os.path.normpath(self.folder / os.path.expanduser(patterns.split(spec)[0]))
+
+    def _is_old(self, path: str) -> bool:
+        """Return whether a file or folder has surely not changed or moved since the submission."""
+        with contextlib.suppress(OSError):
+            changed_s = max(os.stat(path).st_ctime, os.lstat(path).st_ctime)
+            return changed_s < self._history.originals.taken_s - CLOCK_SLACK_S
+        return False
+
+    def _is_edited(self, path: str, is_old: Callable[[str], bool]) -> bool:
+        """Return whether a file differs from its shared version, or has got another mode."""
+        with contextlib.suppress(OSError):
+            status = os.stat(path)
+            # `grid shell JOB -- cat a > a` has emptied the file before it reads the shell's.
+            if any(os.path.samestat(status, os.fstat(fd)) for fd in (1, 2)):
+                return False
+            former_mode, self._modes[path] = self._modes.get(path), status.st_mode
+            shared = self._history.shared(path)
+            if shared is None or former_mode not in (None, status.st_mode):
+                return True
+            # This spares reading a large data set at each return.
+            way = _upwards(path, self._top)
+            if shared.kind == Kind.SUBMISSION and all(map(is_old, way)):
+                return False
+            if not is_at(shared.version, path):
+                return True
+            # Another command may have sent the file.
+            if shared.kind == Kind.UPLOAD:
+                self.sizes[path] = shared.size
+        return False
+
+    def _fit(self, edited: list[str], project: dict[str, int], named: dict[str, int]) -> list[str]:
+        """Return the edited files that stay within a new shell's limits, and name the others."""
+        sizes = {path: size for path, size in self.sizes.items() if path not in self._needed}
+        room = tarball.BYTES_MAX - sum(sizes.values())
+        fitting, excess = [], []
+        for path in sorted(filter(lambda path: path not in named, edited), key=project.__getitem__):
+            growth = project[path] - sizes.get(path, 0)
+            is_old = self._is_old(path)
+            # A project that is at the limit on files must still get those that are written today.
+            has_place = path in sizes or len(sizes) < (FILES_MAX if is_old else 2 * FILES_MAX)
+            if has_place and growth <= max(room, 0 if is_old else SMALL_BYTES):
+                fitting.append(path)
+                room -= growth
+                sizes[path] = project[path]
+            elif not is_old:
+                excess.append(os.path.relpath(path))
+        if excess:
+            self._warn(
+                f"not sent because of the size limits: {first_few(excess, 5)}. "
+                f"To send one, type: {self._command(excess[0])}"
+            )
+        return fitting + [path for path in edited if path in named]
+
+    def _send(self, uploader: Uploader, path: str) -> None:
+        name = os.path.relpath(path, self.folder)
+        if self._history.shared(path) is None and (size := uploader.inspect(name)) >= 0:
+            if not uploader.has(size, Version.of(chunks_of(path))):
+                self._warn(
+                    f"the shell has made a {name} of its own, so yours was not sent. "
+                    f"To send it, type: {self._command(os.path.relpath(path))}"
+                )
+            return
+        size = os.path.getsize(path)
+        uploader.send(name, path)
+        self.sizes[path] = size
+
+    def _remove(self, uploader: Uploader, gone: list[str], edited: list[str]) -> None:
+        if not gone:
+            return
+        # `rm -r *` leaves the dotfiles.
+        prefix = f"{self.folder}/"
+        visible = (p for p in self.sizes if p.startswith(prefix) and p[len(prefix)] != ".")
+        is_emptied = all(map(_is_gone, visible))
+        readable = [path for path in edited if is_emptied and os.access(path, os.R_OK)]
+        moved = {Version.of(chunks_of(path)) for path in readable}
+        for path in gone:
+            del self.sizes[path]
+            shared = self._history.shared(path)
+            # An early copy is a preview of the shell's own work, and another command may be ahead.
+            if shared is None or shared.kind == Kind.EARLY_COPY or shared.version == ABSENT:
+                continue
+            if not is_emptied or shared.version in moved:
+                uploader.remove(os.path.relpath(path, self.folder), path, shared.version)
+            else:
+                self._warn("your folder has been emptied, but the shell keeps its files")
+
+    def _command(self, name: str) -> str:
+        return command("grid", "shell", short(self._history.attempts[0]), "--file", name)
+
+
+def _around(changed: Collection[str]) -> Callable[[str], bool]:
+    """Return a test for whether a path is one of `changed`, or lies above or below one."""
+    above = {each for path in changed for each in _upwards(path, "/")}
+    prefixes = tuple(f"{path}/" for path in changed)
+    return lambda path: path in above or path.startswith(prefixes)
+
+
+def _upwards(path: str, top: str) -> list[str]:
+    """Return a path and the folders above it that lie below `top`, which ends in a slash."""
+    paths = []
+    while path.startswith(top):
+        paths.append(path)
+        path = path.rpartition("/")[0]
+    return paths
+
+
+def _is_gone(path: str) -> bool:
+    """Return whether there is surely no file at a path. An unreadable folder proves nothing."""
+    try:
+        os.lstat(path)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+    return os.path.isdir(path)

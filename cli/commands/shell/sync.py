@@ -1,0 +1,208 @@
+"""Makes the user's edits follow into a shell job, for as long as a visit lasts.
+
+Each connection of the visit begins by catching up, so that its command never runs stale code. A
+thread then sends what changes, over a connection of its own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from cli.commands.shell import keyboard
+from cli.display.console import console
+from cli.display.text import clean
+from cli.submitting import folders
+from grid.ipc import frames, terminal
+from grid.ipc.answers.watching import Place
+from grid.ipc.channel import Channel, ChannelClosed
+from grid.ipc.control_client import Client, ControlError
+from grid.ipc.errors import PackError
+from grid.peer.home import Home
+
+if TYPE_CHECKING:
+    from cli.commands.shell.mirror import Mirror
+    from cli.commands.shell.uploads import Uploader
+    from cli.commands.shell.watch import Watch
+
+RETRY_S: Final = 1.0
+"""The pause before a lost connection is made again."""
+LAST_TRANSFER_S: Final = 2.0
+"""The time that a transfer gets to end when the visit does."""
+NOTICES_MAX: Final = 100
+"""Only this many messages wait for a prompt, or are remembered so that they aren't repeated."""
+MODE: Final = re.compile(rb"\x1b\[\?(47|1047|1049|2004)([hl])")
+"""Matches a switch to the alternate screen or back, or of bracketed paste (2004)."""
+MODE_BYTES_MAX: Final = 8
+
+
+class Notices:
+    """Shows messages only at a prompt, so that none is written into a full-screen program.
+
+    A line editor turns bracketed paste on while it waits for a line. So do editors, but on the
+    alternate screen. Messages that meet no prompt are shown when the visit ends.
+    """
+
+    def __init__(self) -> None:
+        self.show: Callable[[str], None] = console.warn
+        self._lock = threading.Lock()
+        self._is_shown: dict[str, bool] = {}
+        self._is_editing = self._is_full_screen = False
+        self._tail = b""
+
+    def add(self, text: str) -> None:
+        """Show a message as soon as that is harmless, unless it is a repetition."""
+        with self._lock:
+            self._is_shown.setdefault(clean(text), False)
+            if len(self._is_shown) > NOTICES_MAX:
+                del self._is_shown[next(iter(self._is_shown))]
+            if self._is_at_prompt or not keyboard.has_terminal():
+                self.flush(self.show)
+
+    @contextlib.contextmanager
+    def showing(self, output: bytearray) -> Iterator[None]:
+        """Take note of the command's output, which the block writes."""
+        with self._lock:
+            seen = self._tail + output
+            self._tail = seen[-MODE_BYTES_MAX:]
+            was_at_prompt = self._is_at_prompt
+            for mode, switch in MODE.findall(seen):
+                self._is_editing = (mode, switch) == (b"2004", b"h")
+                if mode != b"2004":
+                    self._is_full_screen = switch == b"h"
+            # If a prompt is all that this output has, the messages fit best before it.
+            if self._is_at_prompt and not was_at_prompt and output.startswith(b"\x1b[?2004h"):
+                self.flush(self.show)
+            yield
+            if self._is_at_prompt:
+                self.flush(self.show)
+
+    def flush(self, show: Callable[[str], None]) -> None:
+        """Show the waiting messages."""
+        for text, is_shown in self._is_shown.items():
+            if not is_shown:
+                self._is_shown[text] = True
+                show(text)
+
+    @property
+    def _is_at_prompt(self) -> bool:
+        return self._is_editing and not self._is_full_screen
+
+
+class Sync:
+    """Sends the edits of one visit. It does nothing before `begin`."""
+
+    def __init__(self) -> None:
+        self.notices = Notices()
+        self._stop = threading.Event()
+        self._thread: threading.Thread | None = None
+        self._channel: Channel | None = None
+
+    def begin(self, home: Home, job: str, show: Callable[[str], None]) -> None:
+        """Catch up, and go on in the background, if this is the folder of the job's submission.
+
+        Raises ChannelClosed if the shell can't be reached.
+        """
+        from cli.commands.shell.watch import EVERYTHING, Watch
+
+        self._end(0.0)
+        self._stop.clear()
+        self.notices.show = show
+        try:
+            if not (connected := self._connect(home, job)):
+                return
+        except ControlError as error:
+            raise ChannelClosed(error.message) from None
+        mirror, uploader = connected
+        # The watch comes first, so that no edit falls between the two.
+        watch = Watch(mirror.folders, self._stop)
+        pending = self._update(mirror, uploader, {*EVERYTHING})
+
+        def follow() -> None:
+            with contextlib.closing(watch):
+                self._follow(watch, mirror, uploader, pending, lambda: self._enter(home, job))
+
+        self._thread = threading.Thread(target=follow, daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stop sending, and show the messages that have met no prompt."""
+        self._end(LAST_TRANSFER_S)
+        self.notices.flush(console.warn)
+
+    def _end(self, patience_s: float) -> None:
+        self._stop.set()
+        if self._thread is not None:
+            self._thread.join(patience_s)
+        if self._channel is not None:
+            self._channel.close()
+        if self._thread is not None:
+            self._thread.join()
+
+    def _connect(self, home: Home, job: str) -> tuple[Mirror, Uploader] | None:
+        from cli.commands.shell.mirror import Mirror
+        from cli.commands.shell.uploads import Uploader
+        from cli.history import History
+        from grid.packing.inputs import holds_home
+
+        with Client.open(home.path) as client:
+            history = History.of(home.path, client, job)
+        folder = history.originals.folder
+        # A shell of 0.14.0 has no record, and its server would not understand us either.
+        if not folder and folders.of_job(home, job):
+            self.notices.add("this shell is too old to follow your edits. Send them with --file")
+        if history.is_in_place or not folder or holds_home(folder) or not _is_in(folder):
+            return None
+        uploader = Uploader(self._enter(home, job), history, self.notices.add)
+        uploader.inspect("")
+        return Mirror(history, self.notices.add), uploader
+
+    def _enter(self, home: Home, job: str) -> Channel:
+        with Client.open(home.path) as client:
+            client.ask(Place, "enter", job=job, stage=None, index=None)
+            self._channel = Channel(client.detach(), terminal.from_server_decoder)
+        return self._channel
+
+    def _follow(
+        self,
+        watch: Watch,
+        mirror: Mirror,
+        uploader: Uploader,
+        pending: set[str],
+        enter: Callable[[], Channel],
+    ) -> None:
+        """Send changes until the stop. Those that fail stay `pending`."""
+        while not self._stop.is_set():
+            try:
+                if changed := watch.wait(mirror.sizes):
+                    pending |= changed
+                    pending = self._update(mirror, uploader, pending)
+            except (ChannelClosed, frames.FrameError):
+                while pending and not self._stop.wait(RETRY_S):
+                    with contextlib.suppress(ControlError, ChannelClosed, frames.FrameError):
+                        uploader.reconnect(enter())
+                        pending = self._update(mirror, uploader, pending)
+                        break
+
+    def _update(self, mirror: Mirror, uploader: Uploader, changed: set[str]) -> set[str]:
+        """Send changes, and return those to try again with the next. Raises ChannelClosed."""
+        try:
+            mirror.update(uploader, changed)
+        except ChannelClosed:
+            raise
+        except (PackError, OSError) as error:
+            self.notices.add(f"your latest edits have not reached the shell: {error}")
+            return changed
+        return set()
+
+
+def _is_in(folder: str) -> bool:
+    try:
+        return Path(os.getcwd()).is_relative_to(folder)
+    except OSError:
+        return False
