@@ -30,6 +30,7 @@ PROGRAMS = {
     "resuming": "benchmarks.resuming",
     "resubmitting": "benchmarks.resubmitting",
     "shell": "benchmarks.shell",
+    "live-edits": "benchmarks.live_edits",
     "tracing": "benchmarks.tracing",
     "page": "benchmarks.page",
     "top-keys": "benchmarks.top_keys",

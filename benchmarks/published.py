@@ -47,6 +47,7 @@ COMMANDS = {
     "resuming": "benchmarks resuming --saves 2",
     "resubmitting": "benchmarks resubmitting",
     "shell": "benchmarks shell",
+    "live-edits": "benchmarks live-edits",
     "instructions": "benchmarks counts --only round_trip small_maps eff_1ms --counts instructions",
     "scale": "simulations run scale --tasks-each 30 --seed 1",
     "envelope": "benchmarks.envelope --only machines running broadcast",

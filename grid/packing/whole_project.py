@@ -89,7 +89,7 @@ def choose(
 
 def paths_of(folder: Path) -> Iterator[str]:
     """Yield the paths that the project around a folder may send, the nearest first."""
-    return _Project(folder).paths()
+    return Project(folder).paths()
 
 
 class Project:

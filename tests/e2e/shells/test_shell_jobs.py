@@ -117,7 +117,7 @@ def test_detaching_returning_and_a_second_terminal(desk: Desk) -> None:
 def test_edited_files_are_sent_into_the_shell(desk: Desk) -> None:
     laptop = desk.laptop
     laptop.script("print('first')", "model.py")
-    with Shell(laptop, "shell") as shell:
+    with Shell(laptop, "shell", "--no-sync") as shell:
         job = shell.ready().job
         laptop.script("print('second')", "model.py")
         (laptop.folder / "conf").mkdir()

@@ -52,6 +52,13 @@ RECEIPTS = "receipts"
 
 def check(scenario: Scenario) -> Outcome:
     """Run a scenario, and judge it."""
+    with driving() as driver:
+        return referee.check(scenario, driver)
+
+
+@contextlib.contextmanager
+def driving() -> Iterator[OneProcess]:
+    """Yield a driver, whose `home` is the working folder meanwhile."""
     with tempfile.TemporaryDirectory(prefix="oracle-") as path:
         driver = OneProcess(Path(path).resolve())
         with (
@@ -63,7 +70,7 @@ def check(scenario: Scenario) -> Outcome:
             ),
         ):
             try:
-                return referee.check(scenario, driver)
+                yield driver
             finally:
                 driver.detach(SHELL)
 
@@ -195,6 +202,9 @@ class OneProcess:
         self._start(job, _Attempt(description, folder, program.read_files(folder / WORK)))
         originals = Originals(str(self.home), sent, unsent, taken_s)
         Record(self._peers_home).add_submission(self._id(job), originals)
+
+    def folder_of(self, job: str) -> Path:
+        return self._latest[job].folder
 
     def files(self, job: str) -> Files:
         return program.read_files(self._latest[job].folder / WORK)

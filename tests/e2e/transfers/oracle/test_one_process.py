@@ -3,6 +3,8 @@
 import pytest
 
 from cli.aside import Aside
+from cli.commands.shell.mirror import Mirror
+from cli.commands.shell.uploads import Uploader
 from cli.comparison import Comparison
 from cli.history import History
 from tests.e2e.transfers.oracle import one_process
@@ -37,8 +39,17 @@ def test_no_content_is_lost(seeds):
             "a row is missing or doubled",
         ),
         (History, "shared", lambda *_: None, "--file made a needless copy"),
+        (Mirror, "_remove", lambda *_: None, "a removal at home did not follow"),
+        (Uploader, "has", lambda *_: True, "content was lost in the shell"),
     ],
-    ids=["no copies", "no edits seen", "no merges", "no shared versions"],
+    ids=[
+        "no copies",
+        "no edits seen",
+        "no merges",
+        "no shared versions",
+        "no removals",
+        "no backups",
+    ],
 )
 def test_fault_in_the_product_is_found(monkeypatch, owner, method, mutant, rule):
     monkeypatch.setattr(owner, method, mutant)
