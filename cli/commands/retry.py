@@ -124,7 +124,7 @@ def retry(
                     console.say(f"To enter it: grid shell {short(new_id)}")
                     continue
 
-                visit = Visit(home, new_id, is_new=True)
+                visit = Visit(home, new_id, is_new=True, syncs=True)
                 forwarding = ports.forwarded(home, new_id, None, [], is_main=True)
                 with visit.cancelling_if_unused(), forwarding:
                     packages.restore(visit, job_id)

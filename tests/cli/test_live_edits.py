@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from cli.commands.shell import keyboard, watch
-from cli.commands.shell.sync import Notices
+from cli.commands.shell.notices import Notices
 from grid.packing import tarball
 from grid.packing.whole_project import Project
 from tests.e2e.transfers.oracle.draws import SHELL

@@ -9,5 +9,6 @@
 - `uploads.py` sends files into a running shell job.
 - `mirror.py` decides which edits at home a shell lacks, and sends them.
 - `watch.py` reports the paths that change in the project's folders.
-- `sync.py` runs those two during a visit, and holds their messages back until there is a prompt.
+- `sync.py` runs those two during a visit, and `notices.py` shows their messages at a prompt.
+- `uploader.py` makes a single transfer, for `uploads.py` and `mirror.py`.
 """

@@ -1,7 +1,7 @@
 """Decides which of the edits in the user's folder a shell lacks, and sends them.
 
 A file is sent if a new shell would get it, and it differs from its shared version (see
-`cli.history`). `uploads.py` then keeps an edit that was made in the shell. Two more rules protect
+`cli.history`). `uploader.py` then keeps an edit that was made in the shell. Two more rules protect
 the shell's files:
 
 - A file is removed only if it was shared and is gone here. If all shared files are gone, the folder
@@ -20,7 +20,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from cli.commands.shell.uploads import Uploader
+from cli.commands.shell.uploader import Uploader
 from cli.display.text import short
 from cli.download import locked
 from cli.history import ABSENT, History, Kind

@@ -4,7 +4,7 @@ import pytest
 
 from cli.aside import Aside
 from cli.commands.shell.mirror import Mirror
-from cli.commands.shell.uploads import Uploader
+from cli.commands.shell.uploader import Uploader
 from cli.comparison import Comparison
 from cli.history import History
 from tests.e2e.transfers.oracle import one_process
