@@ -133,6 +133,15 @@ class Remove(Message, tag=21, frozen=True):
     """These are then removed in this order, if they are empty."""
 
 
+class FileCall(Message, tag=40, frozen=True):
+    """Calls the function `name` of the module `os` for `sftp` or `scp`. The body has the arguments.
+
+    The answer is `Exit`. Its body has the result, or an error's text if its status is an errno.
+    """
+
+    name: str
+
+
 class Attached(Message, tag=10, frozen=True):
     """The answer to `Attach`. Output follows."""
 
@@ -178,6 +187,7 @@ ToServer: TypeAlias = (
     | DropBackup
     | Inspect
     | Remove
+    | FileCall
 )
 FromServer: TypeAlias = Attached | Packages | Replaced | Output | Exit
 to_server_decoder: msgpack.Decoder[ToServer] = msgpack.Decoder(ToServer)

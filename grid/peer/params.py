@@ -49,6 +49,7 @@ TYPES: Final[dict[str, Any]] = {
     **dict.fromkeys(("request", "folder"), bytes),
     "blobs": list[tuple[Hash, Annotated[int, msgspec.Meta(gt=0)]]],
     "submission": dict,
+    "port": _Port,
     "ports": list[tuple[_Port, _Port]],
 }
 """The type of each parameter. Handlers convert any unlisted parameter to a string or a bool."""

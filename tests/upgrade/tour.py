@@ -126,6 +126,7 @@ def _jobs(tour: Tour, machine: Machine) -> None:
     tour.step("wait, cancelled", machine, "wait", "last")
     tour.plain_step("shell, ended", machine, "shell", "last", "--", "true")
     tour.plain_step("forward, ended", machine, "forward", "last", "0:80")
+    tour.plain_step("ssh-config", machine, "ssh-config")
     tour.step("stack, ended", machine, "stack", "last")
     tour.step("forget", machine, "forget", "last")
 

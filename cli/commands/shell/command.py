@@ -1,7 +1,8 @@
-"""Implements `grid shell` and `grid forward`."""
+"""Implements `grid shell`, `grid forward` and `grid ssh-config`."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -10,23 +11,34 @@ import msgspec
 
 from cli.commands.shell import packages
 from cli.commands.shell import ports as forwarding
-from cli.commands.shell.visit import Visit
+from cli.commands.shell.visit import JobEnded, Visit
 from cli.display.console import console
 from cli.display.text import short
 from cli.errors import DETACHED, Exit, UsageError
 from cli.interrupts import termination_raises
 from cli.options import JOB, job_rows, open_client, parse_task, resolve_job, show_notes
-from cli.parameters import argument, options_of
+from cli.parameters import argument, option, options_of
 from cli.selection import ENDED
 from cli.submitting import folders
 from cli.submitting.submit_options import IDLE_TIMEOUT, NEW_SHELL, TASK, ShellFlags, SubmitFlags
 from grid.ipc import phrases
 from grid.ipc.answers.jobs import Description
 from grid.ipc.answers.status import Status
-from grid.ipc.control_client import Client
+from grid.ipc.control_client import Client, ControlError
 from grid.ipc.phrases import first_few
 from grid.peer.home import Home, parse_duration
 from grid.protocol.traits import Trait
+
+SSH_CONFIG = """\
+# Put these lines above any "Host *", because ssh takes the first value that it finds.
+Host *.grid
+    ProxyCommand {} '%n'
+    ForwardAgent no
+    ForwardX11 no
+    # SSH ends in that command, on this machine. The grid's own keys identify the job's host.
+    StrictHostKeyChecking no
+    UserKnownHostsFile /dev/null
+    LogLevel ERROR"""
 
 
 def shell(flags: ShellFlags, line: Sequence[str]) -> None:
@@ -162,3 +174,32 @@ def forward(
         except KeyboardInterrupt:
             raise Exit(DETACHED) from None
     console.say(f"Job {short(job_id)} has ended")
+
+
+def ssh_config(
+    proxy: str | None = option(
+        metavar="NAME.grid", help="Serve SSH on stdin and stdout. ssh runs this."
+    ),
+) -> None:
+    """Print the lines for ~/.ssh/config with which ssh NAME.grid reaches your job NAME.
+
+    scp, sftp, rsync, ssh -L and editors that log in over ssh then reach it too. No file is changed.
+    """
+    if proxy is None:
+        # An editor starts ssh without the PATH and the other variables of the user's terminal.
+        program = "env", f"GRID_HOME={Home.open().path}", sys.executable, "-Xpeergrid", "-Pm", "cli"
+        line = phrases.command(*program, "ssh-config", "--proxy")
+        console.data(SSH_CONFIG.format(line.replace("%", "%%")))
+        return
+    from cli.commands.shell.ssh.server import serve
+
+    home, client = open_client()
+    with client:
+        job = _resolve(home, client, proxy.removesuffix(".grid"))
+    try:
+        # This waits for a job that is queued, and says why.
+        Visit(home, job).enter()[0].close()
+    except JobEnded:
+        id_ = short(job)
+        raise ControlError("job-ended", f"job {id_} has ended", f"see: grid status {id_}") from None
+    serve(home, job)

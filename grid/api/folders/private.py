@@ -100,6 +100,16 @@ HISTORIES: Final = (
 """A pattern for the files in which programs record what a user of `grid shell` has typed, and for
 their temporary copies. They are neither returned nor named.
 """
+EDITOR_SERVERS: Final = (
+    r"\.((vscode|vscodium|openvscode|cursor|windsurf|positron|trae|kiro|antigravity|void)-server"
+    r"(-insiders)?|vscode-remote|zed_server)"
+)
+"""A pattern for the folders in the home into which editors install their servers over ssh."""
+_EDITOR_FILES: Final = (
+    rf"home/({EDITOR_SERVERS}|\.vscode/cli|\.(config|local/share)/(JetBrains|zed)"
+    r"|\.java/\.userPrefs)(/|$)"
+)
+"""A pattern for the start of the names of editors' files, which are neither returned nor named."""
 OMITTED_MAX: Final = 1000
 """The maximum number of paths that a process remembers in order to name them as left behind."""
 CACHE_HINT_BYTES: Final = 200_000_000
@@ -272,9 +282,11 @@ class Private:
         self._cache_due_s = began_s + PAUSE_PER_MEASUREMENT * (time.monotonic() - began_s)
 
     def _may_hold_results(self, path: str) -> bool:
-        """Return False for a mount, a known cache or a history."""
+        """Return False for a mount, a known cache, an editor's files or a history."""
         name = os.path.basename(path)
         if path in self.sandbox.mounted or re.fullmatch(CACHES, name):
+            return False
+        if re.match(_EDITOR_FILES, self.name(path)):
             return False
         if self.name(path).startswith("home/"):
             return not re.fullmatch(HISTORIES, name) or os.path.isdir(path)

@@ -25,7 +25,7 @@ from grid.ipc.control_client import ControlError
 from grid.ipc.ports import listen_on
 from grid.peer import asking
 from grid.peer.control import Call, job_in
-from grid.peer.shells.copying import copy_both_ways
+from grid.peer.shells.copying import BROKEN, copy_both_ways
 from grid.peer.shells.hosting import CONNECT_S, NO_LISTENER, Carry, Hosting
 from grid.peer.shells.locating import NOT_RUNNING, not_running
 from grid.protocol.codec import CodecError
@@ -77,12 +77,19 @@ class Entering:
         wiring.methods(self.enter, self.forward)
 
     async def enter(self, call: Call) -> None:
-        """Reply with the host's name, and then connect the command to the job's shell server."""
+        """Reply with the host's name, and then connect the command to the server or a "port"."""
         target = _Target.of(call)
-        async with self._entered(target, 0) as carry:
+        port = call.params.get("port", 0)
+        async with self._entered(target, port) as carry:
             assert target.place is not None
             host = PeerId(target.place.host)
-            await carry(await call.takeover(Place(host.hex(), self._name(host))))
+            user = await call.takeover(Place(host.hex(), self._name(host)))
+            if port:
+                # The command confirms the reply with one byte. Otherwise it could read the greeting
+                # of a server that speaks first together with the reply, and lose it.
+                with contextlib.suppress(*BROKEN):
+                    await user.receive_some(1)
+            await carry(user)
 
     async def forward(self, call: Call) -> None:
         """Forward the "ports", each a pair of a local one and the job's, until the job has ended.

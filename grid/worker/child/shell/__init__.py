@@ -13,6 +13,7 @@ Nothing that a terminal shows goes to the server's own stdout or stderr, which a
 - `server.py` has both entry points, and the loop that takes the orders.
 - `session.py` runs one command, and keeps the recent output of a main terminal.
 - `replay.py` takes the terminal's queries out of that output.
+- `file_calls.py` works on files for `sftp` and `scp`.
 - `variables.py` gives commands the job's Python, and lets them import grid.
 - `layer.py` gives a shell job packages of its own, and `installers.py` runs pip and uv for those.
 - `transfers.py` connects a port, and receives files.

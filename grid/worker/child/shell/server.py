@@ -30,7 +30,7 @@ from grid.ipc.channel import Channel
 from grid.ipc.phrases import first_few, format_duration
 from grid.platform import background, holding, open_filter, processes, shutdown, termination
 from grid.worker.child import import_path
-from grid.worker.child.shell import transfers, variables
+from grid.worker.child.shell import file_calls, transfers, variables
 from grid.worker.child.shell.layer import Layer
 from grid.worker.child.shell.session import LOOK_S, Session
 
@@ -245,11 +245,13 @@ class Server:
                 return
             connection.sendall(terminal.CONNECTED)
             channel = Channel(connection, terminal.to_server_decoder)
-            request, _ = channel.receive()
+            request, body = channel.receive()
             if isinstance(request, terminal.Attach):
                 self._attach(connection, channel, request)
             elif self._layer and isinstance(request, terminal.ListPackages):
                 self._layer.serve(channel)
+            elif isinstance(request, terminal.FileCall):
+                file_calls.serve(channel, request, body)
             elif self._uploads:
                 self._uploads.receive(channel, request)
 
