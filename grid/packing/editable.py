@@ -18,8 +18,10 @@ from __future__ import annotations
 
 import filecmp
 import os
+import re
 import time
 from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -32,11 +34,12 @@ from grid.packing.packages import wheels
 from grid.packing.packages.choose import Choice
 from grid.packing.packages.pinned import Package
 from grid.packing.packages.resolver import Resolver
-from grid.packing.terms import NamedFiles, OwnFiles
+from grid.packing.terms import NamedFiles, OwnFiles, top_level
+from grid.packing.unsent import is_private
 from grid.worker.child.shell.variables import FOLDER
 
-CODE: Final = "*.py", "*.so"
-"""A package may import such files although Git ignores them and its wheel lacks them."""
+IMPORT: Final = re.compile(rb"(?m)^[ \t]*(?:from|import) (?:[^(\n]*\([^)]*|.*)")
+"""Matches an import statement, which may continue in parentheses."""
 
 
 def convert(choice: Choice) -> OwnFiles:
@@ -111,11 +114,26 @@ def _places(files: NamedFiles, root: Path) -> dict[Path, Path]:
     }
 
 
+def _imported(files: NamedFiles, places: Iterable[Path]) -> Iterator[Path]:
+    """Yield the modules in `places` that the imports in a wheel's `files` name.
+
+    hatchling leaves whatever Git ignores out of a wheel, such as a module that was compiled in
+    place. One that nothing imports may hold private settings, and stays at home.
+    """
+    code = b"\n".join(path.read_bytes() for name, path in files.items() if name.endswith(".py"))
+    names = {*re.findall(r"\w+", os.fsdecode(b" ".join(IMPORT.findall(code))))}
+    names.add("__init__")
+    for place in places:
+        for folder, subfolders, entries in os.walk(place):
+            subfolders[:] = [each for each in subfolders if not is_private(f"{folder}/{each}")]
+            for entry in entries:
+                if entry.endswith((".py", ".so")) and top_level(entry) in names:
+                    yield Path(folder, entry)
+
+
 def _take_out(files: NamedFiles, places: dict[Path, Path], leftovers: set[str]) -> OwnFiles:
     """Remove the files of the units in `places` from a wheel's `files`, and return the shell's."""
-    own_files = {
-        path: path for place in places.values() for code in CODE for path in place.rglob(code)
-    }
+    own_files = {path: path for path in _imported(files, places.values()) if path.is_file()}
     for name, unit in [(name, _unit_of(name, files)) for name in files]:
         if unit in places:
             built = files.pop(name)

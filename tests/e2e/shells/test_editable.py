@@ -24,6 +24,7 @@ def build_wheel(folder, *_, **__):
     texts = {
         f"{tool['package']}/{path.relative_to(source)}": path.read_text()
         for path in source.rglob("*.*") if path.suffix in (".py", ".txt")
+        and not path.name.startswith(("_version", "private"))
     }
     texts[f"{tool['package']}/built.py"] = "BY = 'the build'"
     texts[f"{info}/METADATA"] = f"Metadata-Version: 2.1\\nName: {name}\\nVersion: 1.0\\n"
@@ -35,7 +36,7 @@ def build_wheel(folder, *_, **__):
             wheel.writestr(each, text)
     return f"{name}-1.0-py3-none-any.whl"
 """
-"""A build backend that needs no index, and generates a module."""
+"""A build backend that needs no index, generates a module, and leaves out the ignored ones."""
 PYPROJECT = """
 [project]
 name = "{name}"
@@ -69,7 +70,7 @@ def main():
 def write_workspace(root: Path) -> None:
     """Write a locked project in src/, and a member whose folder has another name."""
     texts = {
-        ".gitignore": "_version.py\ndata/\n",
+        ".gitignore": "_version.py\nprivate.py\ndata/\n",
         "pyproject.toml": WORKSPACE
         + PYPROJECT.format(name="lab", dependencies=["tools"], source="src/lab", package="lab"),
         "backend.py": BACKEND,
@@ -77,6 +78,7 @@ def write_workspace(root: Path) -> None:
         "src/lab/_version.py": "TEXT = 'ignored'",
         "src/lab/data.txt": "old",
         "src/lab/gone.py": "",
+        "src/lab/private.py": "",
         "tools/pyproject.toml": PYPROJECT.format(
             name="tools", dependencies=[], source="lib", package="company/tools"
         ),
@@ -104,6 +106,7 @@ def test_edits_take_effect_from_a_subfolder_of_a_workspace(desk: Desk) -> None:
         run-lab
         env -i "$(command -v python)" -I -c 'import lab; lab.main()'
         python -c 'import lab.gone' 2>&1 | tail -1
+        python -c 'import lab.private' 2>&1 | tail -1
         exit
     """
     done = piped(desk.laptop, "--tag", "machine:ws", data=lines.encode())
@@ -112,6 +115,7 @@ def test_edits_take_effect_from_a_subfolder_of_a_workspace(desk: Desk) -> None:
         "newer newer newer ignored the build 1.0",
         "newer newer newer ignored the build 1.0",
         "ModuleNotFoundError: No module named 'lab.gone'",
+        "ModuleNotFoundError: No module named 'lab.private'",
     ], done.stderr
     opening = done.stderr.decode().splitlines()[0]
     assert "--file ../data" in opening, done.stderr
