@@ -70,7 +70,10 @@ def _run_uv(words: list[str]) -> int:
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)
         os.execve(uv, [uv, *words], env)
     with _stubs() if uses_layer and "uninstall" not in words else contextlib.nullcontext():
-        return subprocess.call([uv, *words], env=env)
+        # Ctrl-C reaches uv too, whose end must come before the stubs are removed.
+        signal.signal(signal.SIGINT, lambda *_: None)
+        status = subprocess.call([uv, *words], env=env)
+    return status if status >= 0 else 128 - status
 
 
 def _has_own_environment() -> bool:
@@ -91,6 +94,7 @@ def _stubs() -> Iterator[None]:
     """
     [site] = Path(sys.prefix).glob("lib/python*/site-packages")
     seen = {each.metadata["Name"] for each in metadata.distributions(path=[str(site)])}
+    # uv removes a stub's mark when it installs the real package in its place.
     marks = []
     try:
         for folder in filter(None, sys.path):
