@@ -4,6 +4,8 @@ import pytest
 
 from cli.commands.shell import ports
 from cli.commands.shell.keyboard import Escapes
+from cli.display.jobs import state_word
+from grid.ipc.answers.jobs import JobRow
 from grid.ipc.control_client import ControlError
 
 
@@ -33,3 +35,9 @@ def test_only_a_tilde_at_the_start_of_a_line_escapes(typed, passed, detaches):
 def test_a_word_that_is_no_port_is_refused(word):
     with pytest.raises(ControlError, match="is not a port"):
         ports.parse([word])
+
+
+@pytest.mark.parametrize(("remarks", "word"), [(["idle"], "idle"), ([], "cancelled")])
+def test_tables_tell_an_idle_shell_from_a_cancelled_one(remarks, word):
+    row = JobRow(id="a", name="shell", state="cancelled", leader="", submitted_s=0, remarks=remarks)
+    assert state_word(row) == word
