@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import time
 from collections.abc import Callable, Collection
 from itertools import islice
 from pathlib import Path
@@ -66,6 +67,8 @@ class Mirror:
         """The sizes of the files that both sides have had, by their absolute paths."""
         self._needed = {*originals.needed}
         self._modes: dict[str, int] = {}
+        self._compared: dict[str, tuple[int, int]] = {}
+        """The inode and time of change with which a file was found to have its shared version."""
         self._links: dict[str, None] = {}
         """The links among the files and their folders. Their targets change without an event."""
 
@@ -149,6 +152,10 @@ class Mirror:
         """Return whether a file differs from its shared version, or has got another mode."""
         with contextlib.suppress(OSError):
             status = os.stat(path)
+            stamp = status.st_ino, status.st_ctime_ns
+            if self._compared.get(path) == stamp:
+                return False
+            is_settled = status.st_ctime < time.time() - CLOCK_SLACK_S
             # `grid shell JOB -- cat a > a` has emptied the file before it reads the shell's.
             if any(os.path.samestat(status, os.fstat(fd)) for fd in (1, 2)):
                 return False
@@ -162,6 +169,8 @@ class Mirror:
                 return False
             if not is_at(shared.version, path):
                 return True
+            if is_settled:
+                self._compared[path] = stamp
             # Another command may have sent the file.
             if shared.kind == Kind.UPLOAD:
                 self.sizes[path] = shared.size
@@ -200,6 +209,7 @@ class Mirror:
                 )
             return
         size = os.path.getsize(path)
+        self._compared.pop(path, None)
         uploader.send(name, path)
         self.sizes[path] = size
 
@@ -214,6 +224,7 @@ class Mirror:
         moved = {Version.of(chunks_of(path)) for path in readable}
         for path in gone:
             del self.sizes[path]
+            self._compared.pop(path, None)
             shared = self._history.shared(path)
             # An early copy is a preview of the shell's own work, and another command may be ahead.
             if shared is None or shared.kind == Kind.EARLY_COPY or shared.version == ABSENT:

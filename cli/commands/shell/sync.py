@@ -50,8 +50,9 @@ class Sync:
         """
         from cli.commands.shell.watch import EVERYTHING, Watch
 
+        is_first = self._thread is None
         self._end(0.0)
-        self._stop.clear()
+        stop = self._stop = threading.Event()
         self.notices.show = show
         try:
             if not (connected := self._connect(home, job)):
@@ -60,8 +61,10 @@ class Sync:
             raise ChannelClosed(error.message) from None
         mirror, uploader = connected
         # The watch comes first, so that no edit falls between the two.
-        watch = Watch(mirror.folders, self._stop)
+        watch = Watch(mirror.folders, stop)
         pending = self._update(mirror, uploader, {*EVERYTHING})
+        if is_first:
+            self.notices.flush(console.warn)
 
         def follow() -> None:
             with contextlib.closing(watch):
@@ -81,8 +84,9 @@ class Sync:
             self._thread.join(patience_s)
         if self._channel is not None:
             self._channel.close()
+        # It saves its record, unless it is still waiting for another command's lock.
         if self._thread is not None:
-            self._thread.join()
+            self._thread.join(LAST_TRANSFER_S)
 
     def _connect(self, home: Home, job: str) -> tuple[Mirror, Uploader] | None:
         from cli.commands.shell.mirror import Mirror
@@ -117,13 +121,13 @@ class Sync:
         enter: Callable[[], Channel],
     ) -> None:
         """Send changes until the stop. Those that fail stay `pending`."""
-        while not self._stop.is_set():
+        while not watch.stop.is_set():
             try:
                 if changed := watch.wait(mirror.sizes):
                     pending |= changed
                     pending = self._update(mirror, uploader, pending)
             except (ChannelClosed, frames.FrameError):
-                while pending and not self._stop.wait(RETRY_S):
+                while pending and not watch.stop.wait(RETRY_S):
                     with contextlib.suppress(ControlError, ChannelClosed, frames.FrameError):
                         uploader.reconnect(enter())
                         pending = self._update(mirror, uploader, pending)

@@ -31,7 +31,7 @@ class Watch:
 
     def __init__(self, folders: Callable[[], set[str]], stop: threading.Event) -> None:
         self._list = folders
-        self._stop = stop
+        self.stop = stop
         self._folders: set[str] = set()
         self._notify: RustNotify | None = None
         self._renew()
@@ -47,11 +47,11 @@ class Watch:
             return (path in files or path in self._folders) and not os.path.lexists(path)
 
         if self._notify is None:
-            self._stop.wait(POLL_S)
+            self.stop.wait(POLL_S)
             return self._renew() | EVERYTHING
         changed = latest = self._take(0)
         while any(map(is_removed, latest)):
-            self._stop.wait(GATHER_MS / 1000)
+            self.stop.wait(GATHER_MS / 1000)
             latest = self._take(1)
             changed = changed | latest
         for path in changed:
@@ -70,7 +70,7 @@ class Watch:
         if self._notify is None:
             return set()
         try:
-            events = self._notify.watch(GATHER_MS, QUIET_MS, timeout_ms, self._stop)
+            events = self._notify.watch(GATHER_MS, QUIET_MS, timeout_ms, self.stop)
         except (WatchfilesRustInternalError, OSError):
             # A name that is not valid Unicode has this effect, for example.
             self.close()

@@ -7,9 +7,10 @@ from tests.e2e.transfers.oracle.draws import draw
 
 pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
-CI_SEEDS = 6, 7, 255, 472
+CI_SEEDS = 6, 7, 149, 255, 472
 """Two jobs append rows in 6, and a machine is lost in 7. Release 0.14.0 loses a retried shell's
-edit to `--file` in 255, and an edit at home to a retried shell in 472.
+edit to `--file` in 255, and an edit at home to a retried shell in 472. Edits follow live
+into a shell whose machine is then lost in 149.
 """
 SEEDS = [
     pytest.param(seed, marks=[] if seed in CI_SEEDS else [pytest.mark.full])
