@@ -292,7 +292,7 @@ class OneProcess:
 
     def _end(self, job: str, state: str) -> None:
         if job == SHELL:
-            self._latest[job].uploads().count_transfer(is_end=True)
+            self._latest[job].uploads().count_transfer(terminal.FINAL_RECEIPT)
         self._latest[job].description.state = state
         self.snapshot(job)
 
