@@ -25,25 +25,28 @@ from grid.ipc.channel import Channel
 PYTHON_SCRIPT: Final = re.compile(rb"#!(/bin/sh\n'''exec')?.*python")
 """Matches the start of a script that an installer has tied to an environment's Python."""
 HEAD_BYTES: Final = 1024
-SITES: Final = "lib/python3.??*/site-packages"
+SITES: Final = "lib/*/site-packages"
 
 
 class Layer:
-    """The layer of one shell. The constructor creates it in `scratch_folder`."""
+    """The layer of one shell. The constructor creates it in `scratch_folder`.
+
+    It raises CalledProcessError if the Python has no module `venv`, as conda's Python 2 doesn't.
+    """
 
     def __init__(self, scratch_folder: str) -> None:
         self.base_python = os.environ.get("GRID_CONDA_PYTHON", sys.executable)
         self.prefix = Path(tempfile.mkdtemp(prefix="shell-", dir=scratch_folder), "shell")
         self.python = str(self.prefix / "bin/python")
         create = [self.base_python, "-I", "-m", "venv", "--without-pip", str(self.prefix)]
-        subprocess.run(create, check=True, stdin=subprocess.DEVNULL)
+        subprocess.run(create, check=True, stdin=subprocess.DEVNULL, capture_output=True)
         [self._site] = self.prefix.glob(SITES)
         self._sites = [str(self._site)]
         base = Path(self.base_python).parents[1]
         is_conda = os.environ.get("CONDA_PREFIX") == str(base)
         # A job without packages has the machine's Python, whose packages are not the job's.
         if is_conda or (base / "pyvenv.cfg").exists():
-            self._sites += map(str, base.glob(SITES))
+            self._sites.append(str(base / self._site.relative_to(self.prefix)))
             self._wrap_scripts(base)
             # Programs look for their data below `sys.prefix`. Most of conda's is not Python's.
             self._copy_data(base, "jupyter" if is_conda else "")

@@ -18,6 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from subprocess import CalledProcessError
 from typing import Any, Final, NoReturn
 
 import msgspec
@@ -75,10 +76,12 @@ def run_as_command(arguments: Sequence[str]) -> NoReturn:
     job, job_name, machine, receipts_path, scratch_folder, grace_s, *command = arguments
     # Python may have changed its own locale, which the user's programs must not inherit.
     env = variables.for_commands(processes.initial_environment(), scratch_folder)
-    layer = Layer(scratch_folder)
-    env[b"PATH"] = os.fsencode(layer.prefix / "bin") + b":" + env[b"PATH"]
-    if command[0] == layer.base_python:
-        command[0] = layer.python
+    layer = None
+    with contextlib.suppress(CalledProcessError):
+        layer = Layer(scratch_folder)
+        env[b"PATH"] = os.fsencode(layer.prefix / "bin") + b":" + env[b"PATH"]
+        if command[0] == layer.base_python:
+            command[0] = layer.python
     uploads = transfers.Uploads(job, os.path.abspath(receipts_path))
     Server(
         job_name, machine, env, [*map(os.fsencode, command)], float(grace_s), uploads, layer
