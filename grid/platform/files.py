@@ -12,6 +12,7 @@ import fcntl
 import os
 import stat
 import struct
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from io import FileIO
@@ -206,3 +207,8 @@ def is_hole(file: BinaryIO, size: int) -> bool:
         return error.errno == errno.ENXIO
     finally:
         file.seek(start)
+
+
+def watches_whole_trees() -> bool:
+    """Return whether the system watches a whole tree at no cost, but single folders slowly."""
+    return sys.platform == "darwin"

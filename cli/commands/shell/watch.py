@@ -8,12 +8,13 @@ files, because many editors save by renaming a new file over the old one.
 from __future__ import annotations
 
 import os
-import sys
 import threading
 from collections.abc import Callable, Container
 from typing import Final
 
 from watchfiles._rust_notify import RustNotify, WatchfilesRustInternalError
+
+from grid.platform.files import watches_whole_trees
 
 QUIET_MS: Final = 50
 """Changes are reported once there has been no further one for this long."""
@@ -82,8 +83,7 @@ class Watch:
         changed: set[str] = set()
         folders = self._list()
         for _ in range(RENEWALS_MAX):
-            # macOS watches a whole tree at no cost, but single folders slowly.
-            is_recursive = sys.platform == "darwin" and bool(folders)
+            is_recursive = watches_whole_trees() and bool(folders)
             paths = [os.path.commonpath([*folders])] if is_recursive else sorted(folders)
             try:
                 notify = RustNotify(paths, False, False, 0, is_recursive, False)  # noqa: FBT003
