@@ -88,10 +88,8 @@ class Victim(Peer):
         ]
         self.wrapper = [*self.as_user, "--services"]
         self.decoys = [grid.root / ".ssh/id_decoy", grid.root / ".bashrc"]
-        self._user, self._variables = (
-            user,
-            {"HOME": str(grid.root), "GRID_SHARE": "", "DECOY": "decoy", **variables},
-        )
+        self._user = user
+        self._variables = {"HOME": str(grid.root), "GRID_SHARE": "", **variables}
         for path in self.decoys:
             path.parent.mkdir(exist_ok=True)
             path.write_text("decoy")
@@ -102,7 +100,8 @@ class Victim(Peer):
         self, command: Sequence[str], stdin: str = "", log: Path | None = None, **environment: str
     ) -> Command:
         if log is not None:  # This is the peer, whose wrapper switches to the user.
-            return super()._command(command, stdin, log, **self._variables | environment)
+            environment = self._variables | environment | {"DECOY": "decoy"}
+            return super()._command(command, stdin, log, **environment)
         if self._user == os.getuid():
             return super()._command(command, stdin, **environment)
         variables = self.environment(**self._variables | environment)
