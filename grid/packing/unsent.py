@@ -319,6 +319,7 @@ class Scan:
             if downloads.key_of(path) in outputs
             and self._is_in_base_folder(path)
             and not self.is_concealed(path)
+            and os.path.isfile(path)
             and not os.path.islink(path)
             and gate.admits(path)
         )

@@ -53,8 +53,8 @@ def test_an_incompatible_machine_is_named_and_rejoins_once_it_is_upgraded(grid: 
     until(partial(is_incompatible, desk, "lap"), "it is listed as incompatible")
     until(lambda: "grid add lap" in desk("status").err, "the status says what to type")
     (text,) = until(lambda: notes(desk), "the doctor says so")
-    assert text.startswith("lap should be updated: it runs peergrid 0.13.0")
-    assert text.endswith("incompatible")
+    assert text.startswith("lap should be updated: it runs peergrid 0.13.0, and desk runs ")
+    assert [update["can_talk"] for update in desk.status()["updates"]] == [False]
     lap.wrapper = []
     assert "grid set --restart" in lap("status").err
     lap.stop()

@@ -185,10 +185,9 @@ def victim(request: pytest.FixtureRequest) -> Iterator[Victim]:
 
 
 def test_no_escape_gets_out(victim: Victim) -> None:
-    assert victim.attack(*hostile_job.open_doors(), *hostile_job.other_doors()).json == {
-        "driver": [],
-        "task": [],
-    }
+    done = victim.attack(*hostile_job.open_doors(), *hostile_job.other_doors())
+    # A job that has missed a file of its submitter's fails in the end, but runs all attempts first.
+    assert done.out == '{"driver": [], "task": []}\n', done.err
     victim.check_unharmed()
 
 
