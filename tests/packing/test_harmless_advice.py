@@ -77,6 +77,13 @@ def test_results_builds_and_other_scripts_are_offered_only_if_mentioned(desk, mo
     assert offered(of_command(read("true"))) == ["results.csv"]
 
 
+def test_empty_folder_from_an_earlier_job_does_not_fail_the_next(desk, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(desk.parent / "cache"))
+    (desk / "out").mkdir()
+    downloads.record(["out"])
+    assert "out" not in names(packed(desk, "", **{"as-is": True}))
+
+
 def test_folder_with_a_date_is_no_jobs_folder(desk):
     fill(desk, "data-20240101/a.csv")
     assert offered(packed(desk, "")) == ["data-20240101"]
