@@ -32,7 +32,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import posixpath
 import stat
@@ -71,6 +70,7 @@ from grid.ipc.sweeps import names_inside
 from grid.packing import databases, downloads
 from grid.packing.versions import Version, chunks_of, is_at
 from grid.protocol import limits, listing
+from grid.storage.disk import folder_lock
 
 OUTPUT_PREFIX = "output/"
 PACK_BYTES_MAX = 16 << 20
@@ -414,7 +414,7 @@ class _Download:
         # 2. Decide on each file. Another download must not come between a decision and its record.
         if names:
             os.makedirs(into, exist_ok=True)
-        with locked(into), contextlib.closing(self._history):
+        with folder_lock(into), contextlib.closing(self._history):
             for file_number, (name, file) in enumerate(_logs_last(wanted()), 1):
                 path = destination.path_of(name, _mode(file))
                 if path is None:
@@ -428,7 +428,7 @@ class _Download:
                     console.live([[(f"{bar(file_number, len(names), 20)} {count} fetched", "")]])
             # 3. Correct the links, now that their targets exist, and carry out the removals.
             if self._local.renamed:
-                self._redirect_links(destination, into)
+                self._redirect_links(destination)
             is_complete = not (
                 self.lost or self.refused or self.startup or self.unplaced or self._staging.is_early
             )
@@ -568,9 +568,9 @@ class _Download:
             )
         self._dead_paths.warn()
 
-    def _redirect_links(self, destination: Destination, into: str) -> None:
+    def _redirect_links(self, destination: Destination) -> None:
         """Make the job's symbolic links follow the files and folders that were renamed."""
-        paths = (destination.real_path(os.path.normpath(f"{into}/{name}")) for name in self.written)
+        paths = (destination.real_path(self._path(name)) for name in self.written)
         links = {path: os.readlink(path) for path in paths if os.path.islink(path)}
         # A target may lead through another link, which must be corrected first. We therefore repeat
         # until no link changes.
@@ -640,17 +640,6 @@ class _Download:
         if is_last:
             self._staging.drop(file.blob)
         return is_placed
-
-
-@contextlib.contextmanager
-def locked(folder: str) -> Iterator[None]:
-    """Wait until no other transfer is busy with `folder`, if it exists and its disk has locks."""
-    with contextlib.ExitStack() as stack:
-        with contextlib.suppress(OSError):
-            descriptor = os.open(folder, os.O_RDONLY)
-            stack.callback(os.close, descriptor)
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
 
 
 def _logs_last(files: Iterable[tuple[str, File]]) -> Iterator[tuple[str, File]]:

@@ -6,7 +6,7 @@ It also connects commands to this machine's peer.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, TypeVar
 
 from cli.display.console import console
@@ -126,9 +126,9 @@ def show_notes(stream: Stream) -> None:
             console.note(typed(Note, data).text)
 
 
-def job_rows(rows: Iterable[dict[str, Any]]) -> list[JobRow]:
+def job_rows(rows: list[dict[str, Any]]) -> list[JobRow]:
     """Return the rows of a list of jobs as structs. Raises as `typed`."""
-    return [typed(JobRow, row) for row in rows]
+    return typed(list[JobRow], rows)
 
 
 def listed_jobs(client: Client) -> list[dict[str, Any]]:

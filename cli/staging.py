@@ -37,7 +37,6 @@ class Staging:
         self.is_early = is_early
         """True for `grid result --now`, which may run beside the job's final download."""
         self._job = job
-        self._into = into
         option, suffix = (" --now", "-now") if is_early else ("", "")
         self.resume = command("grid", "result", short(job), "-o", into) + option
         """The command that continues the download."""

@@ -22,7 +22,7 @@ from cli.display.text import (
     one_line,
     short,
     table,
-    wrap_line,
+    wrap_lines,
 )
 from cli.display.verify import checks_of, name_in
 from cli.errors import Exit
@@ -400,5 +400,5 @@ def findings_of(client: Client, job: str) -> tuple[Findings, Lines, NotableTasks
     if missing := trace.missing_text():
         lines.append([(one_line(missing), "dim")])
     if width := stdout_width():
-        lines = [part for line in lines for part in wrap_line(line, width)]
+        lines = wrap_lines(lines, width)
     return Findings(job_advice, trace.missing()), lines, notable_tasks(trace)

@@ -19,7 +19,7 @@ from cli.display.jobs import in_order, plain_jobs
 from cli.display.links import alone_warning
 from cli.display.overview import overview, plain_machines, upgrade_line
 from cli.display.text import SHORT_ID_CHARS, Lines, unfolded
-from cli.options import JOB, JSON, job_rows, open_client, resolve_job
+from cli.options import JOB, JSON, open_client, resolve_job
 from cli.parameters import option
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client, ControlError, typed
@@ -101,7 +101,7 @@ def show(answer: dict[str, Any]) -> None:
     if console.json:
         console.record(answer)
         return
-    grid_status = _status(answer)
+    grid_status = typed(Status, answer)
     if is_terminal(sys.stdout):
         width, height = size()
         # Two lines are left for the shell's prompts before and after the output.
@@ -115,17 +115,13 @@ def show(answer: dict[str, Any]) -> None:
             console.warn(advice)
 
 
-def _status(answer: dict[str, Any]) -> Status:
-    return typed(Status, answer | {"jobs": job_rows(answer["jobs"])})
-
-
 def _watch_on_screen(client: Client, view: View | None, sleep: Callable[[float], None]) -> None:
     """Redraw the status on the whole screen every second, until KeyboardInterrupt is raised."""
     rate = Rate()
     with console.whole_screen():
         while True:
             if view is None:
-                grid_status = _status(client.call("status"))
+                grid_status = client.ask(Status, "status")
                 per_s = rate.update(grid_status, time.monotonic())
                 lines = overview(grid_status, *size(), rate=per_s, footer=WATCH_FOOTER)
             else:

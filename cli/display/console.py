@@ -23,7 +23,7 @@ from typing import TextIO
 from msgspec import Struct, to_builtins
 
 from cli.display.terminal import Filter, Screen
-from cli.display.text import Line, Lines, clean, fit_line, one_line, unfolded, wrap_line
+from cli.display.text import Line, Lines, clean, fit_line, one_line, unfolded, wrap_lines
 from grid.ipc.answers.following import Problem
 from grid.ipc.errors import CodedError
 from grid.ipc.phrases import EMPTY, format_duration
@@ -158,7 +158,7 @@ class Console:
         lines = tuple(unfolded(lines))
         if is_terminal(sys.stderr):
             width, _ = size()
-            lines = tuple(part for line in lines for part in wrap_line(_cleaned(line), width))
+            lines = tuple(wrap_lines(map(_cleaned, lines), width))
         self._write_stderr("".join(f"{render(line, sys.stderr)}\n" for line in lines))
         self._draw()
 

@@ -105,18 +105,21 @@ def in_order(jobs: Sequence[JobRow]) -> list[JobRow]:
     )
 
 
+def recent_failures(jobs: Sequence[JobRow], most: int | None = None) -> list[JobRow]:
+    """Return the recent ones among the first `most` failed jobs that nobody has retried."""
+    retried_ids = retries_by_job(jobs)
+    since_s = time.time() - FAILURE_NEWS_S
+    failed = [job for job in jobs if job.state == "failed" and job.id not in retried_ids]
+    return [job for job in failed[:most] if (job.ended_s or job.submitted_s) > since_s]
+
+
 def by_urgency(jobs: Sequence[JobRow], urgent_failures_max: int | None = None) -> list[JobRow]:
     """Return the recently failed jobs, and then the stuck, running, queued and other ones.
 
     Failed jobs that were retried, or are beyond the newest `urgent_failures_max`, follow the queue.
     """
-    since_s = time.time() - FAILURE_NEWS_S
     newest_first = in_order(jobs)
-    retried_ids = retries_by_job(jobs)
-    failed = [job for job in newest_first if job.state == "failed" and job.id not in retried_ids]
-    urgent_failures = {
-        job.id for job in failed[:urgent_failures_max] if (job.ended_s or job.submitted_s) > since_s
-    }
+    urgent_failures = {job.id for job in recent_failures(newest_first, urgent_failures_max)}
 
     def rank(job: JobRow) -> tuple[int, int]:
         group = 0 if job.id in urgent_failures else URGENCIES.get(state_word(job), len(URGENCIES))

@@ -223,3 +223,8 @@ def table_of(rows: Sequence[Cells], width: int = 0) -> Lines:
     if not rows:
         return []
     return table(list(rows[0]), [list(row.values()) for row in rows], width)
+
+
+def wrap_lines(lines: Iterable[Line], width: int) -> Lines:
+    """Wrap each line as `wrap_line` does."""
+    return [part for line in lines for part in wrap_line(line, width)]

@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any, Final
 
 from cli.display.jobs import (
-    FAILURE_NEWS_S,
     LIVE_STATES,
     drop_common_arguments,
     job_cells,
@@ -49,14 +48,6 @@ EXTRAS: Final = "submitted", BAR, "id"
 """The columns that give way, in this order, while the column "where" would be cut off."""
 DISPENSABLE: Final = *EXTRAS, "memory", "by", "done"
 """The columns that give way, in this order, while the table is too wide."""
-
-
-def recent_failures(jobs: Sequence[JobRow]) -> list[JobRow]:
-    """Return the jobs that have failed recently, and that nobody has retried."""
-    retried_ids = retries_by_job(jobs)
-    since_s = time.time() - FAILURE_NEWS_S
-    failed = (job for job in jobs if job.state == "failed" and job.id not in retried_ids)
-    return [job for job in failed if (job.ended_s or job.submitted_s) > since_s]
 
 
 def labels(jobs: Sequence[JobRow], width: int) -> list[str]:

@@ -13,13 +13,13 @@ from textual.widgets import Static
 
 from cli.commands.status import Rate
 from cli.display import links, overview
-from cli.display.jobs import LIVE_STATES, by_urgency, job_label, retries_by_job
+from cli.display.jobs import LIVE_STATES, by_urgency, job_label, recent_failures, retries_by_job
 from cli.display.offers import device_cells
 from cli.display.text import Line, Lines, short, table_of, wrap_line
 from cli.selection import UNSUCCESSFUL
 from cli.top.details import JobPage, MachinePage
 from cli.top.history import ALL, History
-from cli.top.job_rows import JOBS_MAX, job_columns, recent_failures, summary
+from cli.top.job_rows import JOBS_MAX, job_columns, summary
 from cli.top.page import HELP_KEY, JOB_KEYS, Page
 from cli.top.rows import MachineRows
 from cli.top.widgets import Graph, Pane, Table, as_text

@@ -24,6 +24,6 @@ Other data of a job:
 File utilities:
 
 - `trees.py` walks and removes folders that a job may be changing.
-- `disk.py` replaces small files atomically.
+- `disk.py` replaces small files atomically, and locks folders.
 - `disk_health.py` tells whether a failure was caused by a full or failing disk.
 """

@@ -1,4 +1,4 @@
-"""Atomic replacement of small files, such as a peer's settings and keys.
+"""Atomic replacement of small files, such as a peer's settings, and locks on folders.
 
 These functions call the operating system directly. Tests therefore can't inject disk faults through
 this module. Code that needs such tests uses `grid.storage.blobs.disk` instead.
@@ -7,7 +7,10 @@ this module. Code that needs such tests uses `grid.storage.blobs.disk` instead.
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from dht.atomic import replacing
@@ -37,3 +40,14 @@ def sync_folder(folder: Path) -> None:
             raise
     finally:
         os.close(descriptor)
+
+
+@contextmanager
+def folder_lock(folder: str | Path) -> Iterator[None]:
+    """Wait until no other process has locked `folder`, if it exists and its disk has locks."""
+    with ExitStack() as stack:
+        with suppress(OSError):
+            descriptor = os.open(folder, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield

@@ -20,11 +20,9 @@ Three values of `JoinOptions` recur below. In each, None means that a setting ha
 
 from __future__ import annotations
 
-import fcntl
-import os
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -48,6 +46,7 @@ from grid.peer.home import Home, JoinOptions, parse_address
 from grid.peer.metrics_option import OFF
 from grid.peer.offered import Change, describe, slots_of
 from grid.peer.rest.times import in_words
+from grid.storage.disk import folder_lock
 
 
 class Setting(NamedTuple):
@@ -130,13 +129,9 @@ def set_(flags: SetFlags) -> None:
     tasks start again.
     """
     home = Home.open()
-    with ExitStack() as stack:
-        # Commands take turns, or a second one could replace the change with which the peer is about
-        # to restart. The lock is on the folder itself, which a machine that never joined lacks.
-        with suppress(OSError):
-            folder = os.open(home.path, os.O_RDONLY)
-            stack.callback(os.close, folder)
-            fcntl.flock(folder, fcntl.LOCK_EX)
+    # Commands take turns, or a second one could replace the change with which the peer is about to
+    # restart. The lock is on the folder itself, which a machine that never joined lacks.
+    with folder_lock(home.path):
         before = saved_options(home)
         _show(_apply(home, flags, before), before, saved_options(home))
 

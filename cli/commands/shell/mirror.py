@@ -23,7 +23,6 @@ from typing import Final
 
 from cli.commands.shell.uploader import Uploader
 from cli.display.text import short
-from cli.download import locked
 from cli.history import ABSENT, History, Kind
 from grid.ipc import patterns
 from grid.ipc.control_client import ControlError
@@ -34,6 +33,7 @@ from grid.packing.credentials import Gate
 from grid.packing.named_folders import NamedFolders
 from grid.packing.versions import Version, chunks_of, is_at
 from grid.packing.whole_project import Project
+from grid.storage.disk import folder_lock
 
 CLOCK_SLACK_S: Final = 2.0
 """Some disks round a file's times by this much."""
@@ -95,7 +95,7 @@ class Mirror:
         has_new_rules = any(path.endswith("/.gitignore") for path in changed)
         is_all = "" in changed or has_new_rules or len(changed) > CHANGES_MAX
         is_wanted = bool if is_all else _around([*changed, *self._links])
-        with locked(str(self.folder)), contextlib.ExitStack() as stack:
+        with folder_lock(str(self.folder)), contextlib.ExitStack() as stack:
             stack.callback(self._history.record.save)
             named, project = self._select(is_wanted)
             # A folder's time of change shows whether it was moved into its place.

@@ -26,7 +26,7 @@ from cli.display.text import (
     one_line,
     short,
     unfolded,
-    wrap_line,
+    wrap_lines,
 )
 from cli.records import NotableTasks, Notified, OfJob, TaskRun
 from grid.ipc.answers.jobs import Description, Explanation, time_queued
@@ -59,7 +59,7 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
             [(f"the command of --notify {what}", "yellow" if notify_record.failure else "dim")]
         )
     if width:
-        lines = [part for line in unfolded(lines) for part in wrap_line(line, width - 1)]
+        lines = wrap_lines(unfolded(lines), width - 1)
     runs, failed = _table_rows(tasks)
     if rows := runs + failed:
         lines += [[], *task_lines(rows, width)]

@@ -10,7 +10,7 @@ from typing import Any
 
 from cli.display.console import console
 from cli.display.machine import machine_lines
-from cli.display.text import Lines, listed, short, wrap_line
+from cli.display.text import Lines, listed, short, wrap_lines
 from cli.ui.readers import GridReader, GridView
 from grid.ipc.answers.machines import Machine
 from grid.ipc.control_client import Client, ControlError
@@ -57,5 +57,5 @@ def _describe(
     load = loads.get(id_)
     lines = machine_lines(machine, status.jobs, load, disk)
     if width:
-        lines = [part for line in lines for part in wrap_line(line, width - 1)]
+        lines = wrap_lines(lines, width - 1)
     return [machine, {"load": load, "disk": disk or None}], lines

@@ -4,9 +4,9 @@ import time
 
 import pytest
 
-from cli.display.jobs import plain_jobs, where
+from cli.display.jobs import plain_jobs, recent_failures, where
 from cli.display.text import table_of
-from cli.top.job_rows import holds, job_columns, plain_cells, recent_failures
+from cli.top.job_rows import holds, job_columns, plain_cells
 from grid.ipc.answers.jobs import Held, JobRow
 
 
