@@ -25,7 +25,7 @@ from typing import Any, Final
 import msgspec
 import trio
 
-from dht.core.callbacks import NameOf, SendNote
+from dht.core.callbacks import SendNote
 from dht.core.identity import PeerId
 from dht.core.membership import Membership
 from grid.filesystem import views
@@ -65,9 +65,8 @@ class FileService:
     The function `name` returns a peer's machine name, which is used in reports.
     """
 
-    def __init__(self, node: FileNode, membership: Membership, name: NameOf) -> None:
+    def __init__(self, node: FileNode, membership: Membership) -> None:
         self.node = node
-        self._name = name
         self._contents = Contents(node, membership)
         self._grid = membership.grid
         self.relinked = self._contents.relinked
@@ -236,7 +235,7 @@ class FileService:
         rows = [
             Store(
                 id=peer.hex(),
-                name=self._name(peer),
+                name=peers.members.name(peer),
                 # Only a replica of the catalogue has a `standing`, its view of the Raft group.
                 keeps_names=status.standing is not None,
                 used_bytes=status.used_bytes,

@@ -101,7 +101,7 @@ class Host:
                 rng.randbytes,
                 Supervisor(self._nursery),
             )
-            self.service = FileService(self.node, MEMBERSHIP, bytes.hex)
+            self.service = FileService(self.node, MEMBERSHIP)
             await self.node.start()
             self.running = True
             task_status.started()

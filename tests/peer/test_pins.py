@@ -31,6 +31,7 @@ def submissions(store: BlobStore) -> Submissions:
         refusal=lambda spec: None,
         jobs=SimpleNamespace(needs=NeedTable()),
     )
+    unused: Any = None
     return Submissions(
         MEMBERSHIP,
         store,
@@ -39,6 +40,11 @@ def submissions(store: BlobStore) -> Submissions:
         lambda spec: [LEADER.id],
         Random(1),
         access,
+        check_owners=lambda spec, access: None,
+        reuse=unused,
+        retry=unused,
+        place_detached=unused,
+        has_better_host=lambda spec: False,
     )
 
 

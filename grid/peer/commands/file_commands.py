@@ -13,9 +13,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from dht.core.callbacks import Clock
-from dht.core.identity import PeerId, peer_id, short_id
+from dht.core.identity import PeerId, peer_id
 from dht.core.membership import Membership
-from dht.core.statements import NAME_CHARS_MAX
 from dht.supervision import Supervisor
 from grid.filesystem.client import GrantsOf
 from grid.filesystem.node import FileNode
@@ -99,13 +98,6 @@ async def open_files(
     grants: GrantsOf,
 ) -> FileService:
     """Load this peer's part of the file system from `home`, start it, and return it."""
-
-    def name(peer: PeerId) -> str:
-        if peer == mesh.id:
-            return options.name or short_id(peer)
-        hello = mesh.hello(peer)
-        return (hello.name[:NAME_CHARS_MAX] if hello is not None else "") or short_id(peer)
-
     # These are unfinished uploads that the previous run of the peer left behind.
     for path in home.staging.glob("file-*"):
         path.unlink(missing_ok=True)
@@ -128,7 +120,7 @@ async def open_files(
         is_borrowed=options.until_s is not None,
     )
     await node.start()
-    return FileService(node, membership, name)
+    return FileService(node, membership)
 
 
 @dataclass

@@ -102,18 +102,14 @@ class Submissions:
     """A function that returns the peers that will store a job's log, with this peer first."""
     rng: random.Random
     access: Access
-    check_owners: Callable[[JobSpec, Access], None] = lambda spec, access: None
-    reuse: Callable[[JobSpec, dict[str, Any], str], Awaitable[tuple[JobSpec, BlobRef]]] | None = (
-        None
-    )
+    check_owners: Callable[[JobSpec, Access], None]
+    reuse: Callable[[JobSpec, dict[str, Any], str], Awaitable[tuple[JobSpec, BlobRef]]]
     """A function that adds the reusable results to a spec (see `grid.peer.reuse.requests`)."""
-    retry: (
-        Callable[[dict[str, Any], str, bytes], Awaitable[tuple[JobSpec, list[BlobRef]]]] | None
-    ) = None
+    retry: Callable[[dict[str, Any], str, bytes], Awaitable[tuple[JobSpec, list[BlobRef]]]]
     """A function that makes the spec of `grid retry` (see `grid.peer.reuse.retries`)."""
-    place_detached: Callable[[JobSpec, str], Awaitable[JobSpec]] | None = None
+    place_detached: Callable[[JobSpec, str], Awaitable[JobSpec]]
     """A function that says where a detached job may start (see `grid.peer.queue.placement`)."""
-    has_better_host: Callable[[JobSpec], bool] | None = None
+    has_better_host: Callable[[JobSpec], bool]
     """A function that says whether a watched job should move too, for its shared folders."""
     _unflushed: dict[BlobId, None] = field(default_factory=dict)
     """The packs that may not be on the disk yet. The store's quota bounds their number."""
@@ -214,9 +210,9 @@ class Submissions:
         try:
             # 1. Build the spec, from an earlier job for `grid retry`, or else from the staged
             # files.
-            make = self.retry if self.retry and submission.get("retry") else self._make
+            make = self.retry if submission.get("retry") else self._make
             spec, blobs = await make(submission, pin_owner, key)
-            if submission.get("reuse") and self.reuse is not None:
+            if submission.get("reuse"):
                 # `book` is the blob that lists the earlier results which this job may reuse.
                 spec, book = await self.reuse(spec, submission, pin_owner)
                 blobs.append(book)
@@ -233,9 +229,9 @@ class Submissions:
             stays = spec.placement is not None and spec.placement.on == self.mesh.id
             spec = replace(spec, placement=None, is_unreserved=False)
             queues = is_detached or bool(submission.get("queues"))
-            if self.has_better_host and script_on(submission) != "here":
+            if script_on(submission) != "here":
                 queues |= self.has_better_host(spec)
-            if self.place_detached is not None and queues:
+            if queues:
                 spec = await self.place_detached(spec, "here" if stays else script_on(submission))
                 # A watched script that may go nowhere else starts here, with this machine's GPUs if
                 # it has any.
