@@ -593,7 +593,7 @@ async def _repair_members(replica: CatalogueReplica, peers: Peers, statuses: Sta
     4. Resign if this peer is leaving, so that the next leader can remove it.
     """
     raft = replica.raft
-    config = replica.raft.log.config
+    config = raft.log.config
     if not (membership.is_settled(raft) and replica.has_lease()):
         return False
     # Rank the peers that may join, by the description of themselves in their handshake (`hello`).

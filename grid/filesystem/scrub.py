@@ -154,7 +154,7 @@ class Scrubber:
         """
         holdings = self._holdings
         me = self._peers.me
-        disk = self._holdings.store.disk
+        disk = holdings.store.disk
         # The file "sums" has the hashes of the blob's chunks, which `names_in` splits apart.
         chunk_hashes = await disk.run(holdings.path(blob, "sums").read_bytes)
         temp = holdings.temp()

@@ -426,26 +426,29 @@ class CopyManager:
         """
         copies = copies or (self._copies if vital else 1)
         if holders is None:
-            holders = (self._me,) if self.store.has(BlobId(blob)) else ()
+            holders = self._local_holder(blob)
         # A peer that merely has the bytes is "unconfirmed". Others can download from it, but its
         # copy counts only once it has been asked to keep the blob and has answered `Have`.
         added = self._plan.add(blob, size, copies, vital=vital, unconfirmed=holders)
         self._plan_changed.unpark_all()
         return added
 
+    def _local_holder(self, blob: bytes) -> list[PeerId]:
+        """Return this peer if its store has the blob, and otherwise nobody."""
+        return [self._me] if self.store.has(BlobId(blob)) else []
+
     def spread(self, blob: bytes, size: int, holders: Iterable[PeerId] = ()) -> None:
         """Track a blob of input or output files, so that two peers besides the submitter keep it.
 
         `holders` are the other peers that already have the blob. They are asked first.
         """
-        local_holder = [self._me] if self.store.has(BlobId(blob)) else []
         self._plan.add(
             blob,
             size,
             core.FILE_COPIES,
             vital=True,
             spread=True,
-            unconfirmed=[*local_holder, *holders],
+            unconfirmed=[*self._local_holder(blob), *holders],
         )
         self._plan_changed.unpark_all()
 
@@ -475,12 +478,11 @@ class CopyManager:
         """
         # An entry of size 0 stands for data that was discarded, so it needs no copies.
         for stored in (each for each in blobs if each.size):
-            local_holder = [self._me] if self.store.has(BlobId(stored.blob)) else []
             self.add(
                 stored.blob,
                 stored.blob_size,
                 copies=self._result_copies,
-                holders=[*local_holder, *map(PeerId, stored.peers)],
+                holders=[*self._local_holder(stored.blob), *map(PeerId, stored.peers)],
             )
 
     def watched(self) -> BlobSizes:

@@ -20,13 +20,13 @@ from grid.ipc.answers.jobs import JobRow, Resolved
 from grid.ipc.control_client import ControlError
 from grid.ipc.sweeps import rest_of_sweep
 from grid.peer.archive.archive import BATCH_JOBS, REMOVED
-from grid.peer.asking import for_each
+from grid.peer.asking import for_each, request
 from grid.peer.jobs.job_answers import LIST_BYTES_MAX, LISTED_MAX, MATCHES_MAX
 from grid.peer.jobs.job_rows import JobRows
 from grid.protocol import answers
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL, JobId
-from grid.protocol.messages import Answer, Ask, decode, encode
+from grid.protocol.messages import Answer, Ask
 from grid.transport.errors import TransportError
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class _Report(NamedTuple):
         5. The sender is the job's leader.
         """
         row = self.row
-        has_ended = self.row.state in FINAL
+        has_ended = row.state in FINAL
         is_archived = has_ended and row.ended_s is not None
         return is_archived, row.state == REMOVED, has_ended, row.epoch, row.leader == self.sender
 
@@ -234,16 +234,13 @@ class JobList:
         if leaders is not None:
             contacts = [contact for contact in contacts if contact.id.hex() in leaders]
         best_reports: dict[str, _Report] = {}
-        request = encode(
-            Ask(
-                "jobs",
-                json.dumps({name: value for name, value in question.items() if value}).encode(),
-            )
+        message = Ask(
+            "jobs", json.dumps({name: value for name, value in question.items() if value}).encode()
         )
 
         async def ask(peer: PeerId) -> None:
             try:
-                answer = decode(await self.mesh.request(peer, request, ASK_S))
+                answer = await request(self.mesh, peer, message, ASK_S)
                 if not isinstance(answer, Answer):
                     return
                 rows = answers.read("jobs", answer.result)

@@ -31,9 +31,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 import trio
+from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from dht.ticks import next_tick
+from grid.peer.queue.offers import total_offer
 from grid.platform import resources
 from grid.protocol import limits, queueing
 from grid.protocol.job import JobId, JobSpec, SignedSpec
@@ -216,20 +218,17 @@ class Reserving:
 
     def _offer(self) -> Offer:
         slots = self.services.slots
-        room = self.services.slots.room
+        room = slots.room
 
         def jobs_in(state: State) -> tuple[bytes, ...]:
             return tuple(each.party.job for each in slots.reservations.in_state(state))
 
-        return Offer(
+        return replace(
+            total_offer(self.services),
             slots=0 if self.profile.leaving else slots.total,
-            memory_bytes=slots.memory_bytes,
-            gpus=len(slots.gpus.devices),
-            tags=tuple(sorted(slots.tags)),
             free_slots=room.cpus,
             free_memory_bytes=room.memory_bytes,
             free_gpus=float(room.gpus),
-            shares=tuple(share.text for share in self.services.shares),
             pending=jobs_in(State.PENDING),
             # A yielding reservation is about to pass its resources to the job's first task here.
             # Once that task has started, the reservation is used.
