@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import logging
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -33,9 +32,6 @@ from grid.protocol.job import (
 from grid.protocol.lineage import Lineage
 from grid.storage.disk import write_file
 from grid.storage.job_output import NOTICES
-
-if TYPE_CHECKING:
-    pass
 
 log = logging.getLogger(__name__)
 

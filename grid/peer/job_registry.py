@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
@@ -23,9 +23,8 @@ import trio
 from msgspec.structs import replace
 
 from dht.core.callbacks import NamesOf
-from dht.core.identity import PeerId, short_id
+from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Conflict, Description
-from grid.ipc.phrases import series
 from grid.ipc.wire import CHECK_STAGE
 from grid.peer.archive import folders
 from grid.peer.archive.archive import Archive
@@ -48,7 +47,6 @@ from grid.scheduler.job_life import JobLife
 from grid.scheduler.job_run import JobRun
 
 if TYPE_CHECKING:
-    from grid.peer.archive.index import Entry as ArchiveEntry
     from grid.replication.state.events import TaskFailed
 
 RECENT_JOBS: Final = 200
@@ -62,10 +60,6 @@ ERROR_CHARS_MAX: Final = 4_096
 KnownJob: TypeAlias = JobRun | ArchivedJob | HostedJob
 
 
-def _short_ids(peers: Iterable[PeerId]) -> str:
-    return series(short_id(peer) for peer in peers)
-
-
 class JobRegistry:
     """The jobs that this peer leads, hosts, has archived or has heard of."""
 
@@ -75,18 +69,18 @@ class JobRegistry:
         me: PeerId,
         board: JobBoard,
         archive: Archive,
-        names: NamesOf = _short_ids,
-        owners: Owners | None = None,
+        names: NamesOf,
+        owners: Owners,
     ) -> None:
         """Create an empty registry for the job folders below `folder`."""
         self.folders = JobFolders(folder)
         self.me = me
-        self._board = board
+        self.board = board
         self.needs = board.needs
         """The release and the traits of each job, and this peer's release."""
         self._led: dict[JobId, JobRun] = {}
         self._hosted: dict[JobId, HostedJob] = {}
-        self._archived = archive
+        self.archived = archive
         self.ended_here: Counter[str] = Counter()
         """The number of jobs that have ended while this peer led them, by their final state."""
         self.closed = trio.lowlevel.ParkingLot()
@@ -94,18 +88,18 @@ class JobRegistry:
         self.on_archived: list[Callable[[JobId], object]] = []
         self.names = names
         """A function that formats the names of some machines for a message to the user."""
-        self.owners = owners or Owners()
+        self.owners = owners
 
     # ---- recording jobs ----
 
     def load(self) -> None:
         """Read the job folders at startup, and put the recently ended jobs on the board."""
-        self._archived.load(self.folders.recover)
-        for job in reversed(self._archived.newest(RECENT_JOBS)):
+        self.archived.load(self.folders.recover)
+        for job in reversed(self.archived.newest(RECENT_JOBS)):
             with contextlib.suppress(OSError, codec.CodecError):
                 folder = str(self.folders.of(job))
                 end = folders.decode_end(folders.read(f"{folder}/{END}"))
-                self._board.hear(job, folders.read_spec(folder)[1], end, trio.current_time())
+                self.board.hear(job, folders.read_spec(folder)[1], end, trio.current_time())
 
     def begin(self, job: JobId, run: JobRun, signed: SignedSpec) -> None:
         """Register a `grid.connect()` job, which has no replicas and runs only on this peer.
@@ -134,7 +128,7 @@ class JobRegistry:
         if hosted is None:
             self.folders.create(job, signed, spec.name, lineage)
             hosted = self._hosted[job] = HostedJob(
-                job, signed, spec, self.folders.of(job), self.me, self._board, self.has_ended
+                job, signed, spec, self.folders.of(job), self.me, self.board, self.has_ended
             )
         return hosted
 
@@ -145,11 +139,11 @@ class JobRegistry:
         true.
         """
         hosted = self._hosted.pop(job, None)
-        if hosted is not None and job not in self._archived and not keeps_files:
+        if hosted is not None and job not in self.archived and not keeps_files:
             forget_records(hosted.folder)
         # The archive's index records the size and a fingerprint of each job's folder. Both are out
         # of date, because removing the replica has deleted its journal from the folder.
-        self._archived.refresh(job)
+        self.archived.refresh(job)
         self.closed.unpark_all()
 
     def archive(self, job: JobId, spec: JobSpec, outcome: Outcome, shown: Description) -> None:
@@ -157,18 +151,18 @@ class JobRegistry:
         run = self._led.pop(job, None)
         hosted = self._hosted.get(job)
         self.closed.unpark_all()
-        archived_job = self._archived.get(job)
+        archived_job = self.archived.get(job)
         # If the job is already archived, its description is replaced only if this peer led the job,
         # because the leader's description is more complete.
         if archived_job is not None and shown.leader != self.me.hex():
             return
         shown = replace(shown, leader=shown.leader or self.me.hex(), errors=self.errors(job))
         self.folders.save_results(job, spec.name, outcome, shown)
-        self.folders.save_end(job, self._board.get(job))
+        self.folders.save_end(job, self.board.get(job))
         # Pass the existing `JobLife` on, because the tasks' prints exist only in its memory.
         known_job = run or hosted or archived_job
         life = known_job.life if known_job is not None else None
-        self._archived.add(ArchivedJob(job, spec, outcome, self.folders.of(job), shown, life))
+        self.archived.add(ArchivedJob(job, spec, outcome, self.folders.of(job), shown, life))
         for listener in self.on_archived:
             listener(job)
 
@@ -201,37 +195,21 @@ class JobRegistry:
         such a conflict by comparing the announcement with those of other peers. Saving the
         announcement makes that possible even after a restart.
         """
-        if self.folders.save_end(job, self._board.get(job)):
-            self._archived.refresh(job)
+        if self.folders.save_end(job, self.board.get(job)):
+            self.archived.refresh(job)
 
     def replace(self, job: JobId, outcome: Outcome, shown: Description) -> ArchivedJob:
         """Replace an archived job's outcome with that of another branch, and clear its output.
 
         Raises OSError.
         """
-        old = self._archived[job]
+        old = self.archived[job]
         self.folders.save_outcome(job, outcome)
         self.folders.save_description(job, shown)
         folder = self.folders.of(job)
         new = ArchivedJob(job, old.spec, outcome, folder, shown, JobLife(folder, clear=True))
-        self._archived.add(new)
+        self.archived.add(new)
         return new
-
-    def withdraw_outcome(self, job: JobId) -> None:
-        """Delete an archived job that has turned out to be running elsewhere."""
-        self._archived.delete(job)
-
-    def folder_changed(self, job: JobId) -> None:
-        """Bring the archive's index up to date with a job's folder, if the job is archived."""
-        self._archived.refresh(job)
-
-    def close_announcement(self, job: JobId) -> None:
-        """Record that an announced job has ended."""
-        self._board.close(job)
-
-    def watch_announcements(self, listener: Callable[[JobId], None]) -> None:
-        """Have `listener` called for each job of which a new announcement arrives."""
-        self._board.listeners.append(listener)
 
     def ended(self, run: JobRun, shown: Description | None = None) -> None:
         """Archive a job that was led here and has its outcome. `shown` is as for `archive`."""
@@ -271,31 +249,23 @@ class JobRegistry:
 
     def archived_job(self, job: JobId) -> ArchivedJob | None:
         """Return an ended job whose results this peer keeps."""
-        return self._archived.get(job)
+        return self.archived.get(job)
 
     def is_archived(self, job: JobId) -> bool:
         """Return True if this peer keeps the job's results."""
-        return job in self._archived
-
-    def archive_entries(self) -> Mapping[JobId, ArchiveEntry]:
-        """Return the index of the jobs whose results this peer keeps."""
-        return self._archived.entries
+        return job in self.archived
 
     def was_removed(self, job: JobId) -> bool:
         """Return True if the job has expired, or was evicted or forgotten, on this peer."""
-        return self._archived.was_removed(job)
+        return self.archived.was_removed(job)
 
     def announced(self, job: JobId) -> Entry | None:
         """Return the job's highest-ranking announcement."""
-        return self._board.get(job)
-
-    def announced_spec(self, job: JobId) -> JobSpec | None:
-        """Return the spec of an announced job."""
-        return self._board.spec(job)
+        return self.board.get(job)
 
     def announcements(self) -> list[tuple[JobId, Entry]]:
         """Return each announced job with its highest-ranking announcement."""
-        return self._board.entries()
+        return self.board.entries()
 
     def running(self, job: JobId) -> JobRun | None:
         """Return the job's run (this peer's execution of the job as its leader), or None.
@@ -312,10 +282,10 @@ class JobRegistry:
     def has_ended(self, job: JobId) -> bool:
         """Return True if this peer knows that a job has ended, or has been removed."""
         hosted = self._hosted.get(job)
-        board_entry = self._board.get(job)
+        board_entry = self.board.get(job)
         if (hosted and hosted.life.phase is Phase.ENDED) or (board_entry and not board_entry.live):
             return True
-        return job in self._archived or self._archived.was_removed(job)
+        return job in self.archived or self.archived.was_removed(job)
 
     def count_ahead(self, hosted: HostedJob) -> int:
         """Return the number of queued jobs of the same owner that come before this one."""
@@ -329,7 +299,7 @@ class JobRegistry:
         pending = {
             job: hosted.spec for job, hosted in self._hosted.items() if hosted.life.state == PENDING
         }
-        for job, board_entry in self._board.entries():
+        for job, board_entry in self.board.entries():
             if board_entry.announcement.state == PENDING:
                 pending[job] = board_entry.spec
         dependents: dict[bytes, dict[JobId, JobSpec]] = {}
@@ -340,28 +310,28 @@ class JobRegistry:
 
     def get(self, job: JobId) -> KnownJob | None:
         """Return the most informative record of a job that is led, archived or hosted here."""
-        return self.running(job) or self._archived.get(job) or self._hosted.get(job)
+        return self.running(job) or self.archived.get(job) or self._hosted.get(job)
 
     def owner_of(self, job: JobId) -> bytes | None:
         """Return the owner of a job that this peer has, had or has heard of, and otherwise None."""
-        if (archive_entry := self._archived.entry_of(job)) is not None:
+        if (archive_entry := self.archived.entry_of(job)) is not None:
             return archive_entry.owner
-        record = self.get(job) or self._board.get(job)
+        record = self.get(job) or self.board.get(job)
         return None if record is None else record.spec.owner
 
     def describe(self, job: JobId) -> Description:
         """Return a job's description, which is empty if `get` doesn't find the job."""
         known_job = self.get(job)
-        board_entry = self._board.get(job)
+        board_entry = self.board.get(job)
         if known_job is None:
             return Description()
         description = known_job.describe()
         if known_job.life.outcome is not None:
-            description.kept_until_s = self._archived.kept_until_s(
+            description.kept_until_s = self.archived.kept_until_s(
                 job, known_job.life.outcome.ended_s
             )
-            awaits_download = description.files > 0 and not self._archived.is_fetched(job)
-            description.kept_until_fetched = self._archived.spares(awaits_download)
+            awaits_download = description.files > 0 and not self.archived.is_fetched(job)
+            description.kept_until_fetched = self.archived.spares(awaits_download)
         # A conflict is the outcome of another branch, which contradicts the accepted outcome.
         if board_entry is not None and board_entry.conflict is not None:
             description.conflicts = [
@@ -372,7 +342,7 @@ class JobRegistry:
 
     def error_of(self, job: JobId, stage: int, index: int) -> str:
         """Return the traceback of a failed task, or "" if no failure of that task is known."""
-        if (ended := self._archived.get(job)) is not None:
+        if (ended := self.archived.get(job)) is not None:
             return ended.errors.get(f"{stage}:{index}", "")
         failures = (
             each for each in self._failures(job) if (each.stage, each.index) == (stage, index)
@@ -381,7 +351,7 @@ class JobRegistry:
 
     def errors(self, job: JobId) -> dict[str, str]:
         """Return the tracebacks of a job's first failed tasks, keyed by "stage:index"."""
-        if (ended := self._archived.get(job)) is not None:
+        if (ended := self.archived.get(job)) is not None:
             return ended.errors
         return {
             f"{each.stage}:{each.index}": _text_of(each)

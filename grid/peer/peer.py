@@ -125,7 +125,7 @@ class Peer:
         """
         home = self._home
         options = self._options
-        name = self._options.name or ""
+        name = options.name or ""
         membership, bootstrap = await enrol(
             home, options.invite, self.identity, self._network, name, options.via
         )

@@ -74,7 +74,7 @@ class Reports:
                 await trio.sleep(LOOK_S)
         why_alone = await disconnection.why_at_start()
         membership = profile.membership
-        me = profile.membership.identity.id
+        me = membership.identity.id
         roles = members.directory.roles()
         # `members.out` has the machines that were revoked.
         others = [peer for peer in roles if peer != me and peer not in members.out]

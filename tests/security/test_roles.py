@@ -102,7 +102,6 @@ def meeting(role: str, policy: Policy | None = None, owner: bytes = b"") -> Acce
         board=board,
         needs=board.needs,
         announced=board.get,
-        announced_spec=board.spec,
         get=lambda job: None,
         hello=lambda peer: None,
         owners=Owners(),

@@ -255,7 +255,7 @@ class Leadership:
         """Build the manager of this peer's Raft replicas, which reports changes to `hosted`."""
         local = self._local
         net = self._net
-        machine = self._local.machine
+        machine = local.machine
         return ReplicaManager(
             local.home.jobs,
             local.membership.identity,

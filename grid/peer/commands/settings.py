@@ -92,7 +92,7 @@ class Settings:
         self, change: Change, devices: tuple[str, ...], shares: tuple[Share, ...]
     ) -> None:
         services = self.services
-        slots = self.services.slots
+        slots = services.slots
         new_values = change.applied_to(self.profile.options)
         # Running jobs keep their sandboxes, and only later ones see a new share.
         sandbox = services.sandbox

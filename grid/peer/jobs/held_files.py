@@ -211,7 +211,7 @@ class HeldFiles:
         """
         job = ended.job
         pins = self.copy_holder.store.pins
-        entry = self.jobs.archive_entries()[job]
+        entry = self.jobs.archived.entries[job]
         is_pinned = pins.has(pins_of(job), BlobId(blob))
         # `ended.shown` is the job's final description.
         if not is_pinned or (Trait.OUTPUTS in ended.shown.needs and not entry.is_spread):
@@ -232,4 +232,4 @@ class HeldFiles:
             if (size := store.size(blob)) is not None:
                 # Output files don't count against the store's quota.
                 store.exempt(blob, size)
-        self.jobs.folder_changed(job)
+        self.jobs.archived.refresh(job)

@@ -366,7 +366,7 @@ class HostedJobs:
         # Mark the announcement as ended, and clean up the user's folder. After a minority
         # failure we do neither, because the job may still be running elsewhere.
         if not outcome.is_minority_failure:
-            self.jobs.close_announcement(replica.job)
+            self.jobs.board.close(replica.job)
             if marker := self._marker(replica.job, replica.spec):
                 self.nursery.start_soon(marker.remove)
         self.helper.over(replica.job)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import trio
 from msgspec.structs import replace
@@ -18,9 +17,6 @@ from grid.protocol.job import (
     JobId,
 )
 from grid.scheduler.summary import describe, summary
-
-if TYPE_CHECKING:
-    pass
 
 
 @dataclass(frozen=True)

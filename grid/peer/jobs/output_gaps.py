@@ -124,7 +124,7 @@ class OutputGaps:
                                 continue
                         await trio.sleep(FILL_AGAIN_S)
                 if not output.has_gaps:
-                    self.jobs.folder_changed(job)
+                    self.jobs.archived.refresh(job)
                     return
         finally:
             if output.filling == history:

@@ -128,7 +128,7 @@ class JobQueries:
     _began_s: float = field(default_factory=trio.current_time, init=False)
 
     def __post_init__(self) -> None:
-        self.local.jobs.watch_announcements(self._on_announcement)
+        self.local.jobs.board.listeners.append(self._on_announcement)
 
     def _on_announcement(self, job: JobId) -> None:
         self.announced.unpark_all()

@@ -122,7 +122,7 @@ class RivalOutcomes:
                 "No action is needed",
                 short_id(job),
             )
-            self.jobs.withdraw_outcome(job)
+            self.jobs.archived.delete(job)
             self.copy_holder.reopen(job)
         return True
 

@@ -107,7 +107,7 @@ class Adoption:
         Return the names of those that it keeps, or None if it refuses or the request fails.
         """
         job = ended.job
-        archive_entry = self.holdings.archive.entries.get(ended.job)
+        archive_entry = self.holdings.archive.entries.get(job)
         try:
             signed_spec, own_lineage = codec.decode(
                 self._jobs.folders.credentials(job), tuple[SignedSpec, lineage.Lineage]
@@ -222,7 +222,7 @@ class Adoption:
         while output.filling is not None:  # noqa: ASYNC110  # The sender's timeout ends the wait.
             await trio.sleep(CHECK_S)
         await trio.to_thread.run_sync(output.sync)
-        self._jobs.folder_changed(job)
+        self._jobs.archived.refresh(job)
 
     async def _take_blob(self, job: JobId, name: bytes, size: int, sources: list[PeerId]) -> None:
         """Store one blob of output files, unless there is no room or no source for it."""

@@ -34,7 +34,7 @@ async def unshared(
         job_id: inputs_of(entry.spec) for job_id, entry in jobs.announcements() if entry.live
     }
     inputs_by_job |= {hosted.job: inputs_of(hosted.spec) for hosted in jobs.hosted_jobs()}
-    inputs_by_job |= {job_id: entry.inputs for job_id, entry in jobs.archive_entries().items()}
+    inputs_by_job |= {job_id: entry.inputs for job_id, entry in jobs.archived.entries.items()}
     entry = jobs.announced(job)
     job_inputs = inputs_by_job.pop(job, inputs_of(entry.spec) if entry is not None else ())
     unshared_blobs = dict.fromkeys([*more, *await _with_packs(job_inputs, store)])

@@ -191,7 +191,7 @@ class Removals:
             archive.bury(job, replace(archive.tombstone(job), notice=codec.encode(notice).hex()))
         # 3. Even a machine without a record of the job may run its tasks, or have its blobs. Mark
         # the job as ended, stop the tasks, and free the copies and inputs.
-        self._jobs.close_announcement(job)
+        self._jobs.board.close(job)
         self.hosted.helper.over(job)
         self.hosted.copy_holder.release(job)
         inputs.free(unshared_inputs, self._store)

@@ -201,7 +201,7 @@ class Inventory:
             occupancies,
             lambda peer: runs(peer, run.spec) and peer not in unfit,
             self.name,
-            self.profile.jobs.announced_spec,
+            self.profile.jobs.board.spec,
             self.node.clock(),
             self.profile.jobs.owners.label,
             self.mesh.owner_of,

@@ -148,7 +148,7 @@ class Members:
         wiring.task(admission.republish, restart=False)
         wiring.task(self.directory.run)
         wiring.task(self.renewal.run)
-        self.jobs.watch_announcements(self._end_if_revoked)
+        self.jobs.board.listeners.append(self._end_if_revoked)
 
     def _up(self, peer: PeerId, hello: Hello) -> None:
         """Compare rosters with a peer that has just connected, and record its name."""

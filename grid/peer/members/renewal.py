@@ -141,7 +141,7 @@ class Renewal:
     def _adopt(self, chain: Chain) -> None:
         """Switch to a new chain and save it. Raises MembershipError unless it is an improvement."""
         member = self.membership
-        expiry_s = self.membership.amendments.expiry_s
+        expiry_s = member.amendments.expiry_s
         new_certificate = member.check(chain, self.sync.wall_s())
         if new_certificate.subject != member.certificate.subject:
             raise MembershipError(

@@ -56,93 +56,99 @@ class Who(enum.Enum):
 
 # The class of senders that may send each type of message. A heading covers all entries up to the
 # next heading. Any other comment covers only the messages that it names.
-RULES: Final[dict[type[messages.Message], Who]] = {
-    # ---- any member ----
+OPEN_TO_MEMBERS: Final = (
     # Anyone may forward an `Announcement` or a `LoneFailure`, because `grid.protocol.job.open_spec`
     # separately checks the role of the job's submitter.
-    messages.Announcement: Who.MEMBER,
-    messages.LoneFailure: Who.MEMBER,
-    messages.JobsWanted: Who.MEMBER,
-    messages.PolicyChanged: Who.MEMBER,
-    messages.Describe: Who.MEMBER,
-    messages.SharesWanted: Who.MEMBER,
-    messages.DiskWanted: Who.MEMBER,
-    messages.Resting: Who.MEMBER,
+    messages.Announcement,
+    messages.LoneFailure,
+    messages.JobsWanted,
+    messages.PolicyChanged,
+    messages.Describe,
+    messages.SharesWanted,
+    messages.DiskWanted,
+    messages.Resting,
     # `Reserve` gets resources only for a job with a valid signed spec, within its owner's share.
-    messages.Reserve: Who.MEMBER,
-    messages.Insist: Who.MEMBER,
-    messages.Offer: Who.MEMBER,
-    messages.Capacity: Who.MEMBER,
+    messages.Reserve,
+    messages.Insist,
+    messages.Offer,
+    messages.Capacity,
     # An `Ask` is a request about a job, and most kinds change nothing. The three kinds that do
     # ("cancel", "forget" and "fetched") are checked by their handlers.
-    messages.Ask: Who.MEMBER,
+    messages.Ask,
     # The handler of `UseHub` checks that the sender leads a job that runs here.
-    messages.UseHub: Who.MEMBER,
+    messages.UseHub,
     # Any member may need a `Survey` to check a peer's claim to lead a job.
-    messages.Survey: Who.MEMBER,
-    messages.Renew: Who.MEMBER,
-    messages.UsageWanted: Who.MEMBER,
-    messages.KeepUsage: Who.MEMBER,
+    messages.Survey,
+    messages.Renew,
+    messages.UsageWanted,
+    messages.KeepUsage,
     # `TraceWanted` and `StacksWanted` are open to every member, as a job's output is.
-    messages.TraceWanted: Who.MEMBER,
-    messages.StacksWanted: Who.MEMBER,
+    messages.TraceWanted,
+    messages.StacksWanted,
     # `Locate` tells no more than `grid tasks` does. The handler of `Enter` checks the job's owner.
-    messages.Locate: Who.MEMBER,
-    messages.Enter: Who.MEMBER,
-    messages.RosterDigest: Who.MEMBER,
-    messages.RosterWanted: Who.MEMBER,
+    messages.Locate,
+    messages.Enter,
+    messages.RosterDigest,
+    messages.RosterWanted,
     # `Evidence` that a peer returned a wrong result is signed, so its sender doesn't matter.
-    messages.Evidence: Who.MEMBER,
+    messages.Evidence,
     # `Fetching` needs no role, because any member that knows the hash of a blob may read it.
-    messages.Fetching: Who.MEMBER,
+    messages.Fetching,
     # The job in `WheelsWanted` may be too new to be known here. The handler waits for it, and then
     # checks that the sender may run it.
-    messages.WheelsWanted: Who.MEMBER,
+    messages.WheelsWanted,
     # The file system checks the permissions for `Files` itself.
-    messages.Files: Who.MEMBER,
+    messages.Files,
+    # ---- envelopes for other messages, each of which is checked when it is unpacked ----
+    messages.Numbered,
+    messages.Bundle,
+    # ---- about ended jobs (the handlers check the signatures that matter) ----
+    messages.PartsWanted,
+    messages.NoticesWanted,
+)
+OPEN_TO_WORKERS: Final = (
     # ---- from helpers, the peers that run a job's tasks ----
+    messages.GrantTaken,
+    messages.GrantChain,
+    messages.Claims,
+    messages.Completed,
+    messages.Printed,
+    messages.Have,
+    messages.FindBlob,
+    messages.InheritedWanted,
+    messages.Relay,
+    messages.RelayClosed,
+    messages.TaskResume,
+    messages.TaskCheckpoint,
+    messages.Entered,
+    # ---- from a job's leader ----
+    messages.Poke,
+    messages.Beat,
+    messages.Accepted,
+    messages.Drop,
+    messages.StopCommands,
+    messages.TaskSaved,
+    messages.Needs,
+    messages.Keep,
+    messages.Discard,
+    messages.Release,
+    # ---- from the peers that store a job's log ----
+    messages.Enlist,
+    messages.Mail,
+    messages.Dismissed,
+    messages.Endorse,
+    messages.Prepare,
+    # ---- from the holders of ended jobs (the handlers check the signatures that matter) ----
+    messages.Adopt,
+)
+RULES: Final[dict[type[messages.Message], Who]] = {
+    **dict.fromkeys(OPEN_TO_MEMBERS, Who.MEMBER),
+    **dict.fromkeys(OPEN_TO_WORKERS, Who.WORKER),
     # `Steal` asks for tasks. It needs `Who.RUNNER`, because the answer contains the key that
-    # decrypts the job's environment variables. The rest of this group needs only `Who.WORKER`,
+    # decrypts the job's environment variables. A helper's other messages need only `Who.WORKER`,
     # which ignores the sender's policy. A helper can thus still deliver results that it computed
     # before its policy changed.
     messages.Steal: Who.RUNNER,
-    messages.GrantTaken: Who.WORKER,
-    messages.GrantChain: Who.WORKER,
-    messages.Claims: Who.WORKER,
-    messages.Completed: Who.WORKER,
-    messages.Printed: Who.WORKER,
-    messages.Have: Who.WORKER,
-    messages.FindBlob: Who.WORKER,
-    messages.InheritedWanted: Who.WORKER,
-    messages.Relay: Who.WORKER,
-    messages.RelayClosed: Who.WORKER,
-    messages.TaskResume: Who.WORKER,
-    messages.TaskCheckpoint: Who.WORKER,
-    messages.Entered: Who.WORKER,
-    # ---- from a job's leader ----
-    messages.Poke: Who.WORKER,
-    messages.Beat: Who.WORKER,
-    messages.Accepted: Who.WORKER,
-    messages.Drop: Who.WORKER,
-    messages.StopCommands: Who.WORKER,
-    messages.TaskSaved: Who.WORKER,
-    messages.Needs: Who.WORKER,
-    messages.Keep: Who.WORKER,
-    messages.Discard: Who.WORKER,
-    messages.Release: Who.WORKER,
-    # ---- envelopes for other messages, each of which is checked when it is unpacked ----
-    messages.Numbered: Who.MEMBER,
-    messages.Bundle: Who.MEMBER,
-    # ---- from the peers that store a job's log ----
-    messages.Enlist: Who.WORKER,
-    messages.Mail: Who.WORKER,
-    messages.Dismissed: Who.WORKER,
-    messages.Endorse: Who.WORKER,
-    messages.Prepare: Who.WORKER,
-    # ---- from the holders of ended jobs (the handlers check the signatures that matter) ----
-    messages.Adopt: Who.WORKER,
-    messages.PartsWanted: Who.MEMBER,
-    messages.NoticesWanted: Who.MEMBER,
 }
 
 
@@ -292,9 +298,7 @@ class Access:
             else message
         )
         local_job = self.jobs.get(JobId(body.job))
-        return (
-            local_job.spec if local_job is not None else self.jobs.announced_spec(JobId(body.job))
-        )
+        return local_job.spec if local_job is not None else self.jobs.board.spec(JobId(body.job))
 
     def may_submit(self, peer: PeerId) -> bool:
         """Return whether `peer` may submit jobs. A peer that isn't connected gets False."""

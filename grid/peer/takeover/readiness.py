@@ -114,7 +114,7 @@ class Readiness:
     def __post_init__(self) -> None:
         self._records = BoundedTable[JobId, _StartAttempts](limits.JOBS_KNOWN_MAX, _cancel_trial)
         self._valid_until_s = BoundedTable[Hashable, float](limits.JOBS_KNOWN_MAX)
-        self.jobs.watch_announcements(self._forget_if_over)
+        self.jobs.board.listeners.append(self._forget_if_over)
 
     def declare(self, wiring: Wiring) -> None:
         """Answer the leaders' requests to prepare a job."""

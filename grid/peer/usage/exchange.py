@@ -108,7 +108,7 @@ class LedgerExchange:
             self._store.enter(used, self.wall_s(), self._owner_name)
 
     def _owner_name(self, party: Party) -> str:
-        spec = self.profile.jobs.announced_spec(JobId(party.job))
+        spec = self.profile.jobs.board.spec(JobId(party.job))
         return spec.owner_name if spec else ""
 
     async def send(self) -> None:

@@ -316,7 +316,7 @@ class Traces:
             with suppress(OSError):
                 path = self._jobs.folders.of(job) / folders.TRACE
                 await trio.to_thread.run_sync(write_file, path, codec.encode(trace))
-            self._jobs.folder_changed(job)
+            self._jobs.archived.refresh(job)
 
     # ---- answering ----
 

@@ -92,7 +92,7 @@ class PeerCollector(Collector):
         ended = {state: jobs.ended_here[state] for state in ENDED_STATES}
         yield _counter("jobs_ended", "Jobs that ended while they were led here.", ended, "state")
         yield _gauge(
-            "jobs_archived", "Ended jobs that this machine keeps.", len(jobs.archive_entries())
+            "jobs_archived", "Ended jobs that this machine keeps.", len(jobs.archived.entries)
         )
 
     def _network(self) -> Iterator[Metric]:
