@@ -258,7 +258,6 @@ class Rpc:
     def _answer(
         self, kind: Kind, envelope: Envelope, address: Address, has_token: bool
     ) -> tuple[Kind, bytes] | None:
-        packet = envelope.packet
         if kind is Kind.PROBE:
             return Kind.RETRY, b""
         if not has_token:
@@ -266,7 +265,7 @@ class Rpc:
             # The sender of a `BYE` is shutting down, and would not repeat it.
             return None if kind is Kind.BYE else (Kind.RETRY, b"")
         try:
-            return self._handler(Contact(envelope.key, address), kind, packet)
+            return self._handler(Contact(envelope.key, address), kind, envelope.packet)
         except CodecError:
             raise Dropped("malformed") from None
 
@@ -445,7 +444,7 @@ class Rpc:
                 if not (waits_s or had_route) and contact and self.tunnel.reaches(contact.id):
                     waits_s = [wait_s]
                     had_route = True
-                timeouts = timeouts + 1
+                timeouts += 1
                 by_udp = True
                 by_tunnel = True
                 continue

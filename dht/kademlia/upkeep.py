@@ -308,11 +308,10 @@ class Upkeep:
 
     async def _refresh(self) -> None:
         """Look up a random id in a few of the buckets that have long been inactive."""
-        rng = self._protocol.rng
         inactive_buckets = self._protocol.router.lonely_buckets()
         for bucket in inactive_buckets[:REFRESHES_PER_ROUND]:
             bucket.touch_last_updated()
-            await self._crawl(rng.randint(*bucket.range).to_bytes(20, "big"))
+            await self._crawl(self._protocol.rng.randint(*bucket.range).to_bytes(20, "big"))
 
     # ---- copying records ----
 

@@ -158,7 +158,7 @@ class RefCache:
             entry.fingerprint = loaded_fingerprint
             if entry.loads < 2:
                 self.overhead_s += time.monotonic() - began_s
-            entry.loads = entry.loads + 1
+            entry.loads += 1
             entry.load_s = load_s
             # This forces a comparison before the next use, so that we notice at once if every task
             # changes the object.

@@ -99,7 +99,7 @@ class DetachedMember:
         that could take the machine's place.
         """
         replica = self._replica
-        raft = self._replica.raft
+        raft = replica.raft
         # `progress` lists the members other than the leader, so one entry means a group of two.
         if len(raft.progress) != 1:
             return False

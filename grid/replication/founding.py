@@ -228,7 +228,8 @@ class Founder:
     async def answer_enlist(self, peer: PeerId, enlist: Enlist) -> Enlisted:
         """Create an empty replica at the request of `peer`. It is on disk when this returns."""
         job, spec = self.admission.check(enlist.spec)
-        if job not in self.replicas.held and not self.client.runs(self.me, spec):
+        replicas = self.replicas
+        if job not in replicas.held and not self.client.runs(self.me, spec):
             raise RefusedError("this peer may not run the job")
         if not self.needs.admits(self.needs.own_release, spec):
             raise RefusedError("the job needs a later release than this peer's")
@@ -243,25 +244,23 @@ class Founder:
         wrapped_key = env_encryption.wrap(enlist.key, job, self.identity)
         # The checks below see only open replicas. `wake` takes the job's lock, so it comes first.
         await self.dormancy.wake(job, to_lead=False)
-        async with self.replicas.lock(job):
+        async with replicas.lock(job):
             if self.knowledge.is_final(job):
                 raise RefusedError("the job is over")
-            if len(self.replicas.all()) >= REPLICAS_HELD_MAX:
+            if len(replicas.all()) >= REPLICAS_HELD_MAX:
                 raise RefusedError("this peer holds as many replicas as it can")
             # `check_first_enlist` and `check_enlist` raise RefusedError if this peer must not join
             # the branch. Otherwise each existing replica of the job is dealt with:
             # - One of the same branch, or an empty one, is stopped and deleted at once.
             # - One with another branch's data stays until the new one has data too
             #   (`BranchChoice.settle`).
-            if all(replica.empty for replica in self.replicas.of_job(job)):
-                self.branches.check_first_enlist(
-                    peer, job, enlist.branch, self.replicas.former.get(job)
-                )
-            for replica in self.replicas.of_job(job):
+            if all(replica.empty for replica in replicas.of_job(job)):
+                self.branches.check_first_enlist(peer, job, enlist.branch, replicas.former.get(job))
+            for replica in replicas.of_job(job):
                 self.branches.check_enlist(peer, enlist.branch, replica)
                 if replica.branch.name == enlist.branch.name or replica.empty:
                     replica.stop(StopReason.REPLACED)
-                    await self.replicas.until_removed(replica)
+                    await replicas.until_removed(replica)
             info = ReplicaInfo(
                 job,
                 enlist.branch,
@@ -274,7 +273,7 @@ class Founder:
             # Cancellation must not leave a half-created replica on disk.
             with trio.CancelScope(shield=True):
                 try:
-                    await self.replicas.start(await self.replicas.store.create(info), enlister=peer)
+                    await replicas.start(await replicas.store.create(info), enlister=peer)
                 except OSError as error:
                     raise PeerError(
                         f"this machine's disk can't store a replica: {error.strerror or error}"

@@ -239,7 +239,7 @@ class QuorumRecovery:
         lists the old groups of voters, and is None once the branch is confirmed.
         """
         replica = self._replica
-        provisional = self._replica.job_state.provisional
+        provisional = replica.job_state.provisional
         if replica.resumed_at is None or provisional is None or replica.closed.is_set():
             return
         old_voters = dict.fromkeys(PeerId(peer) for group in provisional.groups for peer in group)

@@ -115,22 +115,23 @@ class GroupRepair:
     async def run(self) -> None:
         """Check the group regularly, until cancelled."""
         last_s = self._clock()
+        replica = self._replica
         while True:
             # Other code wakes the tasks in the parking lot `upkeep` to get a check at once.
             with trio.move_on_at(next_tick_s(UPKEEP_S)):
-                await self._replica.upkeep.park()
+                await replica.upkeep.park()
             # The lookup keeps the job's entry from being evicted from the table.
-            self._replica.needs.of(self._replica.spec)
+            replica.needs.of(replica.spec)
             now_s = self._clock()
             self._running_s += min(now_s - last_s, 2 * UPKEEP_S)
             last_s = now_s
-            if self._replica.has_lease():
+            if replica.has_lease():
                 self._confirm_branch()
-            if self._replica.job_state.outcome is not None:
+            if replica.job_state.outcome is not None:
                 self._dissolve()
-            elif self._replica.has_lease() and membership.is_settled(self._replica.raft):
+            elif replica.has_lease() and membership.is_settled(replica.raft):
                 await self._change_members(now_s)
-            elif not self._replica.has_lease():
+            elif not replica.has_lease():
                 self._being_removed = None
 
     async def _change_members(self, now_s: float) -> None:
@@ -192,7 +193,7 @@ class GroupRepair:
         lost yet.
         """
         replica = self._replica
-        config = self._replica.raft.log.config
+        config = replica.raft.log.config
         if not membership.is_settled(replica.raft):
             return
         if self._being_removed is not None and self._being_removed not in config.members:

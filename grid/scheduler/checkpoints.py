@@ -260,11 +260,10 @@ class LoggedCheckpoints(Checkpoints):
             # discard those results, so we skip it.
             return
         sizes = self._copies.watched()
-        store = self._workspace.data.store
         blobs = {
             blob: size
             for blob in message.blobs
-            if (size := sizes.get(blob, store.size(BlobId(blob)))) is not None
+            if (size := sizes.get(blob, self._workspace.data.store.size(BlobId(blob)))) is not None
         }
         if why := await self._replicate(blobs, len(message.blobs)):
             recorder.tell(
@@ -318,22 +317,23 @@ class LoggedCheckpoints(Checkpoints):
                 f"the checkpoint has more than {limits.CHECKPOINT_BLOBS_MAX} files "
                 "and stored objects; combine them, or call grid.discard on unneeded ones"
             )
+        copies = self._copies
         # The checkpoint may refer to blobs that this peer doesn't know. Such blobs are normally
         # harmless: either the script has discarded them, or they don't belong to this job. But if
         # this peer's table of blobs is full, a needed blob may have been left out of the table.
         # Such a blob can't be copied, so the checkpoint is skipped.
-        if len(blobs) < referenced_count and len(self._copies.watched()) >= BLOBS_MAX:
+        if len(blobs) < referenced_count and len(copies.watched()) >= BLOBS_MAX:
             return (
                 f"the job has stored more than {BLOBS_MAX} objects; "
                 "combine them into fewer, larger ones"
             )
         for blob, size in blobs.items():
-            self._copies.add(blob, size, vital=True)
+            copies.add(blob, size, vital=True)
         began_s = trio.current_time()
         with trio.move_on_after(COPY_S + sum(blobs.values()) / COPY_BYTES_PER_S) as time_limit:
-            while not await self._copies.durable(blobs, self._replica.voters, AGAIN_S):
+            while not await copies.durable(blobs, self._replica.voters, AGAIN_S):
                 # `durable` has waited `AGAIN_S` in vain for a majority to have the blobs.
-                lost = [blob for blob in blobs if not self._copies.holders(blob)]
+                lost = [blob for blob in blobs if not copies.holders(blob)]
                 for blob in lost:
                     # No peer is known to have the blob. `recover` looks for a copy, and may restart
                     # the script to compute it again. None says that no task is asking.
@@ -341,7 +341,7 @@ class LoggedCheckpoints(Checkpoints):
                 # Give up at once if so many voters have refused a blob that no majority is left. A
                 # disk that stays full would otherwise hold up the script at each checkpoint.
                 voters = self._replica.voters
-                if not lost and 2 * len(self._copies.willing(voters, blobs)) <= len(voters):
+                if not lost and 2 * len(copies.willing(voters, blobs)) <= len(voters):
                     time_limit.cancel()
         if time_limit.cancelled_caught:
             return (
@@ -351,6 +351,6 @@ class LoggedCheckpoints(Checkpoints):
         # Any replica may turn out to be the only survivor, so wait for the slower replicas too.
         # They get as much extra time as the majority took.
         with trio.move_on_after(AGAIN_S + trio.current_time() - began_s):
-            for peer in filter(self._copies.is_up, self._replica.voters):
-                await self._copies.durable(blobs, [peer], math.inf)
+            for peer in filter(copies.is_up, self._replica.voters):
+                await copies.durable(blobs, [peer], math.inf)
         return ""

@@ -561,7 +561,7 @@ class EventRecorder(Recorder):
         saved_s = self._saved_s + COPY_S + size / COPY_BYTES_PER_S - compute_s
         is_cheap = stage.options.pure and saved_s > 0
         if is_cheap and self._cheap_bytes + size <= CHEAP_BYTES_MAX:
-            self._cheap_bytes = self._cheap_bytes + size
+            self._cheap_bytes += size
             is_cheap = False
         if is_cheap:
             self._saved_s = min(saved_s, SAVED_S_MAX)

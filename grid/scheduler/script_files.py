@@ -66,7 +66,6 @@ class ScriptFiles:
         self, script: Script, recorder: EventRecorder, on_progress: Callable[[], object]
     ) -> KeptOutput:
         """Stop the script, store the files that it has left, and begin to spread the large ones."""
-        store = self._services.store
         place = script.tenancy.place
         script.driver.kill("ended")
         await script.driver.exited.wait()
@@ -80,7 +79,7 @@ class ScriptFiles:
         script_blob_sizes = {
             ref.id: ref.size
             for ref in kept.contents
-            if ref.id not in task_blobs and store.has(BlobId(ref.id))
+            if ref.id not in task_blobs and self._services.store.has(BlobId(ref.id))
         }
         is_replicated = sum(script_blob_sizes.values()) <= REPLICATED_BYTES_MAX
         for ref in kept.contents:

@@ -230,8 +230,8 @@ def _with_commands(stages: list[Stage], counts: CommandCounts | None) -> list[St
             failed_commands = min(failed_left, stage.done)
             stage.failed += failed_commands
             stage.done = min(done_left, stage.done - failed_commands)
-            failed_left = failed_left - failed_commands
-            done_left = done_left - stage.done
+            failed_left -= failed_commands
+            done_left -= stage.done
         stages[-1].total += max(0, counts.total - sum(stage.total for stage in stages))
         stages[-1].open = False
     return stages

@@ -398,8 +398,8 @@ class Slots:
             in_use[runner.party] = (
                 in_use[runner.party].plus(used) if runner.party in in_use else used
             )
-            free_slots = free_slots - used.cpus
-            free_bytes = free_bytes - used.memory_bytes
+            free_slots -= used.cpus
+            free_bytes -= used.memory_bytes
             for each_demand in () if self.draining else runner.demands():
                 queued[each_demand] = runner
         if self.reservations.by_job:
@@ -459,8 +459,8 @@ class Slots:
             # Charge the winner for one task, whether that has started or is only promised.
             party = demand.party
             cpus = min(demand.needs.cpus, self.total)
-            free_slots = free_slots - cpus
-            free_bytes = free_bytes - demand.needs.memory_bytes
+            free_slots -= cpus
+            free_bytes -= demand.needs.memory_bytes
             if demand.promised > promised_before:
                 self._promised[party] = self._promised.get(party, 0) + cpus
             for name, turns in self._turns.items():

@@ -496,8 +496,9 @@ class WorkerSupervisor:
             # Release the shared memory that holds the bundle's arguments. `clean=False` prevents
             # its reuse, because processes that the worker forked may still map it.
             worker.unmapped(number, clean=False)
+        runner = self._runner
         if worker.has_nested_calls:
-            self._runner.scheduler.relay_closed(worker)
+            runner.scheduler.relay_closed(worker)
         # The worker writes the index of each task to shared memory before it starts that task.
         index, _ = worker.child.progress()
         counts_as_failure = not worker.retired and worker.child.why not in ON_PURPOSE
@@ -510,20 +511,16 @@ class WorkerSupervisor:
         # Don't queue the tasks again if the runner is closed. The same applies if the worker was
         # killed to give its task back to the job's leader. This peer's heartbeats then stop listing
         # the tasks, so the leader reassigns them.
-        if self._runner.closed or worker.child.why == "given back":
-            self._runner.tracer.ended(worker)
+        if runner.closed or worker.child.why == "given back":
+            runner.tracer.ended(worker)
             return
-        tracer = self._runner.tracer
+        tracer = runner.tracer
         death = tracer.noted(worker, culprit, worker.death(culprit, index)) if culprit else None
         tracer.ended(worker, death)
         # An interrupted task's next run is a new attempt. The tasks of a command job are exempt:
         # they compare their attempt number with their allowed retries, so an interruption would use
         # one up.
-        if (
-            not counts_as_failure
-            and not self._runner.runs_commands
-            and worker.child.why == "dropped"
-        ):
+        if not counts_as_failure and not runner.runs_commands and worker.child.why == "dropped":
             self._count_attempt(worker.running, index)
         for bundle in bundles:
             worker.close(bundle)
@@ -532,9 +529,9 @@ class WorkerSupervisor:
                 self._requeue(bundle, index + 1, bundle.hi)
             else:
                 self._requeue(bundle, bundle.at, bundle.hi)
-        if bundles and self._runner.runs_commands and not counts_as_failure:
+        if bundles and runner.runs_commands and not counts_as_failure:
             # The command may start again before the next heartbeat, which would hide its restart.
-            self._runner.scheduler.began()
+            runner.scheduler.began()
         if culprit is not None and worker.may_blame_leak(culprit, index):
             self._rerun_in_fresh_worker(worker, culprit, index)
         elif culprit is not None and death is not None:
@@ -545,5 +542,5 @@ class WorkerSupervisor:
             self._start_failures += 1
             if not may_repeat(COMMAND, Cause.KILLED, self._start_failures):
                 first = bundles[0]
-                self._runner.queue.remove(first.stage, first.at, first.at + 1)
+                runner.queue.remove(first.stage, first.at, first.at + 1)
                 self._fail(worker, first.stage, worker.death(first, first.at), b"")

@@ -133,7 +133,7 @@ class WorkerTracer:
             return
         state = self._states[worker]
         lane = self.lane
-        now_us = self.lane.now_us()
+        now_us = lane.now_us()
         elapsed_us = _clamp(report.elapsed_us)
         end = bundle.at
         peak_bytes = max(state.peak_bytes, state.last_bytes, _clamp(report.peak_bytes))

@@ -259,12 +259,11 @@ class _Builder:
     async def place_files(self, leads: bool, inherited: Inherited | None) -> None:
         """Unpack the job's code, and place its input files where the script expects them."""
         spec = self._spec
-        services = self._services
         data = self._data
         # Models get links even without a sandbox. ONNX Runtime requires the real files of a model
         # to share a folder, as they do in Hugging Face's own cache.
         if self._sandbox_spec is not None or self._models is not None:
-            self._links = data.links = HardLinks(self.folder / "lent", services.relinked)
+            self._links = data.links = HardLinks(self.folder / "lent", self._services.relinked)
         tarball = await data.path(spec.code.id, spec.code.size)
         await trio.to_thread.run_sync(unpack, tarball, self._code)
         if inherited is not None:
@@ -284,7 +283,6 @@ class _Builder:
         """
         from grid.storage.blobs.inputs import InputTree
 
-        spec = self._spec
         services = self._services
         data = self._data
         # Without stubs, each process hard-links large inputs into its copy in `work/`. A hard link
@@ -305,7 +303,7 @@ class _Builder:
             await inputs.defer(self.stubs)
         # The tasks of `grid sql` ask for each of their files, and never look into the folder.
         if leads or inputs.is_deferred or self._kind is not JobKind.QUERY:
-            place = partial(_input_place, os.path.dirname(spec.script))
+            place = partial(_input_place, os.path.dirname(self._spec.script))
             await inputs.lay_out(self._code, place, replaces=replaces)
 
     async def prepare_variables(

@@ -116,7 +116,7 @@ class ActorCalls(open_stages.Stage):
         answer may also have an `error`, and the text that the method has `printed`.
         """
         session = self._session
-        future = ActorFuture(self._session, self)
+        future = ActorFuture(session, self)
         # 1. Apply flow control. If the unanswered calls exceed `UNANSWERED_BYTES_MAX`, wait until
         # they have fallen to half of that.
         future.size = len(arguments.data) + wire.ACTOR_ITEM_BYTES * (1 + len(arguments.blobs))
@@ -229,7 +229,7 @@ class ActorCalls(open_stages.Stage):
             self._batch = []
             self._batch_bytes = 0
             first = self._batch_start
-            self._batch_start = self._batch_start + len(batch)
+            self._batch_start += len(batch)
             self._flushed_at = time.monotonic()
             # If sending fails, the session sets the error on the futures.
             with contextlib.suppress(GridError):

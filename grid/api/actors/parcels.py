@@ -176,7 +176,7 @@ def stored(parts: list[wire.Buffer], size: int, blobs: dict[bytes, int]) -> wire
     # Blobs are named by their hash, and the leader deletes this one when the parcel is obsolete.
     # Random bytes at the end keep an equal parcel from sharing the blob, and so from losing it.
     parts = [*parts, os.urandom(16)]
-    size = size + 16
+    size += 16
     name = requests.current().put(parts, size)
     return wire.Parcel(STORED, ((bytes.fromhex(name), size), *blobs.items()))
 

@@ -394,7 +394,7 @@ def _follow_path(value: Any, path: Path, paths_by_id: dict[int, set[Path]], dept
     if parts is None and depth and path[-1] != STORED and path[0] != LENGTH:
         parts = parts_at(value, ANY)
         rest = (VALUE,) if rest else path
-        depth = depth - 1
+        depth -= 1
     for index, part in enumerate(parts or ()):
         if id(part) in paths_by_id or (index < ITEMS_MAX and type(part) not in SCALARS):
             _follow_path(part, rest, paths_by_id, depth)

@@ -260,12 +260,13 @@ class Folder:
         3. Files, by modification time.
         4. Folder permissions that deny access to the folder's owner.
         """
+        copy = self.copy
         # 1. Find what has changed. Do it first, since our own accesses below cause events too.
-        self.copy.poll()
-        events = self.copy.since_task
-        self.copy.since_task = {}
+        copy.poll()
+        events = copy.since_task
+        copy.since_task = {}
         touches.current.add_events(events, self._layer_versions)
-        changed = self.copy.changed(events, self._start_states)
+        changed = copy.changed(events, self._start_states)
         stored_states = self._stored_states
         self._stored_states = {}
         # Complete `opens.seen`, whose keys are (kind of access, absolute path) for this task.
@@ -274,7 +275,7 @@ class Folder:
         damaged = self._damage_reports(events, changed)
         # `_evict_filled` needs the names that the task has used. Without inotify, `events` lacks
         # the reads, so they are added from `opens`, with an empty mask.
-        root_length = len(self.copy.root) + 1
+        root_length = len(copy.root) + 1
         accessed_names = {
             path[root_length:]: 0 for kind, path in opens.seen if kind == open_log.READ
         } | events
@@ -287,12 +288,12 @@ class Folder:
         if self._unfinished is not None:
             return self._take_unfinished(changed, *self._unfinished)
         # 2. Describe each change while the task's version is still on disk.
-        writing_inodes = open_inodes(self.copy.root)
+        writing_inodes = open_inodes(copy.root)
         read_names = self._read_first(events, changed)
         # We saw the task read or open these files, so an `EDIT` of one is certain. Any other `EDIT`
         # is a guess, which `kinds.compared` may turn into an append or a rewrite below.
         observed_names = {
-            name for name in changed if name in read_names or self.copy.path(name) in opens.opened
+            name for name in changed if name in read_names or copy.path(name) in opens.opened
         }
         still_open: States = {}
         file_changes: list[FileChange] = []
@@ -300,7 +301,7 @@ class Folder:
         closed_mtimes: dict[str, int] = {}
         for name, state in changed.items():
             old = self._start_states.get(name)
-            path = self.copy.path(name)
+            path = copy.path(name)
             # Removals and damaged files are reported separately.
             if state is None or name in damaged:
                 continue
@@ -314,7 +315,7 @@ class Folder:
                     file_changes.append(FileChange(name, FOLDER, state.mode))
             elif state.is_link:
                 file_changes.append(
-                    FileChange(name, LINK, state.mode, changes.target_of(path, self.copy.root))
+                    FileChange(name, LINK, state.mode, changes.target_of(path, copy.root))
                 )
             elif state.inode in writing_inodes:
                 file_changes.append(self._open_file_change(name, state, old))
@@ -352,7 +353,7 @@ class Folder:
         for index in edit_indices:
             name = file_changes[index].name
             file_changes[index] = kinds.compared(
-                file_changes[index], self.copy.path(name), name in observed_names
+                file_changes[index], copy.path(name), name in observed_names
             )
         self._evict_filled(accessed_names)
         self._settle()
@@ -600,15 +601,16 @@ class Folder:
         """
         if layers == self._layers:
             return
+        copy = self.copy
         # 1. Account for what has happened since the last task.
-        self.copy.poll()
-        touches.current.add_events(self.copy.since_task, self._layer_versions)
+        copy.poll()
+        touches.current.add_events(copy.since_task, self._layer_versions)
         # A module may have written files while it was imported, after the last task. The module
         # won't be imported again to recreate those files, so keep them for later tasks.
-        for name in self.copy.changed(self.copy.since_task, self._start_states):
+        for name in copy.changed(copy.since_task, self._start_states):
             self._accept_state(name)
         # Note the path of each open descriptor now, before a layer replaces its file.
-        open_paths = writers(f"{self.copy.root}/") if self._left_open else {}
+        open_paths = writers(f"{copy.root}/") if self._left_open else {}
         # 2. Undo the layers after the common prefix. To go from (A, B, C) to (A, D), we undo B and
         # C, and apply D. `[:2]` is a layer's blob, without the fingerprint.
         kept_count = 0
@@ -633,9 +635,9 @@ class Folder:
         self._layers = layers
         # 4. Update what depends on the replaced files.
         touches.current.note_changed(self._changed_since(undone_changes, kept_count))
-        large_files.drop_unused(self.copy.root)
+        large_files.drop_unused(copy.root)
         for fd, path in open_paths.items():
-            self._reopen(fd, os.path.relpath(path, self.copy.root))
+            self._reopen(fd, os.path.relpath(path, copy.root))
         # Tasks may have left files open, and a layer may have removed the folders of those files.
         # Read the state of those files again.
         for name in self._left_open:

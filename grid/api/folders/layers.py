@@ -277,28 +277,29 @@ class LayerBuilder:
         `_captured_states` describes the folder as the existing layers leave it. The new layer is
         the difference between that and the disk, and `_captured_states` is advanced to include it.
         """
+        copy = self._copy
         # Return early if nothing can have changed, because searching the open files would take a
         # tenth of a small map's time. `since_call` has the events that were already read from the
         # kernel, and `quiet()` says that no more are waiting. Only a file that is open for reading
         # and writing can change without an event. Such a file is either in `_read_write_names`, or
         # was opened since the last call, which `may_have_opened()` reports.
         if (
-            not (self._copy.may_have_opened() or self._read_write_names or self._copy.since_call)
-            and self._copy.quiet()
+            not (copy.may_have_opened() or self._read_write_names or copy.since_call)
+            and copy.quiet()
         ):
             return []
         # 1. Find the changes. Files that are open for reading and writing are examined even without
         # an event. Those that are open only for writing are unfinished, and are left out.
         self.has_new_writer = False
-        self._copy.poll()  # This moves the waiting events into `since_call`.
+        copy.poll()  # This moves the waiting events into `since_call`.
         # Both map inodes to names. The first has all files that are open for writing, until the
         # second's are taken out of it below.
-        writing_inodes = open_inodes(self._copy.root)
-        read_write_inodes = open_inodes(self._copy.root, os.O_RDWR) if writing_inodes else {}
+        writing_inodes = open_inodes(copy.root)
+        read_write_inodes = open_inodes(copy.root, os.O_RDWR) if writing_inodes else {}
         self._read_write_names = tuple(read_write_inodes.values())
         # `events` has an inotify mask for each name to examine. The mask 0 stands for no event.
-        events = {**dict.fromkeys(self._read_write_names, 0), **self._copy.since_call}
-        self._copy.since_call = {}
+        events = {**dict.fromkeys(self._read_write_names, 0), **copy.since_call}
+        copy.since_call = {}
         writing_inodes = {
             inode: name for inode, name in writing_inodes.items() if inode not in read_write_inodes
         }
@@ -306,13 +307,13 @@ class LayerBuilder:
         if events == {}:
             return []
         # This has the new `State` of each name that differs, or None if the name was removed.
-        changed = self._copy.changed(events, self._captured_states)
+        changed = copy.changed(events, self._captured_states)
         changed = {
             name: state
             for name, state in changed.items()
             if state is None or state.inode not in writing_inodes
         }
-        task_file_states = self._copy.arrivals.made
+        task_file_states = copy.arrivals.made
         # A change is this process's own unless the file is exactly as a task's result left it. For
         # a name that no task has changed, the default () differs from every state. None would not,
         # because it stands for a removal.
@@ -332,9 +333,9 @@ class LayerBuilder:
                 self._captured_states.pop(name, None)
             else:
                 self._captured_states[name] = state
-        if not self._copy.is_worker:
+        if not copy.is_worker:
             # If inotify has run out of watches, this switches to comparing ctimes.
-            self._copy.adapt(self._captured_states)
+            copy.adapt(self._captured_states)
         # 3. If there are too many layers, drop the newest and send their files again in this one.
         # `changed` then has their names too, whereas `newly_changed` doesn't.
         if len(self._layer_facts) >= LAYERS_MAX and not self._pending_changes:

@@ -145,21 +145,22 @@ class Outside:
 
     def note(self, path: str) -> None:
         """Record that a task has opened the file at this absolute path for writing."""
-        if self._setup is None or not path:
+        setup = self._setup
+        if setup is None or not path:
             return
         # A job "in place" works directly in the user's folder, which its machines share.
-        if self._setup.in_place and path.startswith(f"{self._setup.workdir}/"):
+        if setup.in_place and path.startswith(f"{setup.workdir}/"):
             return
         # A resumable program's folder has moved, and has left a link in its place.
-        if self._setup.is_resumable and path.startswith(f"{os.path.realpath(self._setup.code)}/"):
+        if setup.is_resumable and path.startswith(f"{os.path.realpath(setup.code)}/"):
             return
         # Ignore the job's code, the grid's own spool files, the Python environment, system folders
         # and hidden paths.
         if (
             path.startswith(
                 (
-                    f"{self._setup.code}/",
-                    f"{self._setup.spool}/",
+                    f"{setup.code}/",
+                    f"{setup.spool}/",
                     f"{sys.prefix}/",
                     *_SYSTEM_FOLDERS,
                 )
@@ -169,11 +170,11 @@ class Outside:
             return
         # A file in a private folder will be returned. Any other stays on this machine, which
         # deserves a warning unless the machine is the submitter's or the file is temporary.
-        if not self.hold(path) and self._setup.is_remote:
+        if not self.hold(path) and setup.is_remote:
             import tempfile
 
             if not path.startswith(f"{tempfile.gettempdir()}/"):
-                self._add(Notice(os.path.dirname(path), self._setup.name))
+                self._add(Notice(os.path.dirname(path), setup.name))
 
     def hold(self, path: str) -> bool:
         """Mark the file at an absolute path as belonging to the running task.

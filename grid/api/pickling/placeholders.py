@@ -116,12 +116,12 @@ class Splitter:
         self._scalars: dict[int, Any] = {}
         """The chunks of scalars that have been unpickled, by their index."""
         first = 0
-        start = start + length
+        start += length
         for length, count, _ in self._rows:
             self._firsts.append(first)
             self._starts.append(start)
-            first = first + (count or 1)
-            start = start + length
+            first += count or 1
+            start += length
 
     def small(self, position: int) -> bytes | None:
         """Return a segment with only the value at `position`, or None if that value is large."""

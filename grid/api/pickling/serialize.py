@@ -362,8 +362,8 @@ def chunks_of(
                 out_of_band[first_buffer : first_buffer + buffer_count],
             )
         )
-        offset = offset + length
-        first_buffer = first_buffer + buffer_count
+        offset += length
+        first_buffer += buffer_count
     return kind, view[classes_start : classes_start + classes_length], chunks
 
 

@@ -312,7 +312,7 @@ class MapStage(Stage):
         but in a replay `cut=False` leaves it open to reach its recorded size.
         """
         session = self.session
-        previews = self.session.stages.previews
+        previews = session.stages.previews
         # Only the first page of a map in a replayed script can have been prefetched.
         # `session.worker` means that a task has made this map, and not the script.
         if self.flushed or session.worker or not session.setup.replay:

@@ -43,7 +43,7 @@ def fields(message: bytes) -> Iterator[tuple[int, Any, slice]]:
                 else (_FIXED_SIZES[key & 7], offset)
             )
             value = message[offset : offset + size]
-            offset = offset + size
+            offset += size
         yield key >> 3, value, slice(start, offset)
 
 
@@ -88,7 +88,7 @@ def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
     while True:
         byte = data[offset]
         value = value | (byte & 0x7F) << shift
-        shift = shift + 7
-        offset = offset + 1
+        shift += 7
+        offset += 1
         if byte < 0x80:
             return value, offset

@@ -236,26 +236,27 @@ class Journal:
             codec.encode(_First(FORMAT, self._generation, self.info, self.durable.records()))
         )
         new_path = self.place / NEW_NAME
-        unlink_quietly(self._disk, new_path)
-        fd = self._disk.open(new_path, os.O_RDWR | os.O_CREAT | os.O_EXCL, PRIVATE_MODE)
+        disk = self._disk
+        unlink_quietly(disk, new_path)
+        fd = disk.open(new_path, os.O_RDWR | os.O_CREAT | os.O_EXCL, PRIVATE_MODE)
         try:
-            write_all(self._disk, fd, frame, 0)
+            write_all(disk, fd, frame, 0)
             self.at("journal.rewrite.written")
-            self._disk.fsync(fd)
+            disk.fsync(fd)
             self.at("journal.rewrite.synced")
-            self._disk.replace(new_path, self.place / LOG_NAME)
+            disk.replace(new_path, self.place / LOG_NAME)
             self.at("journal.rewrite.renamed")
             if self._mark_fd < 0:
-                self._mark_fd = self._disk.open(
+                self._mark_fd = disk.open(
                     self.place / MARK_NAME, os.O_RDWR | os.O_CREAT, PRIVATE_MODE
                 )
-            sync_folder(self._disk, self.place)
+            sync_folder(disk, self.place)
             self.at("journal.rewrite.folder_synced")
         except BaseException:
-            self._disk.close(fd)
+            disk.close(fd)
             raise
         if self._log_fd >= 0:
-            self._disk.close(self._log_fd)
+            disk.close(self._log_fd)
         self._log_fd, self._chain, self._size = fd, chain, len(frame)
         self._write_mark()
 

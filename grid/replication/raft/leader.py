@@ -92,10 +92,9 @@ class LeaderRole(RaftBase):
 
     def _track_members(self) -> None:
         """Update `progress` so that it lists exactly the other members of the configuration."""
-        members = self.log.config.members
         self.progress = {
             node: self.progress.get(node) or Progress(self.log.last_index + 1, self._now_s)
-            for node in members
+            for node in self.log.config.members
             if node != self.node
         }
 

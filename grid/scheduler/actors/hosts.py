@@ -383,11 +383,10 @@ class Hosts(StageOwner):
     def queued(self) -> dict[int, int]:
         """Return the number of queued tasks of each stage that runs an actor or works for one."""
         queue = self._scheduler.runner.queue
-        ledger = self._scheduler.ledger
         return {
             index: queue.count(index)
             for index in (queue.stages() if self._hosts else ())
-            if index in self.stages or self._works_for_actor(ledger.stage(index))
+            if index in self.stages or self._works_for_actor(self._scheduler.ledger.stage(index))
         }
 
     def _works_for_actor(self, stage: StageState) -> bool:

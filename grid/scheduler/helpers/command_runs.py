@@ -206,11 +206,10 @@ class CommandRuns:
     def sweep(self) -> None:
         """Find the runs that have ended, and update the notes. Call this once per heartbeat."""
         scheduler = self._scheduler
-        me = scheduler.me
         self.heard_here()
         for task, run in list(self._runs.items()):
             peer = PeerId(run.peer)
-            if run.ended_s is None and peer != me and not scheduler.claims.total(peer):
+            if run.ended_s is None and peer != scheduler.me and not scheduler.claims.total(peer):
                 run.ended_s = time.time()
             is_queued = scheduler.runner.queue.has(*task) or task in self._retries.parked
             if scheduler.is_over(*task):

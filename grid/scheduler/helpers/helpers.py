@@ -281,7 +281,7 @@ class Helpers:
     def _sign_declaration(self, identity: Identity, stage: int) -> Signed:
         """Sign the function and the options of a stage, which a helper needs to run its tasks."""
         scheduler = self.scheduler
-        stage_state = self.scheduler.ledger.stage(stage)
+        stage_state = scheduler.ledger.stage(stage)
         declaration = declaration_of(
             scheduler.runner,
             scheduler.job,
@@ -442,9 +442,8 @@ class Helpers:
 
     def _count_running(self) -> Counter[int]:
         """Return the number of tasks that the helpers are running, by stage."""
-        claims = self.scheduler.claims
         counts = Counter[int]()
-        for peer in claims.peers():
+        for peer in self.scheduler.claims.peers():
             counts.update(stage for stage, _, _ in self._speculator.running_on(peer))
         return counts
 
@@ -549,27 +548,28 @@ class Helpers:
         """
         if self._is_barred(peer):
             raise RefusedError("the peer is quarantined")
-        granted = self.scheduler.granted
+        scheduler = self.scheduler
+        granted = scheduler.granted
         match message:
             # The peer has got tasks from another peer, and proves that they stem from a leader.
             case GrantChain(chain=chain):
                 granted.show(peer, chain)
                 # A `replayer` exists after a takeover. It queues again the tasks that nobody claims
                 # in time, so make it wait for the heartbeat that follows this proof.
-                if self.scheduler.replayer is not None:
-                    self.scheduler.replayer.expect_claim()
+                if scheduler.replayer is not None:
+                    scheduler.replayer.expect_claim()
             # The peer answers our grant with this number. It has either declined or accepted it.
             case GrantTaken(number=number, declined=True):
                 for stage, lo, hi in self.granter.declined(peer, number):
-                    self.scheduler.claims.held(peer, stage).remove(lo, hi)
-                    self.scheduler.gate.declined(TaskRange(stage, lo, hi))
+                    scheduler.claims.held(peer, stage).remove(lo, hi)
+                    scheduler.gate.declined(TaskRange(stage, lo, hi))
                 self._referrals.heard(peer)
             case GrantTaken(number=number):
                 task_ranges = self.granter.taken(peer, number)
-                self.scheduler.claims.grant(peer, task_ranges, trio.current_time())
+                scheduler.claims.grant(peer, task_ranges, trio.current_time())
                 self._referrals.heard(peer)
-                self.scheduler.tallies[peer].stolen += sum(work.size for work in task_ranges)
-            case Claims() if peer == self.scheduler.me:
+                scheduler.tallies[peer].stolen += sum(work.size for work in task_ranges)
+            case Claims() if peer == scheduler.me:
                 self._on_own_heartbeat(message)
             case Claims():
                 self._on_heartbeat(peer, message)
@@ -585,7 +585,7 @@ class Helpers:
                     if granted.allows(peer, stage, index, index + 1)
                 )
                 for stage, index, fd, data in lines:
-                    self.scheduler.print_from(peer, stage, index, fd, data)
+                    scheduler.print_from(peer, stage, index, fd, data)
                 if dropped > 0 and lines:
                     stage, index, _, _ = lines[-1]
                     name = self._policy.machines.name_of(peer)
@@ -593,7 +593,7 @@ class Helpers:
                         f"({dropped} bytes of output on {name} were left out: "
                         "its tasks print too fast; print less, or write to a file)\n"
                     )
-                    self.scheduler.print_from(peer, stage, index, 2, text.encode())
+                    scheduler.print_from(peer, stage, index, 2, text.encode())
             # The peer has these blobs. If its own tasks have stored them, `tasks` has the pair
             # (stage, task number) for each, and the job's log records them. For mere copies,
             # `sizes` and `tasks` are empty, so the loop does nothing.
@@ -602,9 +602,7 @@ class Helpers:
                     # `counts` has the reference counts that `grid.discard` lowers.
                     self._data.counts.add(blob, task)
                     if granted.allows(peer, *task, task[1] + 1):
-                        self.scheduler.recorder.stored(
-                            peer, task, blob, size, blob in message.files
-                        )
+                        scheduler.recorder.stored(peer, task, blob, size, blob in message.files)
                 self._record_blobs(peer, blobs[: limits.HAVE_MAX])
             # A `Relay` carries a nested call from one of the peer's workers, which `token`
             # identifies. If the peer may not hold tasks, that worker is ended. The reason "given
@@ -648,27 +646,28 @@ class Helpers:
             self.installing[peer] = None
             return
         self.installing.pop(peer, None)
+        scheduler = self.scheduler
         # 1. Replace the peer's claims, believing only those for which it has a grant. The old
         # claims are kept for `_requeue`, because a peer can return only tasks that it held.
-        held, unproven = self.scheduler.granted.sift(peer, message.held)
-        previous_claims = self.scheduler.claims.table(peer)
-        allows = partial(self.scheduler.granted.allows, peer)
+        held, unproven = scheduler.granted.sift(peer, message.held)
+        previous_claims = scheduler.claims.table(peer)
+        allows = partial(scheduler.granted.allows, peer)
         running = [
             (stage, task, attempt)
             for stage, task, attempt in message.running[:NOTED_MAX]
             if allows(stage, task, task + 1)
         ]
-        self.scheduler.reruns.running(running)
+        scheduler.reruns.running(running)
         self._speculator.heard(peer, running)
-        self.scheduler.claims.claim(peer, dict(held), trio.current_time())
-        if self.scheduler.runner.runs_commands:
+        scheduler.claims.claim(peer, dict(held), trio.current_time())
+        if scheduler.runner.runs_commands:
             self._command_runs.heard(peer, running)
         if message.returned:
             self._requeue(previous_claims, message.returned)
         # 2. Update the peer's slots and whether it seeks work. The interval between heartbeats
         # grows with the number of helpers, and `Beat` tells the peer of a change.
         _, previous_interval_ms = self._slots_and_interval.get(peer, (1, BEAT_MS))
-        interval_ms = round(self.scheduler.claims.pace() * 1e3)
+        interval_ms = round(scheduler.claims.pace() * 1e3)
         self._slots_and_interval[peer] = (message.slots, interval_ms)
         self._referrals.heard(peer)
         # A peer with a task for each slot is busy. One with free slots may be staying away from the
@@ -678,7 +677,7 @@ class Helpers:
         elif self._sheds_requests:
             self._idle.add(peer)
         if interval_ms != previous_interval_ms:
-            self._outgoing.post(peer, Beat(self.scheduler.job, interval_ms))
+            self._outgoing.post(peer, Beat(scheduler.job, interval_ms))
         # 3. `blocked` says why the peer can't run the job's tasks. Report it when it first appears.
         if message.blocked:
             self._placement.asked.pop(peer, None)
@@ -694,7 +693,7 @@ class Helpers:
         # 4. Note the blobs that the peer has downloaded, and tell it which tasks to drop.
         self._record_blobs(peer, message.have[: limits.HAVE_MAX])
         if tasks_to_drop := (*self._finished_tasks(message), *unproven):
-            self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, tasks_to_drop))
+            self._outgoing.post(peer, Drop(scheduler.job, self.epoch, tasks_to_drop))
 
     def _requeue(self, claimed: Mapping[int, RangeSet], returned: Iterable[StageRange]) -> None:
         """Queue the tasks that a helper had `claimed` and has `returned`.
@@ -702,7 +701,7 @@ class Helpers:
         A task that also has a duplicate on another machine is left to that machine.
         """
         scheduler = self.scheduler
-        claims = self.scheduler.claims
+        claims = scheduler.claims
         returned_ranges = (
             (stage, *part)
             for stage, lo, hi in returned
@@ -773,7 +772,7 @@ class Helpers:
     def _duplicate_here(self) -> None:
         """Run duplicates of late tasks on this machine, if it has idle slots."""
         runner = self.scheduler.runner
-        slots = self.scheduler.runner.slots
+        slots = runner.slots
         if (
             self._speculator.late
             and runner.has_no_backlog

@@ -117,9 +117,8 @@ class Reclaimer:
 
     async def _ask_one(self) -> bool:
         """Ask one busy helper for tasks. Return True if the helper handed over any."""
-        me = self._scheduler.me
         # Only the busiest helper is asked, if there is one.
-        for victim in self._busiest(me)[:1]:
+        for victim in self._busiest(self._scheduler.me)[:1]:
             slots = self._scheduler.runner.slots
             wanted = slots.open_to(self._bid.party)
             return await self._ask(victim, slots.request(self._bid.party, self._epoch, wanted)) > 0

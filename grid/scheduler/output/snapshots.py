@@ -81,7 +81,7 @@ async def take(
     for retired in [each for each in workspace.family if each is not workspace]:
         retired_files, retired_left_out = await _refresh(retired, None, store)
         files = files + retired_files
-        left_out = left_out + retired_left_out
+        left_out += retired_left_out
     return files, left_out
 
 

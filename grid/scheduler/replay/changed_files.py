@@ -120,8 +120,8 @@ class ChangedFiles:
             names = ["/"] if pickles is None else file_use.named_in(checked.files, pickles)
             if names:
                 checked.files_in_arguments.append((lo, lo + count, names))
-            lo = lo + count
-            offset = offset + size
+            lo += count
+            offset += size
 
     def objection(self, stage: int, task: int, body: Payload) -> str:
         """Return "" if a task's recorded result is still valid. `body` is the segment that has it.

@@ -239,8 +239,8 @@ class Reuser:
                         match,
                         arguments is not None and kind_of(arguments) == CALL,
                     )
-            lo = lo + count
-            offset = offset + size
+            lo += count
+            offset += size
         # 3. The tasks that were not matched remain to be run.
         return [
             TaskRange(stage.index, *gap) for _, a, b in to_run for gap in reused_tasks.gaps(a, b)

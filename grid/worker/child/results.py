@@ -232,9 +232,8 @@ class Reporter:
             if self.scalars:
                 self._pickle_scalars()
             setup = self._session.setup
-            stage = self._run.stage
             # Classes that this result is the first to pickle get ids derived from this task.
-            set_namespace(f"{setup.job}/{stage}/{index}")
+            set_namespace(f"{setup.job}/{self._run.stage}/{index}")
             large_writer = None
             try:
                 if self.stores_results:
@@ -469,7 +468,7 @@ class Reporter:
         if self._temporary_files is not None and (new_temporaries := self._temporary_files.new()):
             self._attach_temporaries(self._first_unreported, new_temporaries)
         lo = self._first_unreported
-        self._first_unreported = self._first_unreported + count
+        self._first_unreported += count
         elapsed_us = (now_ns - self._charged_until_ns) // 1000
         self._charged_until_ns = now_ns
         if self._effects:
@@ -483,7 +482,7 @@ class Reporter:
         parts, size = self._writer.finish()
         if fingerprint:
             parts = [*parts, fingerprint]
-            size = size + len(fingerprint)
+            size += len(fingerprint)
         # 3. Put a large segment into a file (`spool`). If that fails, all of its tasks fail.
         path = ""
         if size > INLINE_BYTES_MAX:

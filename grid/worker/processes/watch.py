@@ -630,7 +630,7 @@ class Watch:
                 child.received_bytes - count for child, count in received_before.items()
             )
             growth = resources.own_bytes(os.getpid()) - peer_bytes
-            peer_bytes = peer_bytes + growth
+            peer_bytes += growth
             # A message may take effect a few polls later, so its allowance halves at each poll
             # instead of ending. If the peer shrinks, `growth` is negative and lowers the charge.
             explainable_bytes = explainable_bytes // 2 + GROWTH_PER_BYTE_MAX * sent_bytes

@@ -239,7 +239,7 @@ class Granter:
         downloading.
         """
         runner = self._runner
-        held_stages = self._runner.store.stages
+        held_stages = runner.store.stages
         thief_resources = steal.offer
         share = min(0.5, max(1 / (1 + thieves), steal.slots / max(1, runner.queue.total)))
 

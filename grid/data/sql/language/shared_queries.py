@@ -100,7 +100,7 @@ def _span(cte: exp.Expr, text: str) -> tuple[int, int, int]:
         is_after_as |= token.start > start and token.token_type is TokenType.ALIAS
         if is_after_as and token.token_type is TokenType.L_PAREN:
             body = body or token.start
-            depth = depth + 1
+            depth += 1
         elif is_after_as and token.token_type is TokenType.R_PAREN and not (depth := depth - 1):
             break
     return start, body, token.end + 1

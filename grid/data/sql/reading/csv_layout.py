@@ -242,7 +242,7 @@ def without_lines(blocks: Iterator[bytes], count: int) -> Iterator[bytes]:
         # The pattern matches a line end, or the end of a last line that has none.
         for line in itertools.islice(re.finditer(rb"\r\n?|\n|(?<=[^\r\n])\Z", block), count):
             start = line.end()
-            count = count - 1
+            count -= 1
         if start < len(block):
             yield block[start:]
 

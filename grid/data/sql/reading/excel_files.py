@@ -212,7 +212,7 @@ def _layout(
                 f"begins with a title, which was left out: '{shown(max(sample[0], key=len))}'. To "
                 f"say where the table begins, write read_xlsx(…, skip = {top + start + title_rows})"
             )
-        start = start + title_rows
+        start += title_rows
         sample = sample[title_rows:]
     first_row, *body = sample
     has_header = options.get("header")

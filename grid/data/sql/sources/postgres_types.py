@@ -215,7 +215,7 @@ def converted(batch: Any, schema: Any, with_nan: dict[str, None]) -> Any:
         depth = 0
         while pa.types.is_list(element_type):
             element_type = element_type.value_type
-            depth = depth + 1
+            depth += 1
         # Work on the elements of all rows as one flat array, and then wrap them in lists again.
         values = array.values if depth else array
         if pa.types.is_decimal(element_type):
