@@ -118,23 +118,20 @@ function returns the answer's kind and body, or None to send no answer.
 """
 
 
+@dataclass(eq=False)
 class Rpc:
     """Sends and receives the requests of one peer over `socket`."""
 
-    def __init__(
-        self,
-        membership: Membership,
-        socket: DatagramSocket,
-        tunnel: Tunnel,
-        rng: random.Random,
-        handler: Handler,
-        trust: Trust,
-    ) -> None:
-        self._membership = membership
-        self._socket = socket
-        self._rng = rng
-        self._handler = handler
-        self._tokens = Tokens(rng)
+    _membership: Membership
+    _socket: DatagramSocket
+    tunnel: Tunnel
+    _rng: random.Random
+    _handler: Handler
+    _trust: Trust
+    """The keys that were members when they were last checked. They only select a rate limit."""
+
+    def __post_init__(self) -> None:
+        self._tokens = Tokens(self._rng)
         # The open requests, and those that have recently failed, by message id.
         self._pending: dict[bytes, _Pending] = {}
         self._failed_requests = BoundedTable[bytes, _Pending](GIVEN_UP_MAX)
@@ -142,9 +139,6 @@ class Rpc:
         self._seen = BoundedTable[tuple[bytes, bytes], None](SEEN_MAX)
         self._slots = trio.Semaphore(REQUESTS_MAX)
         self._throttle = Throttle()
-        self._trust = trust
-        """The keys that were members when they were last checked. They only select a rate limit."""
-        self.tunnel = tunnel
         self.states = PeerStates()
         """The state of each recent peer. `heard_at` is the source of its last verified datagram,
         and `tunnelled` is true if its last answer came through the tunnel. `token` is the address

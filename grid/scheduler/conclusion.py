@@ -11,6 +11,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
@@ -66,16 +67,16 @@ class Ending(NamedTuple):
     """The kind of error for programs, such as "timeout" or "disk"."""
 
 
+@dataclass(eq=False)
 class Conclusion:
     """The end of one run."""
 
-    def __init__(
-        self, run: Run, services: Services, life: JobLife, weigh_failure: WeighFailure | None
-    ) -> None:
-        self._run = run
-        self._services = services
-        self._life = life
-        self._weigh_failure = weigh_failure
+    _run: Run
+    _services: Services
+    _life: JobLife
+    _weigh_failure: WeighFailure | None
+
+    def __post_init__(self) -> None:
         self.ending: Ending | None = None
         """The reason why the job was ended early, if it was. Only `overrule` sets it."""
         self.is_abandoned = False

@@ -24,6 +24,7 @@ import socket
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
@@ -248,16 +249,14 @@ async def _racing(authenticated: OnHello) -> AsyncIterator[Race]:
         raise
 
 
+@dataclass(eq=False)
 class Dialler:
     """Opens secure channels to peers."""
 
-    def __init__(
-        self, network: Network, credentials: Credentials, locate: Locate, book: AddressBook
-    ) -> None:
-        self._network = network
-        self._credentials = credentials
-        self._locate = locate
-        self._book = book
+    _network: Network
+    _credentials: Credentials
+    _locate: Locate
+    _book: AddressBook
 
     async def open(
         self,

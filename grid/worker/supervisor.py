@@ -27,6 +27,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
@@ -105,17 +106,16 @@ async def _after_exit(worker: WorkerHandle, report: Callable[[], None]) -> None:
     report()
 
 
+@dataclass(eq=False)
 class WorkerSupervisor:
     """The worker processes of one job on this machine, from their start to their exit."""
 
-    def __init__(
-        self,
-        runner: SupervisedRunner,
-        processes: JobProcesses,
-        nursery: trio.Nursery,
-        requests: ServeRequest,
-    ) -> None:
-        self.processes = processes
+    _runner: SupervisedRunner
+    processes: JobProcesses
+    _nursery: trio.Nursery
+    _serve_request: ServeRequest
+
+    def __post_init__(self) -> None:
         self.workers: list[WorkerHandle] = []
         self.starting: Counter[WorkerKind] = Counter()
         """The number of workers of each kind that are starting."""
@@ -133,9 +133,6 @@ class WorkerSupervisor:
         The default blames no machine. The code that sets the job up on this machine replaces it if
         the job can go on elsewhere.
         """
-        self._runner = runner
-        self._nursery = nursery
-        self._serve_request = requests
         self._start_failures = 0
         """The workers that have failed to start, or died outside a task, since the last report."""
         self.tokens = itertools.count(1)

@@ -14,6 +14,7 @@ from __future__ import annotations
 import errno
 import os
 import signal
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -88,21 +89,21 @@ class WorkerKind(NamedTuple):
 PLAIN: Final = WorkerKind()
 
 
+@dataclass(eq=False)
 class WorkerHandle:
     """A worker process of one job."""
 
-    def __init__(
-        self, child: Child, token: int, kind: WorkerKind = PLAIN, lease: Lease | None = None
-    ) -> None:
-        self.child = child
-        self.kind = kind
-        self.lease = lease
+    child: Child
+    token: int
+    """The number that identifies this worker in messages between peers."""
+    kind: WorkerKind = PLAIN
+    lease: Lease | None = None
+
+    def __post_init__(self) -> None:
         self.offered: tuple[str, ...] = ()
         """The GPUs that the machine offered when the worker was started. A worker without a lease
         is outdated once the offer changes.
         """
-        self.token = token
-        """The number that identifies this worker in messages between peers."""
         self.bundles: dict[int, Bundle] = {}
         """The unfinished bundles by number, oldest first."""
         self.busy_since_s = 0.0

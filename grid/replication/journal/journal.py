@@ -24,6 +24,7 @@ import logging
 import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -115,21 +116,23 @@ class _First(codec.Struct, frozen=True):
     records: tuple[Record, ...]
 
 
+@dataclass(eq=False)
 class Journal:
     """An open journal. Use `create` or `open` to get one. Only one trio task may write to it."""
 
-    def __init__(self, place: Path, info: ReplicaInfo, disk: Disk, at: FaultHook) -> None:
-        self.place = place
-        self.info = info
+    place: Path
+    info: ReplicaInfo
+    _disk: Disk
+    at: FaultHook
+    """The `FaultHook`: `self.at("step")` marks a point at which a test can simulate a crash."""
+
+    def __post_init__(self) -> None:
         self.durable = Durable()
         """The content of the journal, including the records of a `write` that is in progress."""
         self.stuck = False
         """True from the failure of a write until a retry succeeds."""
-        self._disk = disk
-        self.in_thread = disk.run
+        self.in_thread = self._disk.run
         """Runs a function that blocks on the disk, without holding up the peer's thread."""
-        self.at = at
-        """The `FaultHook`: `self.at("step")` marks a point at which a test can simulate a crash."""
         self._chain = Chain()
         """Builds the file's next frame, whose checksum continues those of the earlier frames."""
         self._generation = 0

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import trio
@@ -50,6 +51,7 @@ be asked for a blob again, which wastes time but does no harm.
 """
 
 
+@dataclass(eq=False)
 class Placement:
     """Tracks where one job's blobs are, and hands out the tasks that read them.
 
@@ -58,23 +60,19 @@ class Placement:
     further holders.
     """
 
-    def __init__(
-        self,
-        scheduler: Dispatcher,
-        speculator: Speculator,
-        data: JobData,
-        wake_idle_peers: Callable[[], None],
-        copies: CopyManager | None = None,
-    ) -> None:
-        self.locality = Locality(self._all_holders, lambda: data.bytes_per_s or COPY_BYTES_PER_S)
+    _scheduler: Dispatcher
+    _speculator: Speculator
+    _data: JobData
+    _wake_peers: Callable[[], None]
+    _copies: CopyManager | None = None
+
+    def __post_init__(self) -> None:
+        self.locality = Locality(
+            self._all_holders, lambda: self._data.bytes_per_s or COPY_BYTES_PER_S
+        )
         self.asked: dict[PeerId, Steal] = {}
         """The latest request for tasks from each connected peer that can run the job."""
-        self._scheduler = scheduler
-        self._runner = scheduler.runner
-        self._speculator = speculator
-        self._data = data
-        self._wake_peers = wake_idle_peers
-        self._copies = copies
+        self._runner = self._scheduler.runner
         self._holders = BoundedTable[bytes, list[PeerId]](BLOBS_WATCHED_MAX)
         """The peers that are reported to have each blob. The least recently reported blob is first.
         """

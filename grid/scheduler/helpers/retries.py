@@ -108,6 +108,7 @@ class _Preference:
         return self.places is not None and (not self.places or peer in self.places)
 
 
+@dataclass(eq=False)
 class MachinePreferences:
     """The preferences and bans of one job.
 
@@ -115,26 +116,19 @@ class MachinePreferences:
     the job. `wake_idle_peers` makes the waiting helpers ask again.
     """
 
-    def __init__(
-        self,
-        scheduler: Scheduler,
-        facts: MachineFacts,
-        asked: Mapping[PeerId, Steal],
-        unable: Container[PeerId],
-        wake_idle_peers: Callable[[], None],
-        nursery: trio.Nursery,
-    ) -> None:
-        self.banned = codec.decode_note(scheduler.notes, NOTE, list[PeerId]) or []
+    _scheduler: Scheduler
+    _facts: MachineFacts
+    _asked: Mapping[PeerId, Steal]
+    _unable: Container[PeerId]
+    _wake_idle_peers: Callable[[], None]
+    _nursery: trio.Nursery
+
+    def __post_init__(self) -> None:
+        self.banned = codec.decode_note(self._scheduler.notes, NOTE, list[PeerId]) or []
         self.shunned: list[PeerId] = []
         """The machines that are banned or have reached `TRIALS_MAX`, while another can work."""
         self.parked: dict[Task, None] = {}
-        self._scheduler = scheduler
-        self._runner = scheduler.runner
-        self._facts = facts
-        self._asked = asked
-        self._unable = unable
-        self._wake_idle_peers = wake_idle_peers
-        self._nursery = nursery
+        self._runner = self._scheduler.runner
         self._preferences: dict[Task, _Preference] = {}
         self._offers: dict[PeerId, Resources] = {}
         """The resources of each machine that can run the job, now or when it is back."""
@@ -144,7 +138,7 @@ class MachinePreferences:
         self._covered: set[Resources] = set()
         """The needs of the tasks that the `shunned` machines don't get."""
         if self.banned:
-            nursery.start_soon(self._survey, _Preference())
+            self._nursery.start_soon(self._survey, _Preference())
 
     # ---- runs that end ----
 

@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -65,6 +66,7 @@ def is_paused(helpers: Helpers) -> bool:
     return lacks_room and all(reasons) and not helpers.scheduler.is_idle
 
 
+@dataclass(eq=False)
 class Pauses(Extension):
     """Watches the room of one job.
 
@@ -73,13 +75,12 @@ class Pauses(Extension):
     `tasks`, and a handler for a message from the script in `requests`.
     """
 
-    def __init__(
-        self, run: Run, helpers: Helpers, place: Workspace, root: Callable[[], Path]
-    ) -> None:
-        self._run = run
-        self._helpers = helpers
-        self._place = place
-        self._root = root
+    _run: Run
+    _helpers: Helpers
+    _place: Workspace
+    _root: Callable[[], Path]
+
+    def __post_init__(self) -> None:
         self._delivered_files: deque[tuple[str, bytes]] = deque(maxlen=ARRIVALS_MAX)
         """The name and blob of each large file that a task has delivered to the script's folder."""
         self._is_script_running = True

@@ -17,19 +17,20 @@ its results in the recorded order.
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 
 from grid.ipc.ranges import size_of
 from grid.scheduler.ledger import Ledger
 from grid.worker.task_queue import TaskQueue
 
 
+@dataclass(eq=False)
 class CallLimit:
     """The limit of one executor, which its stages share in `TaskQueue.limits`."""
 
-    def __init__(self, ledger: Ledger, queue: TaskQueue, running_max: int) -> None:
-        self._ledger = ledger
-        self._queue = queue
-        self._running_max = running_max
+    _ledger: Ledger
+    _queue: TaskQueue
+    _running_max: int
 
     def __call__(self, stage: int) -> float:
         """Return how many more calls of a stage may start, or infinity if all may.

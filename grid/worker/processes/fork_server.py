@@ -18,6 +18,7 @@ import signal
 import socket
 import subprocess
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from pathlib import Path
 
 import trio
@@ -77,6 +78,7 @@ def command(environment: Environment, control_fd: int) -> list[str]:
     return argv
 
 
+@dataclass(eq=False)
 class ForkServer:
     """The peer's handle on one fork server.
 
@@ -84,22 +86,17 @@ class ForkServer:
     children.
     """
 
-    def __init__(
-        self,
-        process: subprocess.Popen[bytes],
-        connection: socket.socket,
-        stderr: int,
-        sandbox_spec: SandboxSpec | None,
-        sandbox_info: wire.SandboxInfo | None,
-        environment: Environment,
-    ) -> None:
-        connection.setblocking(False)  # noqa: FBT003
-        self._process = process
-        self._socket = connection
-        self._stderr = stderr
+    _process: subprocess.Popen[bytes]
+    _socket: socket.socket
+    _stderr: int
+    sandbox_spec: SandboxSpec | None
+    """The sandbox in which the fork server runs, or None if it has none."""
+    sandbox_info: wire.SandboxInfo | None
+    environment: Environment
+
+    def __post_init__(self) -> None:
+        self._socket.setblocking(False)  # noqa: FBT003
         self._stderr_output = b""
-        self.environment = environment
-        """The children's limit on open files, or 0 if they inherit the peer's."""
         self._last_child_number = 0
         """The number of the latest child."""
         self._pending_forks: dict[int, tuple[trio.Event, list[orders.Forked]]] = {}
@@ -121,14 +118,11 @@ class ForkServer:
         """An event that is set when the fork server accepts orders, or when it has died."""
         self.gone = trio.Event()
         """An event that is set when the fork server and all its children have exited."""
-        self.pid = process.pid
+        self.pid = self._process.pid
         """The id of the outermost process. With a sandbox, that process is bubblewrap, the tool
         that creates the sandbox. The child of bubblewrap is the sandbox's process 1, whose child is
         the fork server.
         """
-        self.sandbox_spec = sandbox_spec
-        """The sandbox in which the fork server runs, or None if it has none."""
-        self.sandbox_info = sandbox_info
         self.on_fill: Callable[[orders.Fill], None] = lambda report: None
         """Called when a child waits for a file to be downloaded. Answer with `send`.
 
