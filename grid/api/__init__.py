@@ -34,5 +34,6 @@ Internal parts:
 - `awaiting.py` makes futures awaitable.
 - `bounded_buffer.py` stops a pickle that grows too large.
 - `cache_names.py` recognizes the user's caches by their names.
+- `module_lookup.py` answers questions about modules without importing them.
 - `extension.py` declares the internal names that `grid.data` may use besides the public API.
 """

@@ -16,6 +16,7 @@ from types import TracebackType
 
 from grid.api.errors import GridError, tell
 from grid.api.folders import folder, outside_writes
+from grid.api.module_lookup import top_package
 from grid.api.pickling.module_origin import is_installed
 from grid.api.session import current, task_output
 from grid.api.session.callers import Callers
@@ -184,7 +185,7 @@ def _pickle_by_value(module: types.ModuleType) -> None:
     path = os.path.abspath(getattr(module, "__file__", None) or os.__file__)
     if (
         not is_installed(path)
-        and module.__name__.partition(".")[0] != "grid"
+        and top_package(module.__name__) != "grid"
         and module.__name__ in sys.modules
     ):
         import cloudpickle

@@ -16,6 +16,7 @@ from typing import Final
 
 from grid.api import patches
 from grid.api.errors import GridError, tell
+from grid.api.module_lookup import frame_module
 from grid.api.session.current import current
 from grid.ipc import wire
 
@@ -32,7 +33,7 @@ script_pid = 0
 def process_starts() -> None:
     """Give the hint if the stack shows that a standard pool is starting a child process."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
-        if (str(frame.f_globals.get("__name__")), frame.f_code.co_name) in _STARTERS:
+        if (frame_module(frame), frame.f_code.co_name) in _STARTERS:
             pool_is_local()
 
 

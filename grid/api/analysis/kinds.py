@@ -26,6 +26,7 @@ from grid.api.analysis.stored import items_of
 from grid.api.analysis.uses import is_own
 from grid.api.cache_names import is_cache_name
 from grid.api.errors import type_name
+from grid.api.module_lookup import top_package
 from grid.api.pickling.definitions import SCALARS
 
 ITEMS_MAX: Final = 20
@@ -107,7 +108,7 @@ def is_from_pandas(kind: type) -> bool:
 
 def is_random_generator(kind: type) -> bool:
     """Return True if `kind` is a class of random number generators from `random` or numpy."""
-    bases = {(str(base.__module__).partition(".")[0], base.__name__) for base in kind.__mro__}
+    bases = {(top_package(base.__module__), base.__name__) for base in kind.__mro__}
     return not bases.isdisjoint(
         {("random", "Random"), ("numpy", "Generator"), ("numpy", "RandomState")}
     )
@@ -125,7 +126,7 @@ def is_from_library(kind: Any) -> bool:
         (is_value and not hasattr(kind, "__setitem__"))
         or issubclass(kind, type | functools.partial)
         or is_random_generator(kind)
-        or str(kind.__module__).partition(".")[0] in ("grid", "pandas")
+        or top_package(kind.__module__) in ("grid", "pandas")
     ):
         return False
     return any(
@@ -138,7 +139,7 @@ def is_from_library(kind: Any) -> bool:
 def is_service(kind: Any) -> bool:
     """Return True for the classes of loggers, progress bars, caches, files and locks."""
     return not issubclass(kind, io.StringIO | io.BytesIO) and any(
-        str(base.__module__).partition(".")[0] in _SERVICE_PACKAGES
+        top_package(base.__module__) in _SERVICE_PACKAGES
         or base.__name__.endswith(("Cache", "Logger", "ProgressBar", "SummaryWriter"))
         for base in kind.__mro__
     )

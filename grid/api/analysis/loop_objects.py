@@ -48,6 +48,7 @@ from grid.api.analysis.snapshots import snapshot
 from grid.api.analysis.stored import attributes_of
 from grid.api.analysis.uses import is_own
 from grid.api.analysis.visible_changes import Original, View
+from grid.api.module_lookup import if_imported
 from grid.api.pickling.cloudpickle_private import get_cell_contents
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.lazy_imports import LazyImport
@@ -102,7 +103,7 @@ def is_plain(kind: Any) -> bool:
 
 def _is_random_generator(kind: type) -> bool:
     """Return True for the classes of random number generators."""
-    is_of_torch = kind is getattr(sys.modules.get("torch"), "Generator", None)
+    is_of_torch = kind is if_imported("torch", "Generator")
     return is_of_torch or kinds.is_random_generator(kind)
 
 

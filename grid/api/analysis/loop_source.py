@@ -34,6 +34,7 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.analysis.liveness import Position, end_of, start_of
+from grid.api.module_lookup import top_package
 from grid.api.pickling.main_module import Namespace
 from grid.api.pickling.module_origin import is_user_code
 
@@ -262,7 +263,7 @@ def path_of(node: ast.AST) -> Path:
 def name_of(node: ast.AST) -> str:
     """Return the variable, attribute or definition that a node names, or ""."""
     names = (getattr(node, field, None) for field in ("id", "attr", "arg", "asname", "name"))
-    return next((name.partition(".")[0] for name in names if isinstance(name, str)), "")
+    return next((top_package(name) for name in names if isinstance(name, str)), "")
 
 
 def _walk(*nodes: ast.AST) -> list[ast.AST]:

@@ -77,6 +77,7 @@ from grid.api.analysis.loop_objects import (
 from grid.api.analysis.loop_source import LoopSource, Path, Use, named, uses, words
 from grid.api.analysis.stored import attributes_of
 from grid.api.analysis.uses import is_own
+from grid.api.module_lookup import if_imported
 from grid.api.pickling.cloudpickle_private import extract_code_globals
 from grid.api.pickling.definitions import CODE_TYPES, SCALARS
 from grid.api.pickling.lazy_imports import LazyImport, peek
@@ -541,7 +542,7 @@ class _Scope:
 def _global_generators() -> list[Any]:
     """Return the generators behind functions such as `random.random`, which checkpoints hold."""
     places = ("random", "_inst"), ("numpy.random.mtrand", "_rand"), ("torch", "default_generator")
-    return [getattr(sys.modules.get(module), name, _UNBOUND) for module, name in places]
+    return [if_imported(module, name, _UNBOUND) for module, name in places]
 
 
 def _is_container_or_record(part: Any) -> bool:

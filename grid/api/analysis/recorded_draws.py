@@ -26,6 +26,7 @@ from importlib.machinery import SourceFileLoader
 from typing import Any, Final, cast
 
 from grid.api.analysis import drawn_values
+from grid.api.module_lookup import top_package
 from grid.api.settings.watched_values import Target
 
 RECORD_BYTES_MAX: Final = 64 << 10
@@ -48,7 +49,7 @@ class Draws:
 
     def drawn(self, place: _Place, value: Any) -> Any:
         """Return the value that the earlier run drew here, or else `value`."""
-        if self._room < 0 or type(value).__module__.partition(".")[0] not in _PLAIN_PACKAGES:
+        if self._room < 0 or top_package(type(value).__module__) not in _PLAIN_PACKAGES:
             return value
         values, earlier = self._drawn[place], self._recorded.get(place, [])
         if len(values) < len(earlier):

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 
+from grid.api.module_lookup import if_imported
 from grid.api.pickling.module_origin import is_own_module
 
 _at_import: dict[str, dict[str, str]] = {}
@@ -39,4 +39,4 @@ def may_differ(module: str, name: str) -> bool:
 
     if module not in _at_import or _at_import[module] == current():
         return False
-    return not is_random_generator(type(getattr(sys.modules.get(module), name, None)))
+    return not is_random_generator(type(if_imported(module, name)))

@@ -19,12 +19,12 @@ from __future__ import annotations
 import functools
 import importlib
 import pickle
-import sys
 from concurrent.futures import BrokenExecutor
 from typing import TYPE_CHECKING, Any, Final
 
 from grid.api.as_is import inherited
 from grid.api.call_types import Args, Function, Kwargs
+from grid.api.module_lookup import if_imported
 
 if TYPE_CHECKING:
     from grid.api.as_is.short_calls import LocalLane
@@ -175,7 +175,7 @@ def _generators_of(pool: int) -> dict[str, Any]:
 
 def _state(name: str) -> bytes:
     """Return a generator's state in a form that can be compared, or b"" if it isn't imported."""
-    read = getattr(sys.modules.get(name), GENERATORS[name][0], None)
+    read = if_imported(name, GENERATORS[name][0])
     if read is None:
         return b""
     return pickle.dumps(read().tolist() if name == "torch" else read())

@@ -39,6 +39,7 @@ from grid.api.analysis.hidden_state import _writes_through
 from grid.api.as_is import import_settings
 from grid.api.cache_names import is_cache_name
 from grid.api.errors import type_name, warn
+from grid.api.module_lookup import if_imported, top_package
 from grid.api.pickling import fingerprint, paths, reducers
 from grid.api.pickling.cloudpickle_private import extract_code_globals
 from grid.api.pickling.definitions import mentioned
@@ -135,9 +136,7 @@ class Scan:
             raise StaysLocal(f"its calls share the open file {part.name}")
         if _is_shared_array(part):
             raise StaysLocal("its calls can write to an array in shared memory or in a mapped file")
-        if any(
-            str(base.__module__).partition(".")[0] in _SHARING_PACKAGES for base in kind.__mro__
-        ):
+        if any(top_package(base.__module__) in _SHARING_PACKAGES for base in kind.__mro__):
             raise StaysLocal(f"its calls share a {type_name(kind)}")
         return reducers.reduce_compiled(part) or NotImplemented
 
@@ -147,7 +146,7 @@ class _LibraryScan(Scan):
 
     def reduce(self, part: Any) -> Any:
         # SciPy's distributions refer to NumPy's global generator, whose state `run_on_grid` sets.
-        if part is getattr(sys.modules.get("numpy.random.mtrand"), "_rand", self):
+        if part is if_imported("numpy.random.mtrand", "_rand", self):
             return list, ()
         return super().reduce(part)
 
@@ -292,6 +291,6 @@ def _is_users(definition: Any) -> bool:
 
 def _is_standard(module: str) -> bool:
     """Return True for a module whose variables are not compared, such as the standard library's."""
-    package = module.partition(".")[0]
+    package = top_package(module)
     is_known = package in sys.stdlib_module_names or package in ("grid", "multiprocess")
     return is_known or module not in sys.modules

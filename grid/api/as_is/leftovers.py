@@ -23,7 +23,6 @@ import contextlib
 import dis
 import gc
 import itertools
-import sys
 from collections import defaultdict
 from collections.abc import Iterable
 from types import CodeType, FunctionType, ModuleType
@@ -31,6 +30,7 @@ from typing import Any, Final, TypeAlias
 
 from grid.api.as_is import inherited
 from grid.api.as_is.inherited import Checksums, StaysLocal
+from grid.api.module_lookup import if_imported
 from grid.api.pickling.definitions import nested
 from grid.api.pickling.module_origin import is_user_code
 
@@ -92,7 +92,7 @@ class Leftovers:
         if needed := self._operations.get(variable):
             return needed <= operations[variable]
         # A function changes by its own calls, if it has a cache in its closure or its defaults.
-        return type(getattr(sys.modules.get(module), variable, None)) is FunctionType
+        return type(if_imported(module, variable)) is FunctionType
 
 
 def _code_in(call: Any) -> list[Any]:

@@ -17,6 +17,7 @@ from types import FunctionType, ModuleType
 from typing import Any, Final
 
 from grid.api.as_is import inherited
+from grid.api.module_lookup import if_imported, top_package
 from grid.api.pickling.definitions import mentioned
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings.assignments import dotted, parse
@@ -42,11 +43,11 @@ def check(definitions: list[Any]) -> None:
     used = set(map(_package_of, reached))
     for function in [each for each in functions if is_user_code(each.__module__)]:
         names = mentioned([function.__code__])
-        used |= {name.partition(".")[0] for name in names if name not in function.__globals__}
+        used |= {top_package(name) for name in names if name not in function.__globals__}
         used |= {_package_of(function.__globals__.get(name)) for name in names}
     run_by_calls = {function.__name__ for function in functions}
     for module in "__main__", *SOURCES.versions:
-        namespace = getattr(sys.modules.get(module), "__dict__", {})
+        namespace = if_imported(module, "__dict__", {})
         for owner, (root, *rest), is_literal in _statements(str(namespace.get("__file__"))):
             value = namespace.get(root, sys.modules.get(root))
             package = _package_of(value)
@@ -68,7 +69,7 @@ def check(definitions: list[Any]) -> None:
 
 def _package_of(value: Any) -> str:
     name = value.__name__ if isinstance(value, ModuleType) else getattr(value, "__module__", "")
-    return str(name).partition(".")[0].lstrip("_")
+    return top_package(name).lstrip("_")
 
 
 def _is_librarys(value: Any, name: str) -> bool:

@@ -44,6 +44,7 @@ from grid.api.as_is.short_calls import LocalLane
 from grid.api.call_types import Function
 from grid.api.errors import WorkerDied
 from grid.api.executor import Executor
+from grid.api.module_lookup import if_imported
 from grid.api.stages.submit_stage import GridFuture
 
 CHUNKS_MAX: Final = 256
@@ -126,7 +127,7 @@ def _attach_router(pool: Any, context: Any, processes: int, calls_max: int | Non
 
 def _only_sets_bar_lock(initializer: Any) -> bool:
     """Return True for `tqdm.set_lock`, and for a function that can do nothing but call it."""
-    set_lock = getattr(getattr(sys.modules.get("tqdm.std"), "tqdm", None), "set_lock", None)
+    set_lock = getattr(if_imported("tqdm.std", "tqdm"), "set_lock", None)
     if set_lock is None:
         return False
     while type(initializer) is partial:

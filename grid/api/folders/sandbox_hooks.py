@@ -26,6 +26,7 @@ from grid.api.folders import (
     sandbox_messages,
     unsent_messages,
 )
+from grid.api.module_lookup import frame_module
 from grid.ipc import wire
 
 
@@ -74,6 +75,6 @@ def _after_resolving(setup: wire.Setup, call: patches.Call) -> None:
     is_offline = isinstance(call.error, OSError) and call.error.errno == socket.EAI_AGAIN
     if is_offline and call.argument(0, "host") != socket.gethostname():
         entry = sandbox_messages.entry_frame(call, setup)
-        if entry is None or "importlib" not in str(entry.f_globals.get("__name__")):
+        if entry is None or "importlib" not in frame_module(entry):
             text = sandbox_messages.no_network(unsent_messages.is_session(setup))
             outside_writes.current.warn(text)

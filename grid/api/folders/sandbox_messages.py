@@ -29,6 +29,7 @@ from typing import Final
 from grid.api import patches
 from grid.api.folders import observer, outside_writes, unsent_list
 from grid.api.folders.observer import Action, Event
+from grid.api.module_lookup import frame_module, top_package
 from grid.api.patches import exists
 from grid.ipc import advice, phrases, wire
 
@@ -279,7 +280,7 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
 
 def is_job_code(frame: FrameType, setup: wire.Setup) -> bool:
     """Return True if a frame runs the job's own code, or the worker code that calls a task."""
-    module = str(frame.f_globals.get("__name__"))
+    module = frame_module(frame)
     file = str(frame.f_globals.get("__file__"))
     # `setup.code` is the folder with this process's copy of the job's files.
     folders = setup.code + "/", os.path.dirname(setup.script) + "/"
@@ -384,7 +385,7 @@ class Lookups:
         """
         helpers: list[str] = []
         for frame in call.callers():
-            if str(frame.f_globals.get("__name__")).partition(".")[0] not in _PATH_HELPER_MODULES:
+            if top_package(frame_module(frame)) not in _PATH_HELPER_MODULES:
                 return helpers if is_job_code(frame, self._setup) else None
             helpers.append(frame.f_code.co_name)
         return None

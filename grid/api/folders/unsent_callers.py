@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from grid.api.folders import sandbox_messages
 from grid.api.folders.observer import Event
 from grid.api.folders.unsent_list import Names
+from grid.api.module_lookup import frame_module, top_package
 from grid.ipc import advice, wire
 
 _HELPER_MODULES: Final = "os", "genericpath", "posixpath", "glob", "pathlib", "shutil"
@@ -52,7 +53,7 @@ def caller_of(event: Event, setup: wire.Setup, names: Names) -> Caller | None:
     for frame in event.call.callers():
         if sandbox_messages.is_job_code(frame, setup):
             return Caller(is_job=True, helpers=helpers)
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        package = top_package(frame_module(frame))
         # A `DirEntry` that was passed to a task looks up its path anew.
         if frame.f_code.co_qualname.startswith("DirEntry."):
             continue

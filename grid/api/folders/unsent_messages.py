@@ -13,12 +13,12 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import sys
 import traceback
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from grid.api.folders import outside_writes, sandbox_messages, unsent_list
+from grid.api.module_lookup import if_imported, top_package
 from grid.api.patches import exists
 from grid.ipc import advice, patterns, wire
 from grid.ipc.phrases import command, first_few
@@ -195,9 +195,9 @@ def chain(error: BaseException | None) -> Iterator[BaseException]:
 def _note(error: BaseException, setup: wire.Setup) -> str:
     """Return advice if `error` is about a missing file, module or program, and "" otherwise."""
     if isinstance(error, ModuleNotFoundError) and error.name:
-        package = error.name.partition(".")[0]
+        package = top_package(error.name)
         # A package is sent or installed whole, so a part that is missing here doesn't exist.
-        if getattr(sys.modules.get(package), "__file__", None):
+        if if_imported(package, "__file__"):
             return ""
         # The advice names no package. The module may be the user's own, and a package of the same
         # name would then be a stranger's.

@@ -21,6 +21,7 @@ import types
 from collections.abc import Container, Iterable
 from typing import Any
 
+from grid.api.module_lookup import top_package
 from grid.api.pickling.newer_modules import is_newer
 
 LazyImport: Any = getattr(types, "LazyImportType", None)
@@ -47,7 +48,7 @@ def describe(placeholder: Any) -> tuple[str, Statement]:
     name = repr(placeholder).split("'")[1]
     source = gc.get_referents(placeholder)[0]
     if type(source) is not LazyImport:
-        return name.partition(".")[0], Statement(f"import {name}")
+        return top_package(name), Statement(f"import {name}")
     if tuple in map(type, gc.get_referents(source)):
         return name, Statement("from {} import {}".format(*name.rsplit(".", 1)))
     return name, Statement(f"import {name} as _")

@@ -43,6 +43,7 @@ from importlib.machinery import ModuleSpec
 from typing import Any, TypeAlias
 
 from grid.api.call_types import Args, Function, Reduced
+from grid.api.module_lookup import top_package
 from grid.api.pickling.cloudpickle_private import function_setstate, set_class_tracker_by_id
 from grid.api.pickling.reducers import CACHE, SENTINEL, ImportName, constant_name, is_bare
 
@@ -341,7 +342,7 @@ def import_submodules() -> None:
     """
     if (module := current()) is not None and module.script.rest:
         for name in Rest(*pickle.loads(module.script.rest)).submodules:
-            if name.partition(".")[0] in sys.modules:
+            if top_package(name) in sys.modules:
                 with contextlib.suppress(Exception):
                     importlib.import_module(name)
 

@@ -16,6 +16,8 @@ import sys
 import types
 from typing import Any
 
+from grid.api.module_lookup import if_imported
+
 # These are the folders of peergrid's own packages.
 _GRID = tuple(
     os.path.join(os.path.dirname(sys.modules["grid"].__path__[0]), name) + os.sep
@@ -43,7 +45,7 @@ def is_interactive() -> bool:
 
 def script_path() -> str:
     """Return the absolute path of the file that this process runs as `__main__`, or ""."""
-    script = getattr(sys.modules.get("__main__"), "__file__", None)
+    script = if_imported("__main__", "__file__")
     return os.path.abspath(script) if script else ""
 
 
@@ -134,7 +136,7 @@ def installed_in(folder: str) -> frozenset[str]:
 
 def is_own_module(name: str) -> bool:
     """Return True if the module with this name is loaded and is one of the user's own modules."""
-    return is_own(getattr(sys.modules.get(name), "__file__", None))
+    return is_own(if_imported(name, "__file__"))
 
 
 @functools.lru_cache(4096)
@@ -164,5 +166,5 @@ def is_library_function(value: Any) -> bool:
     if value.__self__ is None or issubclass(type(value.__self__), (type, types.ModuleType)):
         return False
     module = type(value.__self__).__module__
-    functions = getattr(sys.modules.get(module), "__dict__", {})
+    functions = if_imported(module, "__dict__", {})
     return functions.get(getattr(value, "__name__", "")) is value and not is_user_code(module)

@@ -24,6 +24,7 @@ NEWER_MODULES = frozenset(
         "grid.api.folders.unsent_callers",
         "grid.api.folders.unsent_list",
         "grid.api.folders.unsent_stand_ins",
+        "grid.api.module_lookup",
         "grid.api.pickling.class_hooks",
         "grid.api.pickling.cloudpickle_private",
         "grid.api.pickling.newer_modules",

@@ -28,6 +28,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, ClassVar, Final, NamedTuple
 
 from grid.api.errors import GridError, type_name
+from grid.api.module_lookup import frame_module
 from grid.api.pickling.cloudpickle_private import FUNCTION_SETSTATE_NAME
 from grid.api.pickling.unsendable import ADVICE, DEPTH_MAX, SHARING_ADVICE, add_note, advice
 from grid.ipc.wire import Buffer
@@ -79,7 +80,7 @@ def _is_from_manager(error: Exception) -> bool:
     The error itself depends on the machine: the socket may be missing, or may reject our key.
     """
     return any(
-        frame.f_globals.get("__name__") == "multiprocessing.managers"
+        frame_module(frame) == "multiprocessing.managers"
         for frame, _ in traceback.walk_tb(error.__traceback__)
     )
 

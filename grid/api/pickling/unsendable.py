@@ -19,6 +19,7 @@ from concurrent.futures import Future
 from typing import Any, NamedTuple, TypeAlias
 
 from grid.api.errors import type_name
+from grid.api.module_lookup import top_package
 from grid.api.pickling import own_variables
 from grid.api.pickling.cloudpickle_private import extract_code_globals, get_cell_contents
 from grid.api.pickling.definitions import SCALARS
@@ -82,7 +83,7 @@ def explain(function: Any, error: Exception) -> str:
 
 def _sharing_hint(chain: list[_Step]) -> str:
     """Return `SHARING_ADVICE` if the culprit is one of Python's means of sharing, like a queue."""
-    packages = {str(type(part).__module__).partition(".")[0] for _, part in chain}
+    packages = {top_package(type(part).__module__) for _, part in chain}
     is_shared = packages & {"_queue", "multiprocessing", "queue", "threading"}
     return f". {SHARING_ADVICE}" if is_shared else ""
 

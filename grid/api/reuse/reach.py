@@ -34,6 +34,7 @@ from collections.abc import Hashable, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
+from grid.api.module_lookup import top_package
 from grid.api.pickling.definitions import nested
 from grid.api.pickling.module_origin import is_own
 from grid.api.pickling.pickler import cloud_dumps
@@ -258,7 +259,7 @@ class Reach:
     def is_opaque(self, own_modules: set[str]) -> bool:
         """Return True if the call is opaque. `own_modules` is the result of `names_of`."""
         # The name "" comes from a pickled method, and is no package.
-        top_packages = {name.partition(".")[0] for name in self.imports}
+        top_packages = {top_package(name) for name in self.imports}
         unknown_packages = top_packages - _COMPUTING - _EXPLICIT - own_modules - {""}
         return self.is_dynamic or self.has_stored or bool(unknown_packages)
 

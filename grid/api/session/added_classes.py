@@ -20,6 +20,7 @@ import sys
 from typing import Any
 
 from grid.api.call_types import SCALARS
+from grid.api.module_lookup import if_imported
 from grid.api.pickling import classes
 from grid.api.pickling.module_origin import SIZES_AT_IMPORT, is_installed
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
@@ -66,7 +67,7 @@ class AddedClasses:
     def _complete(self) -> None:
         """Give the caller's plain data to the companions that hooks have made in this process."""
         for (module, name), received in self._received.items():
-            made = getattr(sys.modules.get(module), name, received)
+            made = if_imported(module, name, received)
             for key, value in vars(received).items() if made is not received else ():
                 if key[:2] != "__" and _is_plain(value):
                     with contextlib.suppress(Exception):
@@ -81,7 +82,7 @@ def _subclasses_by_module() -> dict[str, list[type]]:
             bases = [base for base in value.__mro__ if "__init_subclass__" in vars(base)]
             for module in [str(owner.__module__) for owner in (*type(value).__mro__, *bases)]:
                 is_candidate = module in SIZES_AT_IMPORT and module not in sys.stdlib_module_names
-                path = getattr(sys.modules.get(module), "__file__", None)
+                path = if_imported(module, "__file__")
                 if is_candidate and is_installed(path or ""):
                     by_module.setdefault(module, []).append(value)
     return by_module

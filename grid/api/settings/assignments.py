@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import ast
 import functools
-import sys
 import warnings
 from typing import Final, NamedTuple
+
+from grid.api.module_lookup import if_imported, top_package
 
 ANY_NAME: Final = "*"
 """A wildcard for an attribute name that is computed at run time. All of the object's public numbers
@@ -40,13 +41,13 @@ class Target(NamedTuple):
 
 def assigned() -> list[Target]:
     """Return all attributes that the script may assign, in the order of its lines."""
-    file = getattr(sys.modules.get("__main__"), "__file__", None)
+    file = if_imported("__main__", "__file__")
     return _assigned_in(file) if isinstance(file, str) else []
 
 
 def has_acted_before(line: int) -> bool:
     """Return True if the script's statements up to a line may have changed an imported module."""
-    file = getattr(sys.modules.get("__main__"), "__file__", None)
+    file = if_imported("__main__", "__file__")
     statements = parse(file).body if isinstance(file, str) else []
     imports = [each for each in statements if isinstance(each, ast.Import | ast.ImportFrom)]
     return any(
@@ -82,9 +83,7 @@ def _assigned_in(file: str) -> list[Target]:
             case ast.Import(names):
                 imports.update((alias.asname, alias.name) for alias in names if alias.asname)
                 imports.update(
-                    (top := alias.name.partition(".")[0], top)
-                    for alias in names
-                    if not alias.asname
+                    (top := top_package(alias.name), top) for alias in names if not alias.asname
                 )
             case ast.ImportFrom(str(module), names, 0):
                 imports.update(

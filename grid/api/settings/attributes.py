@@ -31,6 +31,7 @@ from pathlib import PurePath
 from typing import Any, Final, TypeAlias
 
 from grid.api.errors import tell
+from grid.api.module_lookup import if_imported
 from grid.api.pickling.definitions import SCALARS, mentioned, nested
 from grid.api.pickling.module_origin import is_installed
 from grid.api.pickling.pickler import can_send
@@ -79,7 +80,7 @@ _tell_once = functools.lru_cache(WARNINGS_MAX)(tell)
 def _loaded(dotted: str) -> Any:
     """Return the imported module or module attribute with this dotted name, or None."""
     module, _, attribute = dotted.rpartition(".")
-    attributes = getattr(sys.modules.get(module), "__dict__", {})
+    attributes = if_imported(module, "__dict__", {})
     return sys.modules.get(dotted) or attributes.get(attribute)
 
 

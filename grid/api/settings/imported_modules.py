@@ -16,6 +16,7 @@ from operator import is_
 from typing import Any
 
 from grid.api.call_types import SCALARS
+from grid.api.module_lookup import frame_module, top_package
 from grid.api.settings.module_history import ImportLog
 from grid.api.settings.module_snapshot import (
     MISSING,
@@ -178,8 +179,8 @@ class ImportedModules:
         """Return the modules that the script or a later import may have changed before `grid`."""
         if self._has_acted or not self.early:
             return list(self.early)
-        last_package = next(reversed(self.early)).partition(".")[0]
-        return [module for module in self.early if module.partition(".")[0] != last_package]
+        last_package = top_package(next(reversed(self.early)))
+        return [module for module in self.early if top_package(module) != last_package]
 
     def survey(self) -> Changes:
         """Return the changes to the modules. For a large value, its last check counts."""
@@ -226,7 +227,7 @@ def _has_script_acted() -> bool:
     frame: Any = sys._getframe()
     line = 0
     while frame is not None:
-        if frame.f_globals.get("__name__") == "__main__":
+        if frame_module(frame) == "__main__":
             line = frame.f_lineno
         frame = frame.f_back
     return has_acted_before(line)

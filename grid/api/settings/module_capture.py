@@ -7,10 +7,10 @@ finds, and keeps its results for as long as the modules stay the same.
 from __future__ import annotations
 
 import pickle
-import sys
 import types
 from typing import Final
 
+from grid.api.module_lookup import if_imported, top_package
 from grid.api.settings import addresses
 from grid.api.settings.applied_changes import AppliedChanges
 from grid.api.settings.assignments import assigned
@@ -223,14 +223,14 @@ class ModuleCapture:
         """Return the modules whose imports may compute other values in a worker."""
         # A worker may have to show the present value of an early module's variable to any import.
         edited = [module_of(owner) for (owner, _), each in capture.changes.items() if each.version]
-        packages = {module.partition(".")[0] for module in edited if module in self._modules.early}
+        packages = {top_package(module) for module in edited if module in self._modules.early}
         unobserved = self._modules.unobserved()
         return [
             module
             for module, entry in imports.items()
             if entry.after.doubtful
             or entry.after.past
-            or packages - {module.partition(".")[0]}
+            or packages - {top_package(module)}
             or unobserved
         ]
 
@@ -264,7 +264,7 @@ def _left_behind(imported: dict[str, ModuleSnapshot]) -> Values:
             old_values[name, key] = old
     for owner, snapshot in list(imported.items()) if SOURCES.reloaded else ():
         for base in snapshot.bases.get("__bases__", ()):
-            new = getattr(sys.modules.get(base.__module__), base.__name__, base)
+            new = if_imported(base.__module__, base.__name__, base)
             if base.__module__ in SOURCES.reloaded and new is not base and is_outdated(base, new):
                 old_values[owner, "__bases__"] = snapshot.holder.__bases__
     return old_values

@@ -23,6 +23,7 @@ from importlib.machinery import PathFinder
 from typing import Any, Final
 
 from grid.api.call_types import SCALARS
+from grid.api.module_lookup import top_package
 from grid.api.pickling.main_module import LOOKUPS, SUBCLASSES, nested
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.pickling.reducers import CACHE
@@ -290,16 +291,16 @@ class Reach:
 
     def _add_import(self, name: str, names_in_code: set[str]) -> None:
         if name in sys.modules:
-            for package in sys.modules.keys() & {name.partition(".")[0], name}:
+            for package in sys.modules.keys() & {top_package(name), name}:
                 self._inside_code(sys.modules[package], is_sent=False)
             # `from package import module` may load code that the script has not imported.
             self.is_unbounded |= is_user_code(name) and "__path__" in vars(sys.modules[name])
-        elif not _is_standard(name.partition(".")[0]):
+        elif not _is_standard(top_package(name)):
             self.is_unbounded = True
             self._later_imports[name] = names_in_code
 
     def _note_module(self, module: str) -> None:
-        package = module.partition(".")[0]
+        package = top_package(module)
         is_known = package in sys.stdlib_module_names or package == "grid" or is_user_code(module)
         self.uses_libraries |= not is_known
 

@@ -37,6 +37,7 @@ from operator import attrgetter, is_
 from posix import stat
 from typing import Any, Final, TypeAlias
 
+from grid.api.module_lookup import if_imported
 from grid.api.pickling.module_origin import is_interactive
 
 _patchable: Final = attrgetter("__code__", "__closure__")
@@ -48,7 +49,7 @@ _Texts: TypeAlias = dict[str, bytes]
 
 def on_cell_end(callback: Any) -> None:
     """Have `callback` called with the result of each cell, if this process runs IPython."""
-    if shell := getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)():
+    if shell := if_imported("IPython", "get_ipython", lambda: None)():
         shell.events.register("post_run_cell", callback)
 
 

@@ -31,6 +31,7 @@ from typing import Any, Final, TypeAlias
 
 from grid.api.cache_names import is_cache_name
 from grid.api.errors import warn
+from grid.api.module_lookup import top_package
 from grid.api.pickling import own_variables
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import change_groups, contents, hashed_keys
@@ -341,5 +342,5 @@ def _is_bookkeeping(target: Target, value: Any) -> bool:
     """
     owner, name = target
     module = type(value).__module__
-    is_standard = module.partition(".")[0] in sys.stdlib_module_names
+    is_standard = top_package(module) in sys.stdlib_module_names
     return ":" in owner and name[0] == "_" and not (is_standard or is_user_code(module))

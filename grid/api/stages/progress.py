@@ -20,12 +20,12 @@ import contextlib
 import contextvars
 import html
 import os
-import sys
 import threading
 import time
 from typing import TYPE_CHECKING, Any
 
 from grid.api.errors import GridError
+from grid.api.module_lookup import if_imported
 from grid.ipc import wire
 from grid.ipc.phrases import bar, format_duration, plural, progress_words
 from grid.platform import signals
@@ -228,7 +228,7 @@ _bars: Bars | None = None
 def watch(stage: MapStage) -> None:
     """Give a new map a bar, if this process is a notebook's kernel and bars aren't turned off."""
     global _bars
-    get_shell = getattr(sys.modules.get("IPython"), "get_ipython", None)
+    get_shell = if_imported("IPython", "get_ipython")
     if get_shell is None or stage.session.worker or os.environ.get("GRID_PROGRESS") == "0":
         return
     # IPython on a terminal has no kernel, and can't update a display.

@@ -43,6 +43,7 @@ from typing import Final
 from grid.api.folders import observer, outside_writes
 from grid.api.folders.changes import open_inodes
 from grid.api.folders.effects import TaskEffects, Temporary
+from grid.api.module_lookup import frame_module
 from grid.api.patches import exists
 from grid.ipc import wire
 
@@ -93,7 +94,7 @@ def watch_script() -> None:
         call = event.call
         path = event.path
         # `observer` reports this process's file operations. Keep those that `tempfile` makes.
-        is_temporary = call.frame is not None and call.frame.f_globals.get("__name__") == "tempfile"
+        is_temporary = call.frame is not None and frame_module(call.frame) == "tempfile"
         if is_temporary and call.error is None and path:
             if len(_script_files) >= NAMES_MAX:
                 del _script_files[next(iter(_script_files))]
