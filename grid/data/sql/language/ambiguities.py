@@ -38,7 +38,7 @@ from typing import Final
 
 from sqlglot import exp
 
-from grid.data.sql.language.engine import UTC_NAMES, is_a, type_of, zone_of
+from grid.data.sql.language.engine import UTC_NAMES, all_are, any_is_a, is_a, type_of, zone_of
 from grid.data.sql.language.numbers import exact, has_literal_fraction, is_whole
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import item_behind
@@ -156,7 +156,7 @@ def _division(node: exp.Expr, context: Context) -> None:
         # Only constants that divide evenly, as in `6 / 2`, mean the same in every engine.
         if dividend is None or not divisor or dividend % divisor:
             context.doubt(DIVISION)
-    elif all(is_a(each, "integer", "decimal") for each in sides):
+    elif all_are(sides, "integer", "decimal"):
         _check_decimal_quotient(node, sides, context)
 
 
@@ -268,7 +268,7 @@ def _check_as_text(values: list[exp.Expr], context: Context) -> None:
         elif is_a(value, "decimal") and not is_whole(value):
             _check_decimal_as_text(value, context)
         # DuckDB makes a timestamp of a date and any interval.
-        elif is_a(value, "date") and any(is_a(part, "interval") for part in _type_sources(value)):
+        elif is_a(value, "date") and any_is_a(_type_sources(value), "interval"):
             context.doubt(DAY_TEXT)
 
 
@@ -333,7 +333,7 @@ def _case(node: exp.Expr, context: Context) -> None:
     values = branches(node)
     # DuckDB refuses all other text beside a number, so there the meaning is not in doubt.
     has_digits = any(each.is_string and re.fullmatch(r"-?[\d.]+", each.name) for each in values)
-    if has_digits and any(is_a(each, "number") for each in values):
+    if has_digits and any_is_a(values, "number"):
         context.doubt(MIXED)
 
 
@@ -377,11 +377,7 @@ def _check_float_literals(values: list[exp.Expr], context: Context) -> None:
     # float among those, DuckDB computes in floats too.
     fractions = [value for value in map(exact, leaves) if isinstance(value, Decimal)]
     non_constants = [each for each in leaves if exact(each) is None]
-    if not (
-        fractions
-        and non_constants
-        and all(is_a(each, "integer", "decimal") for each in non_constants)
-    ):
+    if not (fractions and non_constants and all_are(non_constants, "integer", "decimal")):
         return
     # Integers combined with a fraction such as 0.5, which a float holds exactly, lose nothing.
     if not all(map(is_whole, non_constants)) or any(float(each) != each for each in fractions):

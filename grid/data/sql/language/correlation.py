@@ -25,7 +25,7 @@ from sqlglot import exp
 
 from grid.data.sql.errors import SEVERAL_ROWS
 from grid.data.sql.language.dialect import build, call, identifier
-from grid.data.sql.language.engine import is_a
+from grid.data.sql.language.engine import any_is_a, is_a
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.tree import (
     in_aggregate,
@@ -149,9 +149,7 @@ def decorrelate(query: exp.Expr, place: exp.Expr) -> None:
     )
     # The domain reads the outer tables a second time, and must find the same values in them. Those
     # values also need a reliable text form for `_KEY`.
-    if not _is_repeatable(domain, outer_select) or any(
-        is_a(node, "nested", "binary") for node in columns
-    ):
+    if not _is_repeatable(domain, outer_select) or any_is_a(columns, "nested", "binary"):
         return
     # The copies are no longer columns of the outer query, which later rules may replace.
     for node in domain.find_all(exp.Column):

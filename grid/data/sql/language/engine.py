@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from sqlglot import exp
@@ -215,6 +215,14 @@ def is_a(node: exp.Expr, *families: str) -> bool:
         for family in families
         for name in groups.get(family, (family,))
     )
+
+
+def any_is_a(nodes: Iterable[exp.Expr], *families: str) -> bool:
+    return any(is_a(node, *families) for node in nodes)
+
+
+def all_are(nodes: Iterable[exp.Expr], *families: str) -> bool:
+    return all(is_a(node, *families) for node in nodes)
 
 
 def zone_of(node: exp.Expr) -> str:

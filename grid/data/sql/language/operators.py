@@ -33,7 +33,14 @@ from sqlglot import exp
 
 from grid.data.sql.arrow import pa
 from grid.data.sql.language.dialect import build, call, operand
-from grid.data.sql.language.engine import cast, cast_in_place, hidden, is_a, type_of
+from grid.data.sql.language.engine import (
+    all_are,
+    cast,
+    cast_in_place,
+    hidden,
+    is_a,
+    type_of,
+)
 from grid.data.sql.language.numbers import exact, has_literal_fraction, is_whole
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.scopes import Field, matching
@@ -192,7 +199,7 @@ def _division(node: exp.Expr, context: Context) -> Replacement:
         build("$1 % $2", *(each.copy() for each in sides)), "decimal"
     ):
         return cast(build("($1 - $1 % $2) / $2", *sides), f"DECIMAL({DIGITS_MAX}, 0)")
-    if all(is_a(each, "integer") for each in sides) and not is_constant(node):
+    if all_are(sides, "integer") and not is_constant(node):
         # DataFusion would conclude from `a / 2 = 1` that `a` is 2 (apache/datafusion#25232).
         # `hidden` keeps the optimizer from looking into the division.
         return hidden(build("$1 / $2", *sides))

@@ -29,7 +29,15 @@ from grid.data.sql.language.dialect import (
     select_from,
     write,
 )
-from grid.data.sql.language.engine import SCALARS, cast, cast_in_place, hidden, is_a, type_of
+from grid.data.sql.language.engine import (
+    SCALARS,
+    all_are,
+    cast,
+    cast_in_place,
+    hidden,
+    is_a,
+    type_of,
+)
 from grid.data.sql.language.functions.calls import Call, function
 from grid.data.sql.language.operators import DIGITS_MAX
 from grid.data.sql.language.rules import Context, Replacement, rule
@@ -157,7 +165,7 @@ def _null_safe_keys(node: exp.Expr, context: Context) -> Replacement:
     sides = node.this, node.expression
     # Two values match if both or neither are null, and if they are equal once each null is replaced
     # by a zero. This needs types to which 0 can be cast.
-    has_zero = all(is_a(each, *SCALARS) for each in sides)
+    has_zero = all_are(sides, *SCALARS)
     if not has_zero or any(map(is_constant, sides)) or is_volatile(node):
         return None
     left, right = (f"coalesce({each}, cast_to_type(0, {each}))" for each in ("$1", "$2"))

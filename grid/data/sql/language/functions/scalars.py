@@ -17,7 +17,7 @@ from typing import Any
 from sqlglot import exp
 
 from grid.data.sql.language.dialect import build, write
-from grid.data.sql.language.engine import is_a, type_of
+from grid.data.sql.language.engine import any_is_a, is_a, type_of
 from grid.data.sql.language.functions.calls import Call, function, templates
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.tree import COMPARISONS
@@ -235,7 +235,7 @@ def _fraction_in_quotes(node: exp.Expr, context: Context) -> None:
     # BETWEEN and IN may have more than two operands. Only the first two are tested for integers.
     sides = list(node.iter_expressions())
     quoted = [each for each in sides if each.is_string and re.fullmatch(r"-?\d+\.\d+", each.name)]
-    if quoted and any(is_a(side, "integer") for side in sides[:2]):
+    if quoted and any_is_a(sides[:2], "integer"):
         for each in quoted:
             value = Decimal(each.name)
             each.replace(exp.Literal.number(int(value) if value == int(value) else each.name))

@@ -17,7 +17,7 @@ import re
 from sqlglot import exp
 
 from grid.data.sql.language.dialect import build
-from grid.data.sql.language.engine import cast, is_a, type_of
+from grid.data.sql.language.engine import all_are, any_is_a, cast, is_a, type_of
 from grid.data.sql.language.functions.dates.timestamps import timestamp
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.scopes import Field
@@ -109,7 +109,7 @@ def is_whole_days(span: exp.Expr | Field) -> bool:
         texts = (each.name for each in span.find_all(exp.Literal, exp.Var))
         # "." and ":" count as words that are no unit, which rules out '1.5 days' and '01:30'.
         words = re.findall(r"[a-zA-Z]+|[.:]", " ".join(texts))
-        is_whole_count = all(is_a(each, "integer") for each in span.find_all(exp.Column))
+        is_whole_count = all_are(span.find_all(exp.Column), "integer")
         return (
             bool(words) and is_whole_count and _WHOLE_DAY_UNITS.issuperset(map(unit_named, words))
         )
@@ -190,12 +190,10 @@ def _comparison(node: exp.Expr, context: Context) -> None:
     """Compare spans by their length in seconds."""
     sides = list(node.iter_expressions())
     # An IN list may be very long, so only the first sides are tested before giving up.
-    if not any(is_a(side, "interval", "duration") for side in sides[:3]):
+    if not any_is_a(sides[:3], "interval", "duration"):
         return
     # "query" is the subquery of `x IN (SELECT ...)`. Such a comparison is left as it is.
-    if node.args.get("query") or not all(
-        is_a(side, "interval", "duration", "text", "null") for side in sides
-    ):
+    if node.args.get("query") or not all_are(sides, "interval", "duration", "text", "null"):
         return
     for side in sides:
         span = cast(side.copy(), "INTERVAL") if is_a(side, "text", "null") else side.copy()

@@ -36,6 +36,8 @@ from grid.data.sql.language.coercions import with_seconds
 from grid.data.sql.language.dialect import build
 from grid.data.sql.language.engine import (
     UTC_NAMES,
+    all_are,
+    any_is_a,
     cast,
     cast_in_place,
     hidden,
@@ -165,7 +167,7 @@ def align(sides: Sequence[exp.Expr]) -> None:
     3. Nanoseconds, if some side has that unit, and so do all sides that read columns.
     4. Microseconds.
     """
-    if not any(is_a(side, "timestamp") for side in sides):
+    if not any_is_a(sides, "timestamp"):
         return
     has_far_date = any(map(is_far_date, sides))
     column_units = {unit_of(side) for side in sides if not is_constant(side)}
@@ -222,7 +224,7 @@ def _comparison(node: exp.Expr, context: Context) -> None:
         return
     sides = list(node.iter_expressions())
     # Three operands cover BETWEEN, and spare us finding the type of every value in a long IN list.
-    if not any(is_a(side, "date", "timestamp") for side in sides[:3]):
+    if not any_is_a(sides[:3], "date", "timestamp"):
         return
     for side in sides:
         if is_a(side, "number"):
@@ -241,7 +243,7 @@ def _align_zoned(sides: Sequence[exp.Expr]) -> None:
 @rule(exp.Sub)
 def _difference(node: exp.Expr, context: Context) -> None:
     sides = node.this, node.expression
-    if all(is_a(side, "date", "timestamp", "text") for side in sides):
+    if all_are(sides, "date", "timestamp", "text"):
         # DataFusion alone would also use nanoseconds for a date or text, whose unit is "".
         # sqlglot's `unnest` only strips brackets, and has nothing to do with SQL's.
         node.meta["was_nanoseconds"] = any(
@@ -257,7 +259,7 @@ def _common_type_call(node: exp.Expr, context: Context) -> None:
     if node.name.lower() not in _COMMON_TYPE_FUNCTIONS:
         return
     align(list(node.expressions))
-    if any(is_a(each, "date") for each in node.expressions):
+    if any_is_a(node.expressions, "date"):
         for each in [each for each in node.expressions if each.is_string]:
             cast_in_place(each, "DATE")
 
