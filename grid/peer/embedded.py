@@ -48,9 +48,8 @@ from grid.protocol.traits import Trait
 from grid.scheduler.driver import serve_driver, shared_bytes
 from grid.scheduler.extension_list import start_extensions
 from grid.scheduler.local_gpus import offer_local_gpus
-from grid.scheduler.producer import Post
 from grid.scheduler.scheduler import Scheduler
-from grid.scheduler.tasks.dispatcher import HelperHooks, allow_feature
+from grid.scheduler.tasks.dispatcher import HelperHooks, Post, allow_feature
 from grid.storage import payload as payloads
 from grid.storage.blobs.store import BlobStore
 from grid.storage.job_blobs import JobData

@@ -48,7 +48,7 @@ from grid.scheduler.driver import killed, serve_driver, start_driver
 from grid.scheduler.extension import Extension, Run
 from grid.scheduler.extension_list import start_extensions
 from grid.scheduler.job_life import JobLife
-from grid.scheduler.local_gpus import offer_local_gpus, withdraw_local_gpus
+from grid.scheduler.local_gpus import offer_local_gpus
 from grid.scheduler.lost_blobs import LostBlobs
 from grid.scheduler.one_machine import OneMachine
 from grid.scheduler.output.driver_output import DriverOutput
@@ -166,8 +166,8 @@ class Execution:
             finally:
                 self.nursery.cancel_scope.cancel()
                 if services.is_local_grid:
-                    # The job's next leader will offer the same GPUs.
-                    withdraw_local_gpus(services.slots)
+                    # The job's next leader will offer the same GPUs, so withdraw them.
+                    services.slots.gpus.devices = ()
 
     async def _new_scheduler(self) -> Scheduler:
         run = self._run

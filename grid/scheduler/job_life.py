@@ -29,7 +29,8 @@ class JobLife:
         self.output = JobOutput(folder, clear)
         self._folder = folder
         self._life = Life()
-        self._outcome: Outcome | None = None
+        self.outcome: Outcome | None = None
+        """The record of how the job has ended, or None until then."""
 
     @property
     def phase(self) -> Phase:
@@ -47,15 +48,10 @@ class JobLife:
         return self._life.since_s
 
     @property
-    def outcome(self) -> Outcome | None:
-        """The record of how the job has ended, or None until then."""
-        return self._outcome
-
-    @property
     def state(self) -> str:
         """The job's state for users and other peers: pending, running, or how it has ended."""
-        if self._outcome is not None:
-            return self._outcome.state
+        if self.outcome is not None:
+            return self.outcome.state
         return RUNNING if self.phase in BEGUN else PENDING
 
     def advance(self, event: Event) -> None:
@@ -77,8 +73,8 @@ class JobLife:
 
     def finish(self, outcome: Outcome) -> None:
         """Record how the job has ended, and show any output that was withheld."""
-        assert self._outcome is None, f"the job has already ended in state {self.state}"
-        self._outcome = outcome
+        assert self.outcome is None, f"the job has already ended in state {self.state}"
+        self.outcome = outcome
         self.output.held_from = None
         self.advance(Event.OUTCOME_STORED)
 
@@ -86,13 +82,13 @@ class JobLife:
         """Record that the job is in the archive. Output that this peer lacks becomes a gap."""
         self.output.stdout.expect(outcome.stdout_bytes)
         self.output.stderr.expect(outcome.stderr_bytes)
-        self._outcome = outcome
+        self.outcome = outcome
         self.advance(Event.ARCHIVED)
 
     async def poll(self, params: dict[str, Any]) -> tuple[Poll, bytes]:
         """Answer a client's long poll, whose `params` are those of `JobOutput.await_news`."""
-        await self.output.await_news(params, lambda: self._outcome is not None)
+        await self.output.await_news(params, lambda: self.outcome is not None)
         answer, body = self.output.answer(params, self.state)
-        if self._outcome is not None:
-            answer.exit_code, answer.error = self._outcome.exit_code, self._outcome.error
+        if self.outcome is not None:
+            answer.exit_code, answer.error = self.outcome.exit_code, self.outcome.error
         return answer, body

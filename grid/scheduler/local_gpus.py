@@ -33,8 +33,3 @@ async def offer_local_gpus(scheduler: Scheduler, slots: Slots, tell: Callable[[s
     if not devices and scheduler.gpus_max:
         tell(NO_GPUS)
     scheduler.gpus_max = len(slots.gpus.devices)
-
-
-def withdraw_local_gpus(slots: Slots) -> None:
-    """Offer no GPUs any more."""
-    slots.gpus.devices = ()

@@ -51,7 +51,7 @@ from grid.scheduler.actors.service import Actors
 from grid.scheduler.delivery import Delivery
 from grid.scheduler.ledger import StageState
 from grid.scheduler.tasks.call_limits import CallLimit
-from grid.scheduler.tasks.dispatcher import Declare, Dispatcher, Function, Item, StageOwner
+from grid.scheduler.tasks.dispatcher import Declare, Dispatcher, Function, Item, Post, StageOwner
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload, SpoolFile
 
@@ -63,8 +63,6 @@ PROTOCOL_HINT: Final = (
     "Unless that names a limit or a file, this is a bug in peergrid: please report it"
 )
 """Follows the reason for which a process's frame was refused."""
-Post = Callable[[wire.ToChild, Payload], None]
-"""Sends a frame and its body to the process, without waiting."""
 DIGEST_THREADS_BYTES = 1 << 20
 """A segment of at least this size is hashed on all cores."""
 PREVIEW_STAGES_MAX = 64

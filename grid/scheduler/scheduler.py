@@ -44,8 +44,8 @@ from grid.protocol.job import JobId, Stored
 from grid.protocol.signed import StageOptions
 from grid.scheduler.actors.service import Actors
 from grid.scheduler.ledger import RemovedStages
-from grid.scheduler.producer import PROTOCOL_HINT, Post, Producer, post_body
-from grid.scheduler.tasks.dispatcher import Dispatcher, HelperHooks, Item, PeerTally
+from grid.scheduler.producer import PROTOCOL_HINT, Producer, post_body
+from grid.scheduler.tasks.dispatcher import Dispatcher, HelperHooks, Item, PeerTally, Post
 from grid.scheduler.tasks.own_work import OwnWork
 from grid.scheduler.tasks.result_gate import ResultGate
 from grid.storage import payload as payloads

@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from grid.peer.wiring import Wiring
     from grid.replication.replica import Replica
     from grid.scheduler.job_life import JobLife
-    from grid.scheduler.producer import Post
+    from grid.scheduler.tasks.dispatcher import Post
     from grid.transport.hello import Hello
     from grid.transport.mesh import Mesh
     from grid.transport.outgoing import OutgoingQueue

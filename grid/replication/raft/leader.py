@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import math
 
+from dht.core import codec
 from grid.replication.raft.base import RaftBase, Role
 from grid.replication.raft.effects import BecameLeader, Point, Proposed, Refused, Why
 from grid.replication.raft.limits import (
@@ -51,7 +52,6 @@ from grid.replication.raft.messages import (
     SnapshotReply,
     TimeoutNow,
 )
-from grid.replication.raft.messages import encode as encode_value
 from grid.replication.raft.progress import Mode, Progress
 
 
@@ -400,7 +400,7 @@ class LeaderRole(RaftBase):
             return
         index = self.log.last_index + 1
         self._emit(Proposed(self.term, index, index))
-        self._append((Entry(index, self.term, Kind.CONFIG, encode_value(config)),))
+        self._append((Entry(index, self.term, Kind.CONFIG, codec.encode(config)),))
 
     def _change_refusal(self, config: Config) -> Why | None:
         """Return why the configuration can't be appended now, or None if it can."""

@@ -52,8 +52,8 @@ if TYPE_CHECKING:
     from grid.protocol.messages import Steal
     from grid.protocol.resources import Resources
     from grid.scheduler.helpers.machines import MachineFacts
-    from grid.scheduler.producer import Post
     from grid.scheduler.scheduler import Scheduler
+    from grid.scheduler.tasks.dispatcher import Post
     from grid.storage.stored_blobs import Task
 
 NOTE: Final = "banned"

@@ -161,18 +161,18 @@ class Reuser(Protocol):
     def summary(self) -> str: ...
 
 
-NeedHandler = Callable[[wire.Need, Callable[[wire.ToChild, Payload], None]], None]
+Post = Callable[[wire.ToChild, Payload], None]
+"""Sends a frame and its body to the process, without waiting."""
+NeedHandler = Callable[[wire.Need, Post], None]
 """Answers a process that is about to use a feature, through the function that it is given."""
 
 
-def allow_feature(request: wire.Need, post: Callable[[wire.ToChild, Payload], None]) -> None:
+def allow_feature(request: wire.Need, post: Post) -> None:
     """Allow a feature at once. This `NeedHandler` suits a job that runs on one peer only."""
     post(wire.Reply(request.id), b"")
 
 
-def refuse_retry(
-    peer: PeerId, question: wire.MayRetry, post: Callable[[wire.ToChild, Payload], None]
-) -> None:
+def refuse_retry(peer: PeerId, question: wire.MayRetry, post: Post) -> None:
     """Tell a failed command that it won't run again, because the job has no other machine."""
     post(wire.Reply(question.id, "the failure is final"), b"")
 
@@ -210,9 +210,7 @@ class HelperHooks:
     """Returns True if a worker's death is the task's own fault, and awaits it everywhere."""
     retried: Callable[[PeerId, Task, wire.Failed], None] = lambda peer, task, failure: None
     """Called before a task that has failed on this peer is queued again."""
-    may_retry: Callable[[PeerId, wire.MayRetry, Callable[[wire.ToChild, Payload], None]], None] = (
-        refuse_retry
-    )
+    may_retry: Callable[[PeerId, wire.MayRetry, Post], None] = refuse_retry
     lost: Callable[[list[TaskRange]], None] = lambda works: None
     """Called before tasks are queued again because no peer holds them."""
     began: Callable[[], None] = lambda: None
