@@ -35,7 +35,6 @@ import glob
 import itertools
 import os
 import re
-import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -283,7 +282,7 @@ class FileCollector:
                     f"the argument {word} names your home folder or one above it, "
                     "which is never sent whole",
                     "name a folder of the job's own, or else add "
-                    f"--without {shlex.quote(word)} and a --file for each input",
+                    f"{command('--without', word)} and a --file for each input",
                 )
             self.argument_paths.append(Path(path))
             if os.path.isdir(path):

@@ -19,8 +19,14 @@ from tests.program import ROOT
 pytestmark = pytest.mark.slow
 
 
-# `cli/__init__.py` is listed only because it checks whether it runs on Windows.
-MAY_USE_LINUX = ("grid/platform/", "grid/worker/sandbox/", "cli/__init__.py")
+MAY_USE_LINUX = (
+    "grid/platform/",
+    "grid/worker/sandbox/",
+    # This only checks whether it runs on Windows.
+    "cli/__init__.py",
+    # This is copied into wheels, so it can't import the platform layer, and has its own fallback.
+    "grid/packing/editable_hook.py",
+)
 NAME = re.compile("|".join([*LINUX_ONLY.values(), LINUX_ONLY_IN_C, "epoll", "madvise"]))
 PATH = re.compile(r"/(proc|sys)/.|/dev/(shm|fd)\b")
 """Matches a file in a Linux-only folder. The folder's name alone does not match, because portable

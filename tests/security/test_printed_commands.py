@@ -139,6 +139,7 @@ CHECKED_VALUES = {
     "cli/commands/forget.py": {"job"},
     "cli/commands/keys.py": {"action"},
     "cli/commands/members.py": {"offer.code"},
+    "cli/commands/shell/ports.py": {"pair[1]"},
     "cli/commands/watching/machine_status.py": {"others[0]"},
     "cli/commands/watching/stack.py": {"job"},
     "cli/display/jobs.py": {"folder"},
@@ -166,6 +167,7 @@ SHLEX_USERS = {
     "cli/submitting/command_jobs.py",
     "grid/api/commands/slurm/__init__.py",
     "grid/packing/commands/pack.py",
+    "grid/worker/child/shell/layer.py",
     # This makes the names by which `--after` and `--reuse` find stored jobs and items.
     "grid/packing/commands/command.py",
 }

@@ -11,7 +11,6 @@ from cli.commands.shell.uploader import Uploader
 from cli.commands.shell.visit import JobEnded, Visit
 from cli.display.console import console
 from cli.display.text import clean, short
-from cli.download import locked
 from cli.errors import UsageError
 from cli.history import History
 from cli.submitting import folders
@@ -19,6 +18,7 @@ from grid.ipc.channel import ChannelClosed
 from grid.ipc.control_client import Client, ControlError
 from grid.ipc.phrases import first_few
 from grid.packing import credentials, dotfiles, inputs
+from grid.storage.disk import folder_lock
 
 
 def send(visit: Visit, specs: Sequence[str]) -> None:
@@ -44,7 +44,7 @@ def send(visit: Visit, specs: Sequence[str]) -> None:
     try:
         channel, machine = visit.enter()
         uploader = Uploader(channel, history, console.warn)
-        with contextlib.closing(channel), locked(folder), contextlib.ExitStack() as stack:
+        with contextlib.closing(channel), folder_lock(folder), contextlib.ExitStack() as stack:
             stack.callback(history.record.save)
             for name, path in names.items():
                 console.busy(f"Sending {name}")
