@@ -101,6 +101,8 @@ class Originals(msgspec.Struct):
     """A shell's `--file` options, which are relative to `folder`."""
     needed: list[str] = []
     """The files that a shell was sent for its command or its options, and not as its project."""
+    levels: int = 0
+    """The number of folders above `folder` that a shell has too."""
 
 
 class Record:

@@ -708,6 +708,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     if job.is_shell:
         job.originals.specs = [*options.get("files", ())]
         job.originals.needed = sorted(submission.versions.keys() - submission.project)
+        job.originals.levels = submission.cwd.count("/")
     public = replace(submission, versions={}, unsent_stamps={}, project=[])
     return plain(public) | {"locale": variables}
 

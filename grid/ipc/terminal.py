@@ -79,14 +79,12 @@ class File(Message, tag=4, frozen=True):
 
     path: bytes
     mode: int
-
-
-class ReadBackup(Message, tag=5, frozen=True):
-    """Asks for the content of the last file's backup. It comes as `Output`, up to an empty one."""
+    expected_bytes: int = -1
+    """A backup of this size follows the answer as `Output`, up to an empty one."""
 
 
 class DropBackup(Message, tag=6, frozen=True):
-    """Deletes the last file's backup, which has no edit. The answer is `Exit`."""
+    """Deletes the last file's backup, unless it has changed since. The answer is `Exit`."""
 
 
 class ListPackages(Message, tag=30, frozen=True):
@@ -117,9 +115,11 @@ class Installed(msgspec.Struct, frozen=True):
 
 
 class Inspect(Message, tag=20, frozen=True):
-    """Asks for a file's size and the receipts, which come as `Exit`. `ReadBackup` then reads it."""
+    """Asks for a file's size and the receipts, which come as `Exit`."""
 
     path: bytes
+    expected_bytes: int = -1
+    """A file of this size follows the answer, like the backup of a `File`."""
 
 
 class Remove(Message, tag=21, frozen=True):
@@ -183,7 +183,6 @@ ToServer: TypeAlias = (
     | Input
     | Resize
     | File
-    | ReadBackup
     | DropBackup
     | Inspect
     | Remove

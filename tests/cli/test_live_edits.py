@@ -1,13 +1,17 @@
 """Tests the watch, the choice of files and the messages of a shell's live edits, without peers."""
 
+import contextlib
 import os
 import subprocess
 import threading
+from unittest import mock
 
 import pytest
 
 from cli.commands.shell import keyboard, watch
 from cli.commands.shell.notices import Notices
+from cli.commands.shell.uploader import Uploader
+from grid.ipc.channel import ChannelClosed
 from grid.packing import tarball
 from grid.packing.whole_project import Project
 from tests.e2e.transfers.oracle.draws import SHELL
@@ -50,6 +54,34 @@ def test_emptied_folder_removes_nothing(driver):
         os.unlink(name)
     driver.follow(SHELL, [*before])
     assert driver.files(SHELL) == before
+
+
+def test_removal_is_repeated_after_a_broken_connection(driver):
+    os.unlink("a.py")
+    with (
+        mock.patch.object(Uploader, "remove", side_effect=ChannelClosed),
+        pytest.raises(ChannelClosed),
+    ):
+        driver.follow(SHELL, ["a.py"])
+    driver.follow(SHELL, ["a.py"])
+    assert {*driver.files(SHELL)} == {"src/b.py"}
+
+
+@pytest.mark.parametrize(("written", "count"), [([], 20), (["new"], 11)])
+def test_many_removals_outwait_a_pause_unless_a_file_is_written(tmp_path, written, count):
+    files = [str(tmp_path / str(number)) for number in range(20)]
+    write(tmp_path, dict.fromkeys(written, ""))
+    now_ms = 0
+    due = {0: [*files[:10], *(str(tmp_path / name) for name in written)], 3000: files[10:]}
+
+    def take(timeout_ms):
+        nonlocal now_ms
+        now_ms += timeout_ms
+        return {*due.pop(min(due))} if due and min(due) <= now_ms else set()
+
+    with contextlib.closing(watch.Watch(lambda: {str(tmp_path)}, threading.Event())) as watcher:
+        watcher._take = take
+        assert len(watcher.wait(files)) == count
 
 
 def test_each_save_of_a_module_gets_a_later_second(driver):

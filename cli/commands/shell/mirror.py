@@ -27,7 +27,7 @@ from cli.history import ABSENT, History, Kind
 from grid.ipc import patterns
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import command, first_few
-from grid.packing import dotfiles, inputs, repositories, tarball, without
+from grid.packing import dotfiles, inputs, tarball, without
 from grid.packing.auto_files import FILES_MAX, LOOKED_AT_MAX
 from grid.packing.credentials import Gate
 from grid.packing.named_folders import NamedFolders
@@ -52,11 +52,13 @@ class Mirror:
         self._warn = warn
         originals = history.originals
         self.folder = Path(originals.folder)
-        self._specs = [(spec, self.folder) for spec in originals.specs]
+        self._roots = {
+            spec: os.path.normpath(self.folder / os.path.expanduser(patterns.split(spec)[0]))
+            for spec in originals.specs
+        }
+        """The file or folder at which each `--file` option starts."""
         # The shell has the folders above its own only as far as it was sent files from there.
-        repository = f"{repositories.root_of(self.folder) or self.folder}/"
-        in_repository = (path for path in originals.sent if path.startswith(repository))
-        self._top = os.path.commonpath([self.folder, *in_repository]) + "/"
+        self._top = os.path.join([self.folder, *self.folder.parents][originals.levels], "")
         transfers = history.latest(Kind.DOWNLOAD) | history.latest(Kind.UPLOAD)
         versions = originals.sent | {path: each.version for path, each in transfers.items()}
         self.sizes = {
@@ -66,6 +68,13 @@ class Mirror:
         }
         """The sizes of the files that both sides have had, by their absolute paths."""
         self._needed = {*originals.needed}
+        packages = {Path(path).parent for path in self._needed if path.endswith("/__init__.py")}
+        self._packages = [
+            str(each)
+            for each in packages
+            if each.parent not in packages and not each.is_relative_to(self.folder)
+        ]
+        """The Python packages that were sent from outside the folder, such as ../src/lab."""
         self._modes: dict[str, int] = {}
         self._compared: dict[str, tuple[int, int]] = {}
         """The inode and time of change with which a file was found to have its shared version."""
@@ -74,10 +83,9 @@ class Mirror:
 
     def folders(self) -> set[str]:
         """Return the folders in which a change may concern the shell."""
-        found = {*map(str, islice(Project(self.folder).folders(), LOOKED_AT_MAX))}
-        found.update(map(os.path.dirname, self.sizes))
-        for spec, _ in self._specs:
-            if (root := self._root_of(spec)).startswith(self._top):
+        found = {*map(os.path.dirname, self.sizes)}
+        for root in str(self.folder), *self._packages, *self._roots.values():
+            if f"{root}/".startswith(self._top):
                 found.update(map(str, islice(Project(Path(root)).folders(), LOOKED_AT_MAX)))
         # A folder that is watched under two names would report its changes under only one.
         aliases = {
@@ -97,13 +105,21 @@ class Mirror:
         is_wanted = bool if is_all else _around([*changed, *self._links])
         with folder_lock(str(self.folder)), contextlib.ExitStack() as stack:
             stack.callback(self._history.record.save)
-            named, project = self._select(is_wanted)
             # A folder's time of change shows whether it was moved into its place.
             is_old = functools.cache(self._is_old)
-            edited = [path for path in named | project if self._is_edited(path, is_old)]
+            is_edited = functools.cache(lambda path: self._is_edited(path, is_old))
+
+            def is_candidate(path: str) -> bool:
+                # Most files are unchanged, which is quicker to tell than whether they may be sent.
+                return is_wanted(path) and (
+                    path not in self.sizes or is_edited(path) or os.path.islink(path)
+                )
+
+            named, project = self._select(is_candidate)
+            edited = [*filter(is_edited, named | project)]
             # Removals come first, because a new file may take a folder's name, or the reverse.
             self._remove(uploader, [*filter(_is_gone, filter(is_wanted, self.sizes))], edited)
-            gate = Gate(self._specs, self.folder)
+            gate = Gate([(spec, self.folder) for spec in self._roots], self.folder)
             for path in filter(gate.admits, self._fit(edited, project, named)):
                 try:
                     self._send(uploader, path)
@@ -112,6 +128,7 @@ class Mirror:
                     continue
                 except ControlError as error:
                     self._warn(error.message)
+            uploader.finish()
             if withheld := [path for path in gate.withheld if not is_old(path)]:
                 self._warn(dotfiles.as_secrets(withheld))
 
@@ -120,11 +137,13 @@ class Mirror:
         options = {"without": without.in_settings([], self.folder)}
         named = sorted(filter(is_wanted, self._needed))
         walk = NamedFolders(options).walk
-        for spec, base in self._specs:
-            if is_wanted(root := self._root_of(spec)) and os.path.exists(root):
-                named += filter(is_wanted, inputs.expand(spec, base, [], walk))
+        for spec, root in self._roots.items():
+            if is_wanted(root) and os.path.exists(root):
+                named += filter(is_wanted, inputs.expand(spec, self.folder, [], walk))
         project = Project(self.folder, is_wanted)
         paths = [*islice(project.paths(), LOOKED_AT_MAX)]
+        for package in filter(is_wanted, self._packages):
+            paths += _modules(package, is_wanted)
         paths += dotfiles.choose(project.dotfiles(()), tarball.BYTES_MAX)[0]
         self._links |= dict.fromkeys(filter(os.path.islink, paths))
         is_unwanted = without.Without(options).covers
@@ -137,9 +156,6 @@ class Mirror:
                 if path.startswith(self._top) and os.path.isfile(path):
                     sizes[path] = os.path.getsize(path)
         return sizes
-
-    def _root_of(self, spec: str) -> str:
-        return os.path.normpath(self.folder / os.path.expanduser(patterns.split(spec)[0]))
 
     def _is_old(self, path: str) -> bool:
         """Return whether a file or folder has surely not changed or moved since the submission."""
@@ -201,13 +217,15 @@ class Mirror:
 
     def _send(self, uploader: Uploader, path: str) -> None:
         name = os.path.relpath(path, self.folder)
-        if self._history.shared(path) is None and (size := uploader.inspect(name)) >= 0:
-            if not uploader.has(size, Version.of(chunks_of(path))):
+        if self._history.shared(path) is None:
+            is_same = uploader.inspect(name, Version.of(chunks_of(path)))
+            if is_same is False:
                 self._warn(
                     f"the shell has made a {name} of its own, so yours was not sent. "
-                    f"To send it, type: {self._command(os.path.relpath(path))}"
+                    f"To send it, type: {self._command(path)}"
                 )
-            return
+            if is_same is not None:
+                return
         size = os.path.getsize(path)
         self._compared.pop(path, None)
         uploader.send(name, path)
@@ -218,24 +236,36 @@ class Mirror:
             return
         # `rm -r *` leaves the dotfiles.
         prefix = f"{self.folder}/"
-        visible = (p for p in self.sizes if p.startswith(prefix) and p[len(prefix)] != ".")
-        is_emptied = all(map(_is_gone, visible))
+        visible = [p for p in self.sizes if p.startswith(prefix) and p[len(prefix)] != "."]
+        # A shell may have been started in an empty folder of the project.
+        is_emptied = all(
+            map(_is_gone, visible or (p for p in self.sizes if not p.startswith(prefix)))
+        )
         readable = [path for path in edited if is_emptied and os.access(path, os.R_OK)]
         moved = {Version.of(chunks_of(path)) for path in readable}
         for path in gone:
-            del self.sizes[path]
-            self._compared.pop(path, None)
             shared = self._history.shared(path)
             # An early copy is a preview of the shell's own work, and another command may be ahead.
-            if shared is None or shared.kind == Kind.EARLY_COPY or shared.version == ABSENT:
-                continue
-            if not is_emptied or shared.version in moved:
-                uploader.remove(os.path.relpath(path, self.folder), path, shared.version)
-            else:
-                self._warn("your folder has been emptied, but the shell keeps its files")
+            if shared and shared.kind != Kind.EARLY_COPY and shared.version != ABSENT:
+                if not is_emptied or shared.version in moved:
+                    uploader.remove(os.path.relpath(path, self.folder), path, shared.version)
+                else:
+                    self._warn("your folder has been emptied, but the shell keeps its files")
+            # This comes last, so that a removal is repeated if the connection breaks.
+            del self.sizes[path]
+            self._compared.pop(path, None)
 
-    def _command(self, name: str) -> str:
+    def _command(self, path: str) -> str:
+        name = os.path.relpath(path)
         return command("grid", "shell", short(self._history.attempts[0]), "--file", name)
+
+
+def _modules(package: str, is_wanted: Callable[[str], bool]) -> list[str]:
+    """Return a package's wanted Python files. Only a build could tell what else belongs to it."""
+    project = Project(
+        Path(package), lambda path: path.startswith(f"{package}/") and is_wanted(path)
+    )
+    return [path for path in islice(project.paths(), LOOKED_AT_MAX) if path.endswith(".py")]
 
 
 def _around(changed: Collection[str]) -> Callable[[str], bool]:

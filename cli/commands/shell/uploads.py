@@ -49,6 +49,7 @@ def send(visit: Visit, specs: Sequence[str]) -> None:
             for name, path in names.items():
                 console.busy(f"Sending {name}")
                 uploader.send(name, path)
+            uploader.finish()
     except (ChannelClosed, JobEnded):
         text = "the shell has ended or can't be reached, and has not got all files"
         raise ControlError("unreachable", text, f"see: grid status {short(visit.job)}") from None

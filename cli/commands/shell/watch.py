@@ -20,6 +20,9 @@ QUIET_MS: Final = 50
 """Changes are reported once there has been no further one for this long."""
 GATHER_MS: Final = 300
 """They are reported after this long even if more keep coming."""
+FEW_REMOVALS: Final = 5
+REMOVALS_QUIET_MS: Final = 5000
+"""More removals than a few wait for this much quiet, since `rm -r` may pause at a large folder."""
 POLL_S: Final = 1.0
 """If the folders can't be watched, all files are compared with this pause in between."""
 RENEWALS_MAX: Final = 3
@@ -41,19 +44,24 @@ class Watch:
         """Wait for changes or the stop, and return the changed paths. "" stands for all.
 
         The removal of a folder or of one of `files` may be the start of `rm -r *`, or of an
-        editor's save. It is therefore reported only once no further one follows.
+        editor's save. It is therefore reported only once no further one follows. After many, the
+        wait is long, unless a file is written, as by `git checkout`.
         """
 
-        def is_removed(path: str) -> bool:
-            return (path in files or path in self._folders) and not os.path.lexists(path)
+        def removals(paths: set[str]) -> int:
+            known = (path for path in paths if path in files or path in self._folders)
+            return sum(not os.path.lexists(path) for path in known)
 
         if self._notify is None:
             self.stop.wait(POLL_S)
             return self._renew() | EVERYTHING
         changed = latest = self._take(0)
-        while any(map(is_removed, latest)):
-            self.stop.wait(GATHER_MS / 1000)
-            latest = self._take(1)
+        is_long = False
+        while removals(latest) or (latest and is_long):
+            is_long = removals(changed) > FEW_REMOVALS and not any(map(os.path.isfile, changed))
+            if not is_long:
+                self.stop.wait(GATHER_MS / 1000)
+            latest = self._take(REMOVALS_QUIET_MS if is_long else 1)
             changed = changed | latest
         for path in changed:
             if not path or path in self._folders or os.path.isdir(path) or "/.gitignore" in path:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -9,7 +10,7 @@ from pathlib import Path
 import pytest
 from uv import find_uv_bin
 
-from tests.e2e.shells.desks import Desk, piped
+from tests.e2e.shells.desks import Desk, Shell, piped
 
 pytestmark = pytest.mark.slow
 
@@ -120,3 +121,25 @@ def test_edits_take_effect_from_a_subfolder_of_a_workspace(desk: Desk) -> None:
     opening = done.stderr.decode().splitlines()[0]
     assert "--file ../data" in opening, done.stderr
     assert not (root / "src/lab/built.py").exists()
+
+
+@pytest.mark.parametrize("has_git", [True, False])
+def test_edits_at_home_reach_the_packages_above_the_folder(desk: Desk, has_git: bool) -> None:
+    root = desk.laptop.folder
+    write_workspace(root)
+    if not has_git:
+        shutil.rmtree(root / ".git")
+    desk.laptop.folder = root / "notebooks"
+    with Shell(desk.laptop, "shell") as shell:
+        shell.ready()
+        (root / "src/lab/gone.py").unlink()
+        (root / "src/lab/sub").mkdir()
+        (root / "src/lab/sub/new.py").write_text("")
+        (root / "src/lab/notes.csv").write_text("")
+        (root / "tools/lib/__init__.py").write_text("RATE = 'saved'")
+        arrived = "python -c 'import lab.sub.new' && run-lab | grep -q saved"
+        shell.run(f"until {arrived} && test ! -e ../src/lab/gone.py; do sleep 0.05; done")
+        assert "old saved old ignored the build" in shell.run("run-lab")
+        assert "notes.csv" not in shell.run("ls ../src/lab")
+        shell.press("exit\r")
+        assert shell.finish() == 0

@@ -11,7 +11,7 @@ import os
 import socket
 import stat
 import threading
-from typing import Final
+from typing import Final, TypeAlias
 
 from grid.ipc import terminal
 from grid.ipc.channel import Channel
@@ -20,6 +20,8 @@ LOOPBACK: Final = "127.0.0.1", "::1"
 COPY_BYTES: Final = 256 << 10
 CONNECT_S: Final = 5.0
 """A server whose backlog is full gets this long to take a connection."""
+
+Stamp: TypeAlias = tuple[int, int, int] | None
 
 
 def connect_port(user: socket.socket, port: int) -> None:
@@ -69,27 +71,25 @@ class Uploads:
 
     def receive(self, channel: Channel, request: terminal.ToServer) -> None:
         """Serve `request` and those that follow it, until that raises ChannelClosed."""
-        backup = b""
-        stamp = None
+        path, stamp = b"", None
         while True:
-            if isinstance(request, terminal.File):
-                backup = self._write(channel, request)
-            elif isinstance(request, terminal.Inspect):
-                backup, stamp = request.path, _stamp(request.path)
-                channel.send(terminal.Exit(0, stamp[0] if stamp else -1, self._receipts))
+            if isinstance(request, terminal.File | terminal.Inspect):
+                if isinstance(request, terminal.File):
+                    path, stamp = self._write(channel, request)
+                else:
+                    path, stamp = request.path, _stamp(request.path)
+                    channel.send(terminal.Exit(0, stamp[0] if stamp else -1, self._receipts))
+                if stamp and stamp[0] == request.expected_bytes:
+                    _send_content(channel, path)
             elif isinstance(request, terminal.Remove):
-                if request.is_unedited and _stamp(backup) == stamp:
-                    _remove(backup, request.folders)
-                stays = os.path.isfile(backup)
+                if request.is_unedited and _stamp(path) == stamp:
+                    _remove(path, request.folders)
+                stays = os.path.isfile(path)
                 channel.send(terminal.Exit(int(stays), receipts=self.count_transfer()))
-            elif isinstance(request, terminal.ReadBackup):
-                # A file that can't be read looks empty, and so counts as edited.
-                with contextlib.suppress(OSError), open(backup, "rb") as file:
-                    while piece := file.read(COPY_BYTES):
-                        channel.send(terminal.Output(1), piece)
-                channel.send(terminal.Output(1))
             else:
-                os.unlink(backup)
+                # A program that has the old file open may have written to it meanwhile.
+                if stamp and _stamp(path) == stamp:
+                    os.unlink(path)
                 channel.send(terminal.Exit(0))
             request, _ = channel.receive()
 
@@ -103,8 +103,8 @@ class Uploads:
                 json.dump(self._receipts, file)
             return self._receipts
 
-    def _write(self, channel: Channel, file: terminal.File) -> bytes:
-        """Receive one file and answer. Return the path of the old content's backup, or else b"".
+    def _write(self, channel: Channel, file: terminal.File) -> tuple[bytes, Stamp]:
+        """Receive one file and answer. Return the path and stamp of the old content's backup.
 
         The file is replaced in one step. A running program thus never reads half of one, and a
         broken connection changes nothing.
@@ -112,7 +112,7 @@ class Uploads:
         folder = os.path.dirname(file.path) or b"."
         partial = b"%s/.grid-upload-%d" % (folder, channel.fileno())
         pieces = iter(lambda: channel.receive()[1], b"")
-        backup, backup_bytes = b"", -1
+        backup, stamp = b"", None
         try:
             os.makedirs(folder, exist_ok=True)
             with open(partial, "wb") as target:
@@ -122,21 +122,29 @@ class Uploads:
                 names = (b"%s.~%d~" % (file.path, number) for number in itertools.count(1))
                 backup = next(itertools.filterfalse(os.path.lexists, names))
                 os.link(file.path, backup)
-                backup_bytes = os.path.getsize(backup)
             os.chmod(partial, file.mode)
             _outdate_bytecode(file.path, partial)
             os.replace(partial, file.path)
-            channel.send(terminal.Exit(0, backup_bytes, self.count_transfer()), backup)
+            stamp = _stamp(backup)
+            channel.send(terminal.Exit(0, stamp[0] if stamp else -1, self.count_transfer()), backup)
         except OSError as error:
             with contextlib.suppress(OSError):
                 os.unlink(partial)
             for _ in pieces:
                 pass
             channel.send(terminal.Exit(1), str(error.strerror).encode())
-        return backup
+        return backup, stamp
 
 
-def _stamp(path: bytes) -> tuple[int, int, int] | None:
+def _send_content(channel: Channel, path: bytes) -> None:
+    """Send a file for a comparison. One that can't be read looks empty, and so counts as edited."""
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        while piece := file.read(COPY_BYTES):
+            channel.send(terminal.Output(1), piece)
+    channel.send(terminal.Output(1))
+
+
+def _stamp(path: bytes) -> Stamp:
     """Return a regular file's size, inode and time of change, or None if there is no such file."""
     with contextlib.suppress(OSError):
         if stat.S_ISREG((status := os.stat(path)).st_mode):

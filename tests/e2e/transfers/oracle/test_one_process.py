@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 
 SAMPLE = range(1, 201)
 ONCE_WRONG = 442, 443, 1242
+HAS = Uploader._has
 
 
 @pytest.mark.parametrize(
@@ -40,7 +41,12 @@ def test_no_content_is_lost(seeds):
         ),
         (History, "shared", lambda *_: None, "--file made a needless copy"),
         (Mirror, "_remove", lambda *_: None, "a removal at home did not follow"),
-        (Uploader, "has", lambda *_: True, "content was lost in the shell"),
+        (
+            Uploader,
+            "_has",
+            lambda *given: HAS(*given) or given[1].backup_bytes >= 0,
+            "content was lost in the shell",
+        ),
     ],
     ids=[
         "no copies",
