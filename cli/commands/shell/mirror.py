@@ -16,8 +16,8 @@ import contextlib
 import functools
 import os
 import time
-from collections.abc import Callable, Collection
-from itertools import islice
+from collections.abc import Callable, Collection, Iterable
+from itertools import filterfalse, islice
 from pathlib import Path
 from typing import Final
 
@@ -31,6 +31,7 @@ from grid.packing import dotfiles, inputs, tarball, without
 from grid.packing.auto_files import FILES_MAX, LOOKED_AT_MAX
 from grid.packing.credentials import Gate
 from grid.packing.named_folders import NamedFolders
+from grid.packing.terms import Sizes
 from grid.packing.versions import Version, chunks_of, is_at
 from grid.packing.whole_project import Project
 from grid.storage.disk import folder_lock
@@ -132,7 +133,7 @@ class Mirror:
             if withheld := [path for path in gate.withheld if not is_old(path)]:
                 self._warn(dotfiles.as_secrets(withheld))
 
-    def _select(self, is_wanted: Callable[[str], bool]) -> tuple[dict[str, int], dict[str, int]]:
+    def _select(self, is_wanted: Callable[[str], bool]) -> tuple[Sizes, Sizes]:
         """Return the sizes of the wanted files that the shell has asked for, and the project's."""
         options = {"without": without.in_settings([], self.folder)}
         named = sorted(filter(is_wanted, self._needed))
@@ -143,13 +144,15 @@ class Mirror:
         project = Project(self.folder, is_wanted)
         paths = [*islice(project.paths(), LOOKED_AT_MAX)]
         for package in filter(is_wanted, self._packages):
-            paths += _modules(package, is_wanted)
+            # Only a build could tell which other files belong to a package.
+            found = islice(Project(Path(package), is_wanted).paths(), LOOKED_AT_MAX)
+            paths += (p for p in found if p.startswith(f"{package}/") and p.endswith(".py"))
         paths += dotfiles.choose(project.dotfiles(()), tarball.BYTES_MAX)[0]
         self._links |= dict.fromkeys(filter(os.path.islink, paths))
         is_unwanted = without.Without(options).covers
-        return self._sizes_of(named), self._sizes_of([p for p in paths if not is_unwanted(p)])
+        return self._sizes_of(named), self._sizes_of(filterfalse(is_unwanted, paths))
 
-    def _sizes_of(self, paths: list[str]) -> dict[str, int]:
+    def _sizes_of(self, paths: Iterable[str]) -> Sizes:
         sizes = {}
         for path in paths:
             with contextlib.suppress(OSError):
@@ -192,12 +195,12 @@ class Mirror:
                 self.sizes[path] = shared.size
         return False
 
-    def _fit(self, edited: list[str], project: dict[str, int], named: dict[str, int]) -> list[str]:
+    def _fit(self, edited: list[str], project: Sizes, named: Sizes) -> list[str]:
         """Return the edited files that stay within a new shell's limits, and name the others."""
         sizes = {path: size for path, size in self.sizes.items() if path not in self._needed}
         room = tarball.BYTES_MAX - sum(sizes.values())
         fitting, excess = [], []
-        for path in sorted(filter(lambda path: path not in named, edited), key=project.__getitem__):
+        for path in sorted(filterfalse(named.__contains__, edited), key=project.__getitem__):
             growth = project[path] - sizes.get(path, 0)
             is_old = self._is_old(path)
             # A project that is at the limit on files must still get those that are written today.
@@ -222,7 +225,7 @@ class Mirror:
             if is_same is False:
                 self._warn(
                     f"the shell has made a {name} of its own, so yours was not sent. "
-                    f"To send it, type: {self._command(path)}"
+                    f"To send it, type: {self._command(os.path.relpath(path))}"
                 )
             if is_same is not None:
                 return
@@ -255,17 +258,8 @@ class Mirror:
             del self.sizes[path]
             self._compared.pop(path, None)
 
-    def _command(self, path: str) -> str:
-        name = os.path.relpath(path)
+    def _command(self, name: str) -> str:
         return command("grid", "shell", short(self._history.attempts[0]), "--file", name)
-
-
-def _modules(package: str, is_wanted: Callable[[str], bool]) -> list[str]:
-    """Return a package's wanted Python files. Only a build could tell what else belongs to it."""
-    project = Project(
-        Path(package), lambda path: path.startswith(f"{package}/") and is_wanted(path)
-    )
-    return [path for path in islice(project.paths(), LOOKED_AT_MAX) if path.endswith(".py")]
 
 
 def _around(changed: Collection[str]) -> Callable[[str], bool]:
