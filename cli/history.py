@@ -19,6 +19,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import time
+import weakref
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -110,7 +111,7 @@ class Record:
 
     def __init__(self, home: Path | None = None) -> None:
         self._unsaved: list[Transfer] = []
-        self._database = sqlite3.connect(":memory:", check_same_thread=False)
+        self._database = self._connect(":memory:")
         self._path: Path | None = None
         with suppress(OSError, sqlite3.Error):
             if home is not None:
@@ -120,11 +121,15 @@ class Record:
                 folder.mkdir(parents=True, exist_ok=True)
                 self._path = folder / FILE
                 self._path.touch(0o600)
-                self._database = sqlite3.connect(
-                    self._path, timeout=LOCK_WAIT_S, check_same_thread=False
-                )
+                self._database = self._connect(self._path)
         for statement in SCHEMA.split(";"):
             self._run(statement)
+
+    def _connect(self, path: str | Path) -> sqlite3.Connection:
+        """Open a database, which is closed when this record is no longer used."""
+        database = sqlite3.connect(path, timeout=LOCK_WAIT_S, check_same_thread=False)
+        weakref.finalize(self, database.close)
+        return database
 
     def add_submission(self, job: str, originals: Originals) -> None:
         """Save the files with which a job was submitted."""
