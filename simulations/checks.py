@@ -235,7 +235,10 @@ class Checks:
 
         try:
             answer = await host.ask("result", {"job": job.id, "stdout": True}, event)
-            files = [(file["name"], await self._file(job, host, file)) for file in answer["files"]]
+            files = [
+                (file["name"], await self._file(job, host, file["name"]))
+                for file in answer["files"]
+            ]
         except ControlError as error:
             scene.violation(
                 f"the result of job {job.number} can't be fetched on {host.name}: {error}"
@@ -252,13 +255,13 @@ class Checks:
                 f"job {job.number} left {files} on {host.name}, not {job.expected.files}"
             )
 
-    async def _file(self, job: SimJob, host: Host, file: dict[str, Any]) -> bytes:
+    async def _file(self, job: SimJob, host: Host, name: str) -> bytes:
         content = bytearray()
 
         def event(_name: str, _data: dict[str, Any], body: bytes) -> None:
             content.extend(body)
 
-        await host.ask("result_file", {"job": job.id, **file}, event)
+        await host.ask("result_file", {"job": job.id, "name": name}, event)
         return bytes(content)
 
     def explain(self, job: SimJob) -> None:

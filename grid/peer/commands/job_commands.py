@@ -115,7 +115,8 @@ class Commands:
         wiring.methods(self.index, self.submit, self.attach, self.start)
         wiring.methods(self.follow, self.logs, self.wait)
         wiring.methods(self.result, self.result_file, self.output_files, self.snapshots)
-        wiring.methods(self.removals, self.download_early, self.download, self.downloaded)
+        wiring.methods(self.removals)
+        wiring.methods(self.download_early, self.download, self.downloaded)
         wiring.methods(self.jobs, self.show, self.resolve, self.explain, self.cancel, self.forget)
         wiring.methods(self.all_jobs, self.begin_cancel)
 
@@ -391,13 +392,28 @@ class Commands:
         )
 
     async def result_file(self, call: Call) -> None:
-        """Send the content of the output file whose entry in the reply to `result` is passed."""
+        """Send the content of one of the job's output files.
+
+        The reply to `result` has an entry for each file. The client may pass the fields of that
+        entry as parameters. This handler then doesn't have to fetch the list of files again.
+        """
         job = job_in(call.params)
+        name = str(call.params["name"])
         try:
-            entry = msgspec.convert(call.params, File)
+            files = (
+                [msgspec.convert(call.params, File)]
+                if "blob" in call.params
+                else await self._files(job, has_ended=True)
+            )
         except msgspec.ValidationError as error:
             raise bad_request(str(error)) from None
-        name = entry.name
+        entry = next((file for file in files if file.name == name), None)
+        if entry is None:
+            raise ControlError(
+                "unknown-file",
+                f"the job has no output file {name!r}",
+                f"to get all of its files: grid result {short_id(job)} -o DIR",
+            )
         holders = Holders(self.queries, self.node, job)
         store = self.services.store
         fetcher = self.services.fetcher
