@@ -49,7 +49,7 @@ class Reader(DuckDBParser):
     STRING_ALIASES = True
     # DataFusion has no lambda functions, so `->` always extracts from JSON.
     LAMBDAS: ClassVar = {TokenType.FARROW: Parser.LAMBDAS[TokenType.FARROW]}
-    JSON_OPERATORS: ClassVar = {
+    JSON_OPERATORS: ClassVar[dict[TokenType, Any]] = {
         TokenType.ARROW: lambda self, this, path: call("json_extract", this, path),
         TokenType.DARROW: lambda self, this, path: call("json_extract_string", this, path),
     }

@@ -205,7 +205,7 @@ class Resolver:
         if is_complete:
             _expand_group_by_all(node)
         for key in ("where", "group", "having", "windows", "qualify"):
-            for clause in ensure_list(node.args.get(key) or []):
+            for clause in ensure_list(node.args.get(key)):
                 self.expression(clause, scope, ctes, fields)
         self._order(node, fields if is_complete else None, scope, ctes)
         if not is_complete or not self._name_items(node, fields, ctes):
