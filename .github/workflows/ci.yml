@@ -43,8 +43,8 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: |
-            3.14
             3.11
+            3.15
       - uses: mamba-org/setup-micromamba@v2
       - name: Allow the user namespaces that the sandbox needs
         run: sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
@@ -60,7 +60,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.14"
+          python-version: "3.15"
       - run: python -m pip install uv
       - run: uv run --locked --no-dev python examples/wordcount.py
       - run: >-

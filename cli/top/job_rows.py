@@ -156,7 +156,7 @@ def summary(job: JobRow) -> str:
 
 def _words(job: JobRow) -> str:
     machines = *(job.running_on or ()), *(job.machines or ())
-    names = job.name, job.arguments, job.id[:8], job.owner_label, *machines
+    names = job.name, job.arguments or "", job.id[:8], job.owner_label or "", *machines
     return " ".join(filter(None, (*names, state_word(job), job.state)))
 
 

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -129,7 +130,7 @@ def _start(flags: ShellFlags, command: Sequence[str], ports: forwarding.Ports) -
 
     if flags.task:
         raise UsageError("--task needs a job", "write: grid shell JOB --task S:I")
-    given = msgspec.structs.asdict(flags) | {"name": flags.name or "shell"}
+    given: dict[str, Any] = msgspec.structs.asdict(flags) | {"name": flags.name or "shell"}
     shared = {name: given[name] for name in SubmitFlags.__struct_fields__ if name in given}
     submit_flags = SubmitFlags(
         Path("shell"), as_is=True, resumable=True, cache=True, detach=True, **shared

@@ -204,7 +204,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
     its key. If `table` is None, such classes are written into the pickle itself.
     """
 
-    dispatch_table = ChainMap(
+    dispatch_table: ChainMap[type, Any] = ChainMap(
         {
             types.CodeType: _reduce_code,
             types.CellType: _reduce_cell,

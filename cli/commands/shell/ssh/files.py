@@ -102,7 +102,7 @@ class JobFiles(asyncssh.SFTPServer):
     fstat: Any = stat
     fsetstat: Any = setstat
 
-    async def scandir(self, path: bytes) -> AsyncIterator[asyncssh.SFTPName]:
+    async def scandir(self, path: bytes) -> AsyncIterator[asyncssh.SFTPName[bytes]]:
         for name, values in await self._link.call("scandir", path):
             yield asyncssh.SFTPName(name, attrs=_attributes(values))
 

@@ -38,7 +38,8 @@ def _call(name: str, arguments: list[Any], open_fds: list[int]) -> Any:
     # A file's data and a link's target are taken as they are.
     if name not in ("pwrite", "symlink"):
         arguments = [_expanded(each) if isinstance(each, bytes) else each for each in arguments]
-    match name, *arguments:
+    call: list[Any] = [name, *arguments]
+    match call:
         case "open", path, flags, mode:
             open_fds.append(os.open(path, sum(getattr(os, flag) for flag in flags), mode))
             return open_fds[-1]
