@@ -387,7 +387,9 @@ def point_to_results(job: str, description: Description) -> None:
     """Print the command that fetches an ended job's output and files."""
     if files := description.files:
         command = download_command(description.name, job)
-        console.say(f"  get its output and files:  {command}  ({plural(files, 'file')})")
+        # A shell's count includes the edits that were sent into it, which a download leaves out.
+        count = "" if Trait.SHELLS in description.needs else f"  ({plural(files, 'file')})"
+        console.say(f"  get its output and files:  {command}{count}")
     else:
         console.say(f"  get its output:  grid result {short(job)}")
 

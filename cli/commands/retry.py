@@ -180,12 +180,15 @@ def _submit(
         detach=detach,
         output=None,
         after=[Wanted(each.id) for each in old.after or ()],
+        is_shell=Trait.SHELLS in old.needs,
     )
     stream = client.stream("submit", submission=submission, detach=True)
     if (status := detached(job, home, stream, ids.append)) == DETACHED:
         raise Exit(status)
+    if detach and job.is_shell:
+        console.say(f"To enter it: grid shell {short(ids[0])}")
     # On a terminal, `detached` has said this already.
-    if detach and not is_terminal(sys.stderr):
+    elif detach and not is_terminal(sys.stderr):
         say_how_to_fetch(old.name, ids[0], in_place=job.in_place)
     folders.remember(home, ids[0], folders.of_job(home, old.id))
     folders.remember_ports(home, ids[0], folders.ports_of(home, old.id))

@@ -482,7 +482,8 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
         console.say(f"{job.called} has failed ({short(id_)}): {failure}", "red")
     elif accepted.state == "failed" and accepted.status:
         console.say(f"{job.called} ({short(id_)}) {accepted.status}", "red")
-    elif is_interactive or shutdown_advice:
+    # A shell that is about to be entered has an opening line of its own.
+    elif (is_interactive or shutdown_advice) and (job.detach or warning or not job.is_shell):
         # There is no status if the peer has stopped, or has already closed the job.
         state = accepted.status or ("has ended" if accepted.state in ENDED else job.state)
         console.say_line(
@@ -495,7 +496,7 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
             ]
         )
     job.print_notes()
-    if is_interactive and job.detach:
+    if is_interactive and job.detach and not job.is_shell:
         # A short job may have ended while the command waited for its copies.
         if accepted.state not in ENDED:
             console.say(f"  follow it    grid logs -f {short(id_)}")

@@ -330,14 +330,17 @@ def _place(job: JobRow, width: int) -> str:
     if job.conflict:
         return f"ended twice: grid show {short(job.id)}"
     if state == "failed":
-        return f"why: grid logs {short(job.id)}"
+        # What a shell has printed went to its terminal, and not into its log.
+        return f"why: grid {'status' if job.is_shell else 'logs'} {short(job.id)}"
     if not files:
         return machines
     # A command is useless once the table has cut it, so the id alone replaces a long folder name.
     folder = folder_name(job.name, job.id)
     if width and len(folder) > width // FOLDER_SHARE:
         folder = short(job.id)
-    return f"{plural(files, 'file')}: grid result {short(job.id)} -o {folder}"
+    # A shell's count includes the edits that were sent into it, which a download leaves out.
+    count = "files" if job.is_shell else plural(files, "file")
+    return f"{count}: grid result {short(job.id)} -o {folder}"
 
 
 def is_quarantined(peer: Machine, jobs: Sequence[JobRow]) -> bool:

@@ -207,7 +207,11 @@ def download_command(name: str, job: str) -> str:
 
 
 def files_line(names: Sequence[str], size: int, where: str = "", hint: str = "") -> Line:
-    """Describe the files that a job made: "2 files in this folder: a.png and b.csv (1.2 MiB)"."""
+    """Describe the files that a job made: "2 files in this folder: a.png and b.csv (1.2 MiB)".
+
+    Hidden paths come last, because a tool's cache would otherwise crowd out the user's own work.
+    """
+    names = sorted(names, key=lambda name: "/." in f"/{name}".replace("/..", ""))
     return [
         (plural(len(names), "file"), "green"),
         (f"{where}: {listed(names)} ({format_size(size)}){hint}", ""),

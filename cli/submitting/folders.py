@@ -55,6 +55,16 @@ def output_of(home: Home, *jobs: str) -> str:
     return next(filter(None, (of_job(home, f"{job} output") for job in jobs)), "")
 
 
+def remember_fetched(home: Home, job: str, folder: str) -> None:
+    """Save the folder into which a visit has fetched all files of an ended shell job."""
+    remember(home, f"{job} fetched", folder)
+
+
+def fetched_into(home: Home, job: str) -> str:
+    """Return the folder that `remember_fetched` has saved for a job, or ""."""
+    return of_job(home, f"{job} fetched")
+
+
 def remember_packages(home: Home, job: str, requirements: Sequence[str]) -> None:
     """Save the `--with` that was added to a running shell job, and the folder it was typed in."""
     additions = [*packages_of(home, job), (os.getcwd(), requirements)]

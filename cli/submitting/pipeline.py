@@ -27,6 +27,7 @@ from grid.ipc.answers.jobs import Description, EarlierJob, Retryable
 from grid.ipc.control_client import Client, ControlError
 from grid.ipc.sweeps import folder_name, is_own_folder
 from grid.protocol.job import CANCELLED, FAILED, Step
+from grid.protocol.traits import Trait
 
 CHECK_S_MAX: Final = 3.0
 """A message waits this long for the checks of its `grid retry` line, which may download large files
@@ -274,6 +275,15 @@ class Pipeline:
                 f"job {short(selected_id)} was already retried as {label(root)}, "
                 f"which is {root.state}",
                 f"see: grid status {short(root.id)}",
+            )
+        if not to_retry and Trait.SHELLS in root.needs:
+            if root.state in LIVE:
+                hint = f"to return to it: grid shell {short(root.id)}"
+                raise UsageError(f"the shell {label(root)} has not ended", hint)
+            raise UsageError(
+                f"the shell {label(root)} has ended normally, and can't be opened again",
+                f"to fetch any files that you lack: grid shell {short(root.id)}. "
+                "To open a new shell: grid shell",
             )
         if not to_retry:
             raise UsageError(

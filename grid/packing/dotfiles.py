@@ -103,6 +103,11 @@ def about_withheld(paths: list[str]) -> list[str]:
     return [f"{as_secrets(paths)}. {remedy}"] if paths else []
 
 
+def names_of(paths: list[str]) -> str:
+    """List the first three of these paths, with a slash after each folder."""
+    return first_few([_shown(path) + ("/" if os.path.isdir(path) else "") for path in paths], 3)
+
+
 def file_options(paths: list[str]) -> str:
     """Return the options that send the first of these paths."""
     options = [command("--file", _shown(path)) for path in paths]

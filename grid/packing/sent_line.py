@@ -84,7 +84,9 @@ def describe(
     harmless = filterfalse(credentials.objection, paths)
     if named := [*islice(harmless, dotfiles.NAMES_MAX)]:
         options = dotfiles.file_options(named) + (" and so on" if any(harmless) else "")
-        parts.append(f"not sent: some files. If the job needs any, add {options}")
+        # A shell has no line of what is sent, from which its user could tell what is missing.
+        names = dotfiles.names_of(named) if is_shell else "some files"
+        parts.append(f"not sent: {names}. If the job needs any, add {options}")
     if secrets := [*filter(credentials.objection, filter(collector.hidden.__contains__, paths))]:
         parts.append(f"{dotfiles.as_secrets(secrets)}. Pass values with --env NAME")
     return ["; ".join(parts)] if parts else []

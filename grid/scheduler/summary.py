@@ -44,7 +44,7 @@ from grid.ipc.wire import CHECK_STAGE, CommandCounts
 from grid.protocol import answers, codec, listing, queueing, remarks
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINISHED, JobId, JobKind, JobSpec, Outcome, Step, kind_of
-from grid.protocol.traits import traits_in
+from grid.protocol.traits import Trait, traits_in
 from grid.scheduler.obstacles import in_words
 from grid.scheduler.tasks.dispatcher import COMMANDS_NOTE, Dispatcher
 
@@ -343,6 +343,7 @@ def summary(shown: Description) -> JobRow:
         phase=shown.phase,
         arguments=shown.arguments,
         reuses=shown.reuses or UNSET,
+        is_shell=Trait.SHELLS in shown.needs or UNSET,
         left_s=shown.left_s,
         remarks=[each.code for each in shown.remarks or () if each.code not in remarks.UNLISTED]
         or UNSET,

@@ -121,6 +121,9 @@ def _enter(flags: ShellFlags, job: str, command: Sequence[str], ports: forwardin
         uploads.send(visit, flags.file)
     if (flags.file or flags.requirement) and not (command or ports):
         return 0
+    # An ended job would refuse the ports, before the visit could fetch its files.
+    if description.state in ENDED and not description.failed_alone:
+        return visit.run()
     with forwarding.forwarded(home, job_id, task, ports, is_main=is_shell and not command):
         return visit.run()
 

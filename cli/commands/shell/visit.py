@@ -23,12 +23,12 @@ from cli.commands.shell.keyboard import Keyboard
 from cli.commands.shell.sync import Sync
 from cli.display.console import console
 from cli.display.text import clean, short
-from cli.errors import DETACHED, GRID_FAILED, TIMED_OUT, status_of_outcome
+from cli.errors import DETACHED, GRID_FAILED, status_of_outcome
 from cli.interrupts import termination_raises
 from cli.selection import ENDED
 from cli.submitting import folders, reruns
 from grid.ipc import frames, terminal, terminal_modes
-from grid.ipc.answers.following import Result
+from grid.ipc.answers.following import File, Result
 from grid.ipc.answers.jobs import IDLE_REMARK, Description, Explanation
 from grid.ipc.answers.watching import Place
 from grid.ipc.channel import Channel, ChannelClosed
@@ -81,7 +81,7 @@ class Visit:
             with termination_raises():
                 exit_ = self._converse()
         except JobEnded:
-            return self._finish()
+            return self._finish() if self._is_main or self.is_new else self._come_too_late()
         except KeyboardInterrupt:
             if self._is_main:
                 console.say(f"The shell goes on. To return to it: grid shell {id_}")
@@ -264,46 +264,73 @@ class Visit:
             with contextlib.suppress(OSError):
                 _write(1, b"\r\n")
 
-    def _finish(self) -> int:
-        """Say why the job has ended, fetch a shell's files, and return the job's exit status."""
-        from cli.download import OUTPUT_PREFIX, fetch, fetch_in_place, history_of
+    def _come_too_late(self) -> int:
+        """Say how a job has ended without this visit, and fetch a shell's files.
 
+        A user who wanted the main terminal gets the job's exit status. A command or a script's
+        input has not run, so ControlError is raised for those.
+        """
+        id_ = short(self.job)
         with Client.open(self.home.path) as client:
-            description = client.ask(Description, "show", job=self.job)
-            id_ = short(self.job)
-            if not (self._is_main or self.is_new):
-                is_shell = Trait.SHELLS in description.needs and description.state != "finished"
-                why = "".join(
-                    f", because {each.text}"
-                    for each in description.remarks or ()
-                    if each.code == IDLE_REMARK
-                )
-                raise ControlError(
-                    "job-ended",
-                    f"{description.name} ({id_}) has ended{why}",
-                    f"to open it again: grid retry {id_}"
-                    if is_shell
-                    else f"see: grid status {id_}",
-                )
+            job = client.ask(Description, "show", job=self.job)
+        text = f"{clean(job.name)} ({id_}) has ended{_how_it_ended(job)}"
+        if Trait.SHELLS not in job.needs:
+            raise ControlError("job-ended", text, f"see: grid status {id_}")
+        hint = "To open a new shell: grid shell"
+        if keyboard.has_terminal() and not self.command:
+            console.say(f"{text}. {hint}" if job.state == "finished" else text)
+            return self._finish()
+        self._finish()
+        raise ControlError("job-ended", text, f"nothing was run. {hint}")
+
+    def _finish(self) -> int:
+        """Show an ended shell's log, fetch its files, and return its exit status."""
+        with Client.open(self.home.path) as client:
             console.busy("Waiting for the shell's files")
             outcome = client.ask(Result, "result", job=self.job, stdout=False)
             see_files(client, self.job)
             # A shell's log has only the grid's own lines, which name errors and files left behind.
             if outcome.error or outcome.is_idle or outcome.state != "cancelled":
                 logs(self.job, follow=False, task=None, json=False)
+            self._fetch_once(client, outcome.files)
+            # After a failure, `logs` has made this offer.
+            if outcome.state == "cancelled" and not outcome.error:
+                reruns.offer(self.home, client, self.job, may_have_retry=True)
+        return status_of_outcome(outcome)
+
+    def _fetch_once(self, client: Client, files: Sequence[File]) -> None:
+        """Bring an ended shell's files to its `--output` or its folder, or say how to get them."""
+        from cli.download import OUTPUT_PREFIX, fetch, fetch_in_place, history_of
+
+        job = client.ask(Description, "show", job=self.job)
+        output = folders.output_of(self.home, self.job, job.reuses or "")
+        folder = output or folders.of_job(self.home, self.job)
+        # A second download would bring back the files that the user has removed since the first.
+        if folder and folder == folders.fetched_into(self.home, self.job):
+            if files:
+                console.say(f"Its files have been fetched into {clean(folder)} already")
+            return
+        if not output and folder != os.getcwd():
+            if files:
+                point_to_results(self.job, job)
+            return
+        history = history_of(self.home.path, client, self.job)
+        if output:
+            fetch(client, self.job, files, Path(output), OUTPUT_PREFIX, history=history)
+        else:
             # The working folder stands for the script's folder, within which files may be written.
-            script, files = Path("shell"), outcome.files
-            history = history_of(self.home.path, client, self.job)
-            if output := folders.output_of(self.home, self.job, description.reuses or ""):
-                fetch(client, self.job, files, Path(output), OUTPUT_PREFIX, history=history)
-            elif folders.of_job(self.home, self.job) == os.getcwd():
-                fetch_in_place(client, self.job, files, script, [], history=history)
-            elif files:
-                point_to_results(self.job, client.ask(Description, "show", job=self.job))
-            status = status_of_outcome(outcome)
-            if status in (DETACHED, TIMED_OUT) and not outcome.error:
-                reruns.offer(self.home, client, self.job)
-        return status
+            fetch_in_place(client, self.job, files, Path("shell"), [], history=history)
+        folders.remember_fetched(self.home, self.job, folder)
+
+
+def _how_it_ended(job: Description) -> str:
+    """Return the words that follow "has ended", or "" if the job's log says it better."""
+    for remark in job.remarks or ():
+        if remark.code == IDLE_REMARK:
+            return f", because {clean(remark.text)}"
+    if job.state == "cancelled":
+        return ", because it was cancelled"
+    return "" if job.error or job.exit_code is None else f" with exit status {job.exit_code}"
 
 
 def _write(fd: int, data: bytes | bytearray) -> None:

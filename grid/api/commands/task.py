@@ -103,7 +103,7 @@ def run(settings: plan.Settings, line: str) -> Result:
         # A word with the prefix `SCRIPTS` stands for the submitted copy of a Slurm script.
         words = [fetch(word) if word.startswith(plan.SCRIPTS) else word for word in call.argv[1:]]
         if is_shell:
-            execute = partial(execute, _under_shell_server([program, *words]), None, 0)
+            execute = partial(_run_shell, [program, *words])
         else:
             execute = partial(execute, [program, *words], stdin, settings.timeout_s)
         if guards is not None and not is_shell:
@@ -132,8 +132,8 @@ def run(settings: plan.Settings, line: str) -> Result:
     return Result(ended, removed_inputs=tuple(removed_inputs))
 
 
-def _under_shell_server(argv: list[str]) -> list[str]:
-    """Return the command that runs `argv` on a shell job's main terminal.
+def _run_shell(argv: list[str], attempt: process.Attempt) -> process.Ended:
+    """Run `argv` on a shell job's main terminal, which first shows the attempt's line.
 
     The server starts as this worker's fork server did, and so can import `grid`. The option -E
     keeps the job's PYTHONPATH, which is meant for the user's programs, away from it.
@@ -141,8 +141,10 @@ def _under_shell_server(argv: list[str]) -> list[str]:
     setup = current().setup
     # The folder has another path while a resumable program runs.
     receipts = os.path.relpath(f"{setup.code}/{RECEIPTS}", setup.workdir)
-    words = setup.job, setup.job_name, setup.name, receipts, setup.spool, setup.grace_s, *argv
-    return [sys.executable, "-E", *sys.orig_argv[1:], *(f"shell={word}" for word in words)]
+    settings = setup.job, setup.job_name, setup.name, receipts, setup.spool, setup.grace_s
+    words = *settings, os.fsdecode(attempt.line), *argv
+    server = [sys.executable, "-E", *sys.orig_argv[1:], *(f"shell={word}" for word in words)]
+    return process.execute(server, None, 0, attempt=attempt)
 
 
 def _can_be_guarded(call: plan.Call, program: str) -> bool:

@@ -337,6 +337,8 @@ class JobRow(Struct, kw_only=True):
     """The resources that the job holds, if any. Only the rows of a "pulse" have this key."""
     running_on: list[Name] | UnsetType = UNSET
     """The names of up to eight machines that have a job's unfinished commands."""
+    is_shell: bool | UnsetType = UNSET
+    """True for a job of `grid shell`."""
 
     @property
     def is_idle(self) -> bool:

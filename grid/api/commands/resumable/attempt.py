@@ -57,7 +57,9 @@ def execute(
         with start.exiting_at_stop():
             saver, number, line = start.begin(root, command if has_items else [])
         streams = [stack.enter_context(open(path, "ab", 0)) for path in saver.output_paths]
-        streams[1].write(line)
+        # A shell shows the line in its terminal, because its log is printed only at its end.
+        if not session.setup.is_shell:
+            streams[1].write(line)
 
         def before_signal() -> None:
             saver.note_signal()

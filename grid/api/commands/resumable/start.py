@@ -53,12 +53,14 @@ def begin(root: str, command: list[str]) -> tuple[Saver, int, bytes]:
         trial.take_over(record)
         record.unsaved_path = ""
     record.job, record.command = setup.job, command
-    if not (record.salt and _can_fetch(record.output_blobs())):
+    # A shell's log says how it has ended, which would mislead at the end of its retry.
+    if setup.is_shell or not (record.salt and _can_fetch(record.output_blobs())):
         # A new salt also tells the job's script that the output begins anew.
         record.salt, record.out, record.err = os.urandom(SALT_BYTES), [], []
     saver = Saver(record, root)
     snapshot = _reachable_snapshot(saver)
-    sentences = [f"grid: the program starts again on {setup.name}"]
+    subject = "shell" if setup.is_shell else "program"
+    sentences = [f"grid: the {subject} starts again on {setup.name}"]
     if root:
         sentences += _origin(record, snapshot, loss, root)
     else:

@@ -73,7 +73,7 @@ def run_beside(sock: socket.socket) -> NoReturn:
 
 def run_as_command(arguments: Sequence[str]) -> NoReturn:
     """Serve as a shell job's command. `grid.api.commands.task` gives the `arguments`."""
-    job, job_name, machine, receipts_path, scratch_folder, grace_s, *command = arguments
+    job, job_name, machine, receipts_path, scratch_folder, grace_s, opening, *command = arguments
     # Python may have changed its own locale, which the user's programs must not inherit.
     env = variables.for_commands(processes.initial_environment(), scratch_folder)
     layer = None
@@ -83,16 +83,16 @@ def run_as_command(arguments: Sequence[str]) -> NoReturn:
         if command[0] == layer.base_python:
             command[0] = layer.python
     uploads = transfers.Uploads(job, os.path.abspath(receipts_path))
-    Server(
-        job_name, machine, env, [*map(os.fsencode, command)], float(grace_s), uploads, layer
-    ).run()
+    argv = [*map(os.fsencode, command)]
+    Server(job_name, machine, env, argv, float(grace_s), uploads, layer, os.fsencode(opening)).run()
 
 
 class Server:
     """The server. With a `command`, it has a main terminal, and exits when that ends.
 
     If an interactive shell leaves a program under nohup, the server *lingers* until that has ended
-    too. A user who returns meanwhile gets a new main terminal.
+    too. A user who returns meanwhile gets a new main terminal. The first one begins with the
+    `opening`, which tells the user of a retry where its files come from.
     """
 
     def __init__(
@@ -104,6 +104,7 @@ class Server:
         grace_s: float = 0.0,
         uploads: transfers.Uploads | None = None,
         layer: Layer | None = None,
+        opening: bytes = b"",
     ) -> None:
         # A shell would expand other characters in its prompt.
         self._place = re.sub(r"[^\w .+@-]", "_", f"{job_name}@{machine}")
@@ -113,6 +114,7 @@ class Server:
         self._uploads = uploads
         self._layer = layer
         self._command = command
+        self._opening = opening
         self._grace_s = grace_s
         self._main: Session | None = None
         self._sessions: list[Session] = []
@@ -233,7 +235,10 @@ class Server:
             if session.has_terminal and is_shell and all(word[:1] == "-" for word in arguments):
                 names = [*self._under_nohup()]
         if names:
-            text = f"grid: this only detaches, and the job ends with {first_few(names, 5)}\r\n"
+            text = (
+                f"grid: this only detaches, because nohup still runs {first_few(names, 5)}. "
+                "The job ends when that has ended\r\n"
+            )
             session.emit(2, os.fsencode(text))
             with self._lock:
                 self._is_lingering = True
@@ -300,6 +305,8 @@ class Server:
             session = Session([*map(os.fsencode, failure)], env, attach, is_main)
         self._sessions.append(session)
         if is_main:
+            if self._main is None and (opening := self._opening):
+                session.emit(2, opening.replace(b"\n", b"\r\n") if attach.term else opening)
             self._main = session
         return session
 
