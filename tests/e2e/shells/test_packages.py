@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from grid.worker.sandbox.probe import probe
 from tests.doubles.packages import wheel
-from tests.e2e.shells.desks import Desk, Shell, piped
+from tests.e2e.grids import Grid
+from tests.e2e.shells.desks import Desk, Shell, desk_in, piped
+from tests.e2e.shells.test_editable import write_workspace
+from tests.e2e.shells.test_ports import free_port
 
 pytestmark = pytest.mark.slow
 
@@ -14,6 +18,27 @@ import importlib, sys
 def main():
     print("found", importlib.import_module(sys.argv[1]).VALUE)
 """
+STARTS_SIBLING = """#!python
+import os, sys
+import gridnames
+sibling = os.path.join(os.path.dirname(os.path.realpath(__file__)), gridnames.SIBLING)
+os.execv(sibling, [sibling, *sys.argv[1:]])
+"""
+RUNS_CELL = """
+import json, sys, urllib.request
+from jupyter_client import BlockingKernelClient, find_connection_file
+
+port, cell = sys.argv[1:]
+url = f"http://127.0.0.1:{port}/api/kernels?token=secret"
+opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+[kernel] = json.load(opener.open(url)) or [json.load(opener.open(url, b"{}"))]
+client = BlockingKernelClient(connection_file=find_connection_file(f"kernel-{kernel['id']}.json"))
+client.load_connection_file()
+client.start_channels(hb=False)  # A kernel that is still starting would be taken for dead.
+client.wait_for_ready()
+client.execute_interactive(cell)
+"""
+"""Runs a cell in the only kernel of a Jupyter server, which starts one if it has none."""
 
 
 def tool(folder, name: str) -> str:
@@ -83,3 +108,66 @@ def test_a_retry_has_the_added_packages_and_pip_names_the_line(
         assert "42" in shell.ready().run("python -c 'import gridlate as g; print(g.VALUE + 1)'")
         shell.press("exit\r")
         assert shell.finish() == 0
+
+
+def test_a_program_that_is_started_by_its_sibling_has_the_layer(
+    desk: Desk, tmp_path_factory
+) -> None:
+    wheels = tmp_path_factory.mktemp("wheels")
+    scripts = {"gridfirst": STARTS_SIBLING, "gridnames.py": "SIBLING = 'gridbase'"}
+    files = {f"gridfirst-1.0.data/scripts/{name}": text for name, text in scripts.items()}
+    first = wheel(wheels, "gridfirst", files=files)
+    wheel(desk.laptop.folder, "gridlate", "VALUE = 41")
+    options = "--with", str(first), "--with", tool(wheels, "gridbase"), "--file", "*.whl"
+    line = "pip install -q --no-index gridlate*.whl; gridfirst gridlate"
+    done = piped(desk.laptop, *options, "--", "sh", "-c", line)
+    assert done.stdout == b"found 41\n", done.stderr
+
+
+def test_a_repository_that_is_made_in_a_shell_stays_behind(desk: Desk) -> None:
+    line = "git init -q; git init -q inner; echo kept > inner/notes.txt"
+    done = piped(desk.laptop, "--", "sh", "-c", line)
+    assert done.returncode == 0, done.stderr
+    for name in b".git", b"inner/.git":
+        assert done.stderr.count(b"the repository %s stays behind" % name) == 1, done.stderr
+    assert (desk.laptop.folder / "inner/notes.txt").read_text() == "kept\n"
+    assert not [*desk.laptop.folder.rglob(".git")]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("place", ["sandbox", "network", "no-sandbox"])
+def test_a_jupyter_kernel_has_the_layer_and_the_project(grid: Grid, place: str) -> None:
+    """This needs the package index."""
+    if place != "no-sandbox" and probe().why:
+        pytest.skip(f"no sandbox here: {probe().why}")
+    laptop = desk_in(grid, "--allow-network", has_sandbox=place != "no-sandbox").laptop
+    port = free_port()
+    write_workspace(laptop.folder)
+    options = ["--with", "jupyterlab", *(["--network"] if place == "network" else [])]
+    server = "jupyter", "lab", "--allow-root", f"--port={port}", "--IdentityProvider.token=secret"
+    with Shell(laptop, "shell", *options, "--", *server) as shell:
+        job = shell.job
+        shell.see("is running at")
+
+        def cell(text: str) -> str:
+            done = piped(laptop, job, "--", "python", "-c", RUNS_CELL, str(port), text)
+            return done.stdout.decode() + done.stderr.decode()
+
+        assert "old old old" in cell("import importlib, lab; lab.main(); kept = 1000")
+        source = laptop.folder / "src/lab/__init__.py"
+        source.write_text(source.read_text().replace('"old"', '"saved"'))
+        assert "saved old old" in cell("importlib.reload(lab).main()")
+
+        added = laptop("shell", job, "--with", "humanize")
+        assert added.status == 0, added.err
+        assert "1,000" in cell("import humanize; print(humanize.intcomma(kept))")
+
+        text = cell("%pip install inflection")
+        if place != "sandbox":
+            assert "tests" in cell("import inflection; print(inflection.pluralize('te' + 'st'))")
+            other = piped(laptop, *options, "--", "python", "-c", "import inflection")
+            assert b"No module named 'inflection'" in other.stderr
+        else:
+            assert f"grid shell {job} --with PACKAGE" in text, text
+        assert laptop("cancel", job).status == 0
+        shell.finish()

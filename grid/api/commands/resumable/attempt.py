@@ -89,9 +89,9 @@ def execute(
                     streams[1].write(ALL_HAVE_FAILED)
         # No job may resume from what a program has computed to its end without some of its files.
         record.has_succeeded = not ended.status or ended.why == process.WENT_ON
-        # This follows the last snapshot, so that a retry still has the environments.
-        for name in environments.leave_behind(root, submitted) if submitted is not None else ():
-            streams[1].write(os.fsencode(f"grid: the environment {name} stays behind\n"))
+        # This follows the last snapshot, so that a retry still has what stays behind.
+        for what in environments.leave_behind(root, submitted) if submitted is not None else ():
+            streams[1].write(os.fsencode(f"grid: {what} stays behind\n"))
         saver.finish()
     if record.has_fallen_back:
         # The peer queues the task of such a worker again, and counts no failure.

@@ -1,7 +1,10 @@
-"""Keeps the virtual environments that were made in a shell job out of its output.
+"""Keeps the virtual environments and repositories that were made in a shell out of its output.
 
 Such an environment has the paths and the programs of its machine, and is of no use at home. Other
 files in its folder are the user's, and so is all of a folder that was submitted with the job.
+
+A download refuses a repository's `.git`, whose hooks and settings would run programs at home. The
+files beside it are ordinary output.
 """
 
 from __future__ import annotations
@@ -15,10 +18,11 @@ from grid.api.folders import changes
 
 PARTS: Final = "bin etc include lib lib64 man share pyvenv.cfg CACHEDIR.TAG .gitignore .lock"
 """The names that venv, virtualenv, uv and pip create in an environment's folder."""
+REPOSITORIES: Final = ".git", ".hg", ".jj", ".svn"
 
 
 def leave_behind(root: str, submitted: Container[str]) -> list[str]:
-    """Remove the environments below `root` that are not among `submitted`, and list their paths."""
+    """Remove those below `root` that are not among `submitted`, and return a phrase for each."""
     names = scan(root)
     folders = [os.path.dirname(name) for name in names if name.endswith("/pyvenv.cfg")]
     made = [each for each in folders if each not in submitted and f"{each}/bin/python" in names]
@@ -27,4 +31,12 @@ def leave_behind(root: str, submitted: Container[str]) -> list[str]:
             changes.remove(f"{root}/{folder}/{part}")
         if not os.listdir(f"{root}/{folder}"):
             os.rmdir(f"{root}/{folder}")
-    return [os.path.relpath(f"{root}/{folder}") for folder in made]
+    phrases = [f"the environment {os.path.relpath(f'{root}/{folder}')}" for folder in made]
+    for name in sorted(names):
+        path = f"{root}/{name}"
+        is_new = os.path.basename(name) in REPOSITORIES and name not in submitted
+        # It may have been removed as a part of an environment or of another repository.
+        if is_new and os.path.lexists(path):
+            changes.remove(path)
+            phrases.append(f"the repository {os.path.relpath(path)}")
+    return phrases

@@ -22,8 +22,10 @@ from typing import Final
 from grid.ipc import terminal
 from grid.ipc.channel import Channel
 
-PYTHON_SCRIPT: Final = re.compile(rb"#!(/bin/sh\n'''exec')?.*python")
-"""Matches the start of a script that an installer has tied to an environment's Python."""
+PYTHON_SHEBANG: Final = re.compile(rb"#!(/bin/sh\n'''exec'.*python.*\n' ?'''|.*python).*\n")
+"""Matches the lines by which an installer has tied a script to an environment's Python."""
+SHEBANG_BYTES_MAX: Final = 127
+"""Linux before 5.1 cuts off a longer first line."""
 HEAD_BYTES: Final = 1024
 SITES: Final = "lib/*/site-packages"
 
@@ -42,37 +44,66 @@ class Layer:
         subprocess.run(create, check=True, stdin=subprocess.DEVNULL, capture_output=True)
         [self._site] = self.prefix.glob(SITES)
         self._sites = [str(self._site)]
+        installers = self.prefix / "installers"
+        installers.mkdir()
+        shutil.copyfile(Path(__file__).with_name("installers.py"), installers / "pip.py")
+        for name in "pip", "pip3", self._site.parent.name.replace("python", "pip"):
+            self._write_script(name, self.python, "-m", "pip")
+        self._write_script("uv", self.python, str(installers / "pip.py"), "--as-uv")
         base = Path(self.base_python).parents[1]
         is_conda = os.environ.get("CONDA_PREFIX") == str(base)
         # A job without packages has the machine's Python, whose packages are not the job's.
         if is_conda or (base / "pyvenv.cfg").exists():
             self._sites.append(str(base / self._site.relative_to(self.prefix)))
-            self._wrap_scripts(base)
+            self._adopt_programs(base, is_conda=is_conda)
             # Programs look for their data below `sys.prefix`. Most of conda's is not Python's.
             self._copy_data(base, "jupyter" if is_conda else "")
-        installers = self.prefix / "installers"
-        installers.mkdir()
-        shutil.copyfile(Path(__file__).with_name("installers.py"), installers / "pip.py")
-        for name in "pip", "pip3", self._site.parent.name.replace("python", "pip"):
-            self._write_script(name, "-m", "pip")
-        self._write_script("uv", str(installers / "pip.py"), "--as-uv")
         # Unlike a plain path, `addsitedir` also processes the folder's own .pth files.
         lines = [f"import site; site.addsitedir({each!a})\n" for each in self._sites[1:]]
         (self._site / "_grid_job.pth").write_text("".join([f"{installers}\n", *lines]))
 
-    def _wrap_scripts(self, base: Path) -> None:
-        """Have the job's programs, such as pytest and jupyter, run in the layer's Python."""
-        for script in filter(Path.is_file, (base / "bin").iterdir()):
-            with script.open("rb") as file:
-                if PYTHON_SCRIPT.match(file.read(HEAD_BYTES)):
-                    self._write_script(script.name, str(script))
+    def _adopt_programs(self, base: Path, *, is_conda: bool) -> None:
+        """Have the job's programs, such as pytest and jupyter, run in the layer's Python.
 
-    def _write_script(self, name: str, *arguments: str) -> None:
+        Scripts are copied, because some start others that they find by their own path, as `jupyter`
+        does. A script that belongs elsewhere runs from there, so that it finds its files. That is a
+        link, or one of conda's that is no entry point and may need any part of that environment.
+        """
+        packages = self._packages().values() if is_conda else ()
+        entry_points = {point.name for package in packages for point in package.entry_points}
+        for program in filter(Path.is_file, (base / "bin").iterdir()):
+            copy = self.prefix / "bin" / program.name
+            # Writing to one of the links to Python would change the machine's own file.
+            if os.path.lexists(copy):
+                continue
+            with program.open("rb") as file:
+                head = file.read(HEAD_BYTES)
+            shebang = PYTHON_SHEBANG.match(head)
+            can_move = not program.is_symlink() and (not is_conda or program.name in entry_points)
+            if shebang and can_move:
+                copy.write_bytes(self._shebang() + program.read_bytes()[shebang.end() :])
+                copy.chmod(0o755)
+            elif shebang:
+                self._write_script(program.name, self.python, str(program))
+            elif can_move and b"\0" not in head:
+                _copy(program, copy)
+            elif not is_conda:
+                # A binary may be large, and an installer could write through a link to it.
+                self._write_script(program.name, str(program))
+
+    def _shebang(self) -> bytes:
+        """Return the lines with which a Python script starts in the layer's Python."""
+        line = os.fsencode(f"#!{self.python}\n")
+        if len(line) <= SHEBANG_BYTES_MAX and len(line.split()) == 1:
+            return line
+        # To Python, this command of sh is only a string.
+        python = shlex.quote(self.python)
+        return os.fsencode(f"#!/bin/sh\n'''exec' {python} \"$0\" \"$@\"\n' '''\n")
+
+    def _write_script(self, name: str, *command: str) -> None:
         script = self.prefix / "bin" / name
-        # Writing to one of the links to Python would change the machine's own file.
-        if not script.is_symlink():
-            script.write_text(f'#!/bin/sh\nexec {shlex.join([self.python, *arguments])} "$@"\n')
-            script.chmod(0o755)
+        script.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+        script.chmod(0o755)
 
     def _copy_data(self, base: Path, subfolder: str) -> None:
         for top in "etc", "include", "share":
