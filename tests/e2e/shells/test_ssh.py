@@ -61,7 +61,10 @@ class Ssh:
         self.environment = {"PATH": os.environ["PATH"]}
 
     def line(self, program: str, *words: str) -> list[str]:
-        options = ["-e", f"ssh -F {self.config}"] if program == "rsync" else ["-F", self.config]
+        # When the far rsync reports a failure on stdout, the near one kills ssh with SIGUSR1. The
+        # reason travels on stderr, and would be shown only if it won that race.
+        patient_ssh = f"""sh -c 'trap "" USR1; exec ssh "$@"' ssh -F {self.config}"""
+        options = ["-e", patient_ssh] if program == "rsync" else ["-F", self.config]
         return [program, *map(str, options), *words]
 
     def run(self, *words: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
