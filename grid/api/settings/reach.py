@@ -45,6 +45,7 @@ _ANY_MODULE: Final = frozenset(
 """Code with one of these names can use any module."""
 _ATTRIBUTE_OPERATIONS: Final = "LOAD_ATTR", "LOAD_METHOD", "IMPORT_FROM"
 _STORES: Final = "STORE_GLOBAL", "STORE_ATTR", "STORE_DEREF"
+_ITEM_STORES: Final = "STORE_SUBSCR", "STORE_SLICE"
 _ADDERS: Final = "setdefault", "append", "add", "update", "setattr"
 _CONSTRUCTORS: Final = "__init__", "__post_init__", "__setstate__"
 _IMPORT_NAME: Final = dis.opmap["IMPORT_NAME"]
@@ -331,13 +332,12 @@ def _changed_by(code: types.CodeType) -> set[str]:
         (step, step.positions and step.positions.lineno) for step in dis.get_instructions(code)
     ]
     storing = {
-        line for step, line in steps if step.opname == "STORE_SUBSCR" or step.argval in _ADDERS
+        line for step, line in steps if step.opname in _ITEM_STORES or step.argval in _ADDERS
     }
-    return {
-        step.argval
-        for step, line in steps
-        if type(step.argval) is str and (step.opname in _STORES or line in storing)
-    }
+    changed = [step.argval for step, line in steps if step.opname in _STORES or line in storing]
+    # From Python 3.13 on, one instruction may load two variables, and has a pair of names.
+    changed += [name for operand in changed if type(operand) is tuple for name in operand]
+    return {name for name in changed if type(name) is str}
 
 
 @functools.lru_cache(CODES_MAX)
