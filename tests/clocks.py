@@ -10,7 +10,9 @@ therefore run without these clocks, unless the test asks for them with a mark:
     def test_job_outlives_its_leader(grid): ...
 
 The low priority of a peer's workers is stopped in the same way, although it is no clock. It leaves
-them a tenth of a busy machine, so their tests would take ten times as long as all others.
+them a tenth of a busy machine, so their tests would take ten times as long as all others. So
+is the look for a user of the machine, because another test's terminal would make a peer with
+`--when-idle` rest.
 
 A grid keeps the clocks of the test that created it, so a module with a shared grid is marked as a
 whole. `pytest --users-clocks` turns all clocks on for all tests. Outside the tests, as in the
@@ -49,6 +51,11 @@ CLOCKS = {
         "grid.worker.sharing.reservations:LEND_TO_JOBS_S": NEVER_S,
     },
     "priority": {"grid.platform.priority:lower": lambda pid: True},
+    "activity": {
+        "grid.platform.activity:was_typed_at": lambda *_: False,
+        "grid.platform.activity:has_active_desktop": lambda *_: False,
+        "grid.platform.activity:is_on_battery": lambda: False,
+    },
     "progress": {
         "cli.display.progress:LINE_INTERVAL_S": NEVER_S,
         "cli.display.progress:LONG_S": NEVER_S,

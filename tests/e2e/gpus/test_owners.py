@@ -44,8 +44,6 @@ def gate(grid: Grid):
 def test_resumable_training_gives_the_card_back_and_goes_on_elsewhere(grid: Grid, gate, holder):
     desk, spare = Station(grid, "desk", Card()), Station(grid, "spare", Card())
     submitter = desk.start("--when-idle") if holder == "leads" else colleague(grid, desk.start())
-    if holder == "leads" and not desk.peer.status()["peers"][0]["slots"]["total"]:
-        pytest.skip("somebody uses this machine, so a peer with --when-idle rests")
     script = submitter.script(TRAINS)
     job = queue(submitter, "--resumable", "--gpus", "1", script, str(gate))
     desk.until_grid_uses()
@@ -122,8 +120,6 @@ for _ in range(2):
 def test_with_when_idle_even_the_owners_script_gives_the_card_back(grid: Grid, gate):
     desk = Station(grid, "desk", Card())
     peer = desk.start("--when-idle")
-    if not peer.status()["peers"][0]["slots"]["total"]:
-        pytest.skip("somebody uses this machine, so a peer with --when-idle rests")
     job = queue(peer, "--gpus", "1", peer.script(TRAINS), str(gate))
     desk.until_grid_uses()
     owner = desk.owner_runs()

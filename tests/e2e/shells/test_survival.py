@@ -125,8 +125,6 @@ def test_a_laptop_that_is_cut_off_does_not_end_the_shell(grid: Grid, cables: Cab
 def test_a_shell_has_its_card_until_the_cards_owner_needs_it(grid: Grid) -> None:
     desk = Station(grid, "desk", Card(), Card())
     laptop = colleague(grid, desk.start("--when-idle"))
-    if not desk.peer.status()["peers"][0]["slots"]["total"]:
-        pytest.skip("somebody uses this machine, so a peer with --when-idle rests")
     with Shell(laptop, "shell", "--gpus", "1") as shell:
         job = shell.ready().job
         shell.press("python -c 'import cuda, time; cuda.compute(4); time.sleep(1000)'\r")
