@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tarfile
+
 import pytest
 
 from grid.worker.sandbox.probe import probe
@@ -124,12 +126,14 @@ def test_a_program_that_is_started_by_its_sibling_has_the_layer(
     assert done.stdout == b"found 41\n", done.stderr
 
 
-def test_a_repository_that_is_made_in_a_shell_stays_behind(desk: Desk) -> None:
+def test_a_repository_that_is_made_in_a_shell_comes_home_as_an_archive(desk: Desk) -> None:
     line = "git init -q; git init -q inner; echo kept > inner/notes.txt"
     done = piped(desk.laptop, "--", "sh", "-c", line)
     assert done.returncode == 0, done.stderr
-    for name in b".git", b"inner/.git":
-        assert done.stderr.count(b"the repository %s stays behind" % name) == 1, done.stderr
+    for name in ".git.tar", "inner/.git.tar":
+        assert done.stderr.count(f"comes as {name}".encode()) == 1, done.stderr
+        with tarfile.open(desk.laptop.folder / name) as archive:
+            assert ".git/HEAD" in archive.getnames()
     assert (desk.laptop.folder / "inner/notes.txt").read_text() == "kept\n"
     assert not [*desk.laptop.folder.rglob(".git")]
 
