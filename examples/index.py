@@ -1,6 +1,6 @@
 # /// script
 # requires-python = ">=3.11"
-# dependencies = ["datafusion==55.*", "pyarrow>=22"]
+# dependencies = ["datafusion==56.*", "pyarrow>=22"]
 #
 # [tool.grid]
 # files = ["{stdlib}/**/*.py"]

@@ -10,10 +10,10 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-VERSION = "30.41"
+VERSION = "30.42"
 LOCK = (
-    "sqlglot==30.41.0 "
-    "--hash=sha256:fe974bf4560d68a748c2defe14eba2873af6308a16fb43aa482d7539d86ae502\n"
+    "sqlglot==30.42.0 "
+    "--hash=sha256:2a9c64c528cebb25747ffb405f3ca7a02f5326dc71ed995c75d62944eab26a42\n"
 )
 """The wheel that is fetched. A test compares it with uv.lock."""
 

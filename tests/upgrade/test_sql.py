@@ -11,9 +11,12 @@ from grid.data.sql.table import Table
 from grid.ipc import sql_parser
 from tests import PATIENCE_S
 from tests.data.sql.conftest import here as here
+from tests.e2e.grids import Grid, runs
+from tests.examples.harness import INSTALL_S
 from tests.program import ROOT, shell
 from tests.upgrade import snapshot
 from tests.upgrade.probes import everyday
+from tests.upgrade.releases import Machine
 
 pytestmark = pytest.mark.slow
 
@@ -29,6 +32,23 @@ def test_everyday_queries_keep_the_values_and_types_of_0_8_0(here, monkeypatch):
     recorded = snapshot.load("everyday")
     queries = dict.fromkeys(fact.rpartition(": ")[0] for fact in recorded)
     assert snapshot.broken(recorded, dict(everyday.answers(queries))) == []
+
+
+WHERE_VERSIONS_DIFFER = """
+import os, importlib.metadata, grid
+os.environ["GRID_SQL_PARTITIONS"] = "3"
+query = '''SELECT floor(sum(n::DECIMAL(3, 2))) FROM t WHERE s SIMILAR TO 'a.*' GROUP BY s'''
+rows = grid.sql(query, t=dict(s=["ab", "ab", "ba"], n=[4.25, 5.5, 1.0]))
+print(importlib.metadata.version("datafusion")[:2], *(row[0] for row in rows))
+"""
+
+
+def test_job_with_the_datafusion_of_0_14_0_in_its_lock_runs(tmp_path):
+    with Grid(tmp_path) as peers:
+        peer = Machine(peers, "a", None)
+        peer.start()
+        script = peer.script(WHERE_VERSIONS_DIFFER)
+        runs(peer("submit", "--with=datafusion==55.*", script, within_s=INSTALL_S), "55 9.00\n")
 
 
 BESIDE_SQLGLOT = """

@@ -29,10 +29,14 @@ from grid.data.sql import own_sqlglot
 
 own_sqlglot.install()
 
-DATAFUSION = 55
-"""The major version of DataFusion whose serialized plans `plan.py` understands."""
+DATAFUSION = (55, 56)
+"""The major versions of DataFusion whose serialized plans `plan.py` understands.
+
+A new job gets the last one, unless it asks for another. A stored job keeps the version in its lock,
+and those of release 0.14.0 have 55.
+"""
 REQUIREMENTS = (
-    f"datafusion=={DATAFUSION}.*",
+    f"datafusion>={DATAFUSION[0]},<{DATAFUSION[-1] + 1}",
     "pyarrow>=22",
     "python-calamine>=0.3",
     "xlsxwriter>=3.2.1",  # Earlier versions round floats to 16 digits.
@@ -45,3 +49,10 @@ show in advance whether they will be needed. sqlglot is left out, as a job may h
 """
 PARTITIONS_VARIABLE = "GRID_SQL_PARTITIONS"
 """The environment variable with which a user fixes the number of tasks in each stage."""
+
+
+def is_datafusion_55() -> bool:
+    """Return whether this task runs the older of the versions in `DATAFUSION`."""
+    from datafusion import __version__
+
+    return str(__version__).startswith("55.")

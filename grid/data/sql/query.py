@@ -233,7 +233,7 @@ def _check_installed() -> None:
         version = importlib.metadata.version("datafusion")
     except importlib.metadata.PackageNotFoundError:
         version = ""
-    if not version.startswith(f"{DATAFUSION}."):
+    if not version.startswith(tuple(f"{major}." for major in DATAFUSION)):
         run_advice = (
             f"{command('grid', 'run', sys.argv[0])} (which installs it), or "
             if sys.argv[0].endswith(".py")
@@ -241,8 +241,8 @@ def _check_installed() -> None:
         )
         installed_text = f"this Python has {version or 'no DataFusion installed'}"
         raise grid.GridError(
-            f"grid.sql needs DataFusion {DATAFUSION}; {installed_text}. Try: "
-            f"{run_advice}pip install '{REQUIREMENTS[0]}'"
+            f"grid.sql needs DataFusion {' or '.join(map(str, DATAFUSION))}; {installed_text}. "
+            f"Try: {run_advice}pip install '{REQUIREMENTS[0]}'"
         )
 
 

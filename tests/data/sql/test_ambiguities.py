@@ -132,9 +132,9 @@ def duckdbs(items: str) -> list:
             "try_strptime('20240105', '%Y-%m-%d')",
         ),
         (
-            "try_cast('1e3' AS DECIMAL(9, 2))",
-            "arrow_try_cast('1e3', 'Decimal128(9, 2)')",
-            "try_cast(replace('1e3', '_', '') AS DOUBLE)",
+            "try_cast('1_000' AS DECIMAL(9, 2))",
+            "arrow_try_cast('1_000', 'Decimal128(9, 2)')",
+            "try_cast(replace('1_000', '_', '') AS DOUBLE)",
         ),
         ("ceiling(p)::TEXT", "ceiling(p)::DECIMAL(38, 2)::TEXT", "ceiling(p)::BIGINT::TEXT"),
         (

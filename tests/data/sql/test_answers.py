@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from datetime import UTC, date, datetime
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import grid
+from grid.data.sql import is_datafusion_55
 from tests.data.sql.test_tables import write
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("here")]
@@ -80,8 +82,22 @@ def test_day_whose_midnight_is_skipped_begins_when_the_clocks_change() -> None:
     times = [datetime(2024, 9, 8, hour, tzinfo=UTC) for hour in (3, 4)]
     t = pa.table({"k": [3, 4], "ts": pa.array(times, pa.timestamp("us", "America/Santiago"))})
     assert rows("SELECT k FROM t WHERE ts >= DATE '2024-09-08'", t=t) == [(4,)]
-    with pytest.raises(grid.SqlError, match="because the clocks change"):
-        rows("SELECT k FROM t WHERE ts >= TIMESTAMP '2024-09-08 00:30:00'", t=t)
+    query = "SELECT k FROM t WHERE ts < TIMESTAMP '2024-09-08 00:30:00'"
+    if is_datafusion_55():
+        with pytest.raises(grid.SqlError, match="because the clocks change"):
+            rows(query, t=t)
+    else:
+        # As in DuckDB, the skipped time means 01:30, which is 04:30 in UTC.
+        assert rows(query, t=t) == [(3,), (4,)]
+
+
+def test_rounding_and_percentiles_of_decimals_lose_no_digits() -> None:
+    t = pa.table({"d": [Decimal("9.55"), Decimal("-1.51")]})
+    query = "SELECT concat_ws(' ', floor(d), ceil(d), ceiling(d)) FROM t ORDER BY d"
+    assert rows(query, t=t) == [("-2.00 -1.00 -1.00",), ("9.00 10.00 10.00",)]
+    query = """SELECT percentile(d, 0.3), quantile_cont(d, 0.3),
+        percentile_cont(0.3) WITHIN GROUP (ORDER BY d) FROM t"""
+    assert rows(query, t=t) == [pytest.approx((1.808,) * 3)]
 
 
 def test_filter_on_the_day_of_a_timestamp_skips_row_groups() -> None:

@@ -19,6 +19,7 @@ import pytest
 from datafusion import SessionConfig, SessionContext
 
 import grid
+from grid.data.sql import is_datafusion_55
 from grid.data.sql.engine.session import open_session
 from grid.data.sql.language import PARSER_SETTINGS
 
@@ -50,15 +51,7 @@ NULLS = {"i": [None, 1], "s": [None, "a"]}
 LATE = pa.array([datetime(2024, 3, 1, 23, 30, tzinfo=UTC)], pa.timestamp("us", "Europe/Berlin"))
 MATCHING = "SELECT 1 FROM t i WHERE i.k = t.k"
 BUGS = [
-    Bug(25226, {"s": ["a", "a", LONG, "a"]}, "SELECT length(max(s)) FROM t", [5000], group_rows=2),
     Bug(0, {"at": LATE}, "SELECT t.at >= DATE '2024-03-02' FROM t", [True]),
-    Bug(
-        23534,
-        {"k": [1, 2, 3], "v": [5, 9, 7]},
-        "SELECT k FROM (SELECT * FROM t ORDER BY v DESC OFFSET 1) ORDER BY k",
-        [1, 3],
-    ),
-    Bug(24958, SEVENS, "SELECT k FROM (SELECT k FROM t LIMIT 2 OFFSET 1) ORDER BY k", [7, 7]),
     Bug(
         8777,
         MANY,
@@ -72,6 +65,24 @@ BUGS = [
         "JOIN (SELECT k, v FROM t ORDER BY v LIMIT 9) r ON l.k = r.k ORDER BY r.v, l.x",
         [(7, 10), (7, 10), (7, 20), (7, 20)],
     ),
+    Bug(
+        25095,
+        {"ts": [datetime(2024, 11, 1)]},
+        "SELECT count(*) FROM t "
+        "WHERE ts AT TIME ZONE 'Asia/Singapore' < TIMESTAMPTZ '2024-10-31 20:00:00+00'",
+        [1],
+    ),
+    Bug(25457, MANY, "SELECT count(*) = 0 FROM t WHERE random() BETWEEN 0.6 AND 0.5", [True]),
+]
+BUGS_OF_55 = [
+    Bug(25226, {"s": ["a", "a", LONG, "a"]}, "SELECT length(max(s)) FROM t", [5000], group_rows=2),
+    Bug(
+        23534,
+        {"k": [1, 2, 3], "v": [5, 9, 7]},
+        "SELECT k FROM (SELECT * FROM t ORDER BY v DESC OFFSET 1) ORDER BY k",
+        [1, 3],
+    ),
+    Bug(24958, SEVENS, "SELECT k FROM (SELECT k FROM t LIMIT 2 OFFSET 1) ORDER BY k", [7, 7]),
     refused(25283, KEYS, f"SELECT k FROM t WHERE EXISTS ({MATCHING} OFFSET 1)", [1, 1]),
     Bug(
         25284,
@@ -128,13 +139,6 @@ BUGS = [
     ),
     Bug(25232, {"k": [2, 3, 0, 9]}, "SELECT k FROM t WHERE k / 2 = 1 ORDER BY k DESC", [3, 2]),
     Bug(
-        25095,
-        {"ts": [datetime(2024, 11, 1)]},
-        "SELECT count(*) FROM t "
-        "WHERE ts AT TIME ZONE 'Asia/Singapore' < TIMESTAMPTZ '2024-10-31 20:00:00+00'",
-        [1],
-    ),
-    Bug(
         24763,
         {"d": [date(2024, 1, 1), date(2024, 1, 2)]},
         "SELECT d FROM t WHERE d >= DATE '2024-01-01' AND DATE '2024-01-01' < d",
@@ -162,12 +166,16 @@ BUGS = [
         "SELECT r FROM (SELECT random() < 0.5 AS r, count(*) AS n FROM t GROUP BY 1) WHERE r",
         [True],
     ),
-    Bug(25457, MANY, "SELECT count(*) = 0 FROM t WHERE random() BETWEEN 0.6 AND 0.5", [True]),
     Bug(
         25477, MANY, "SELECT count(coalesce(CASE WHEN random() < 0.5 THEN 1 END, k)) FROM t", [600]
     ),
 ]
-each_bug = pytest.mark.parametrize("bug", BUGS, ids=lambda bug: str(bug.report))
+"""DataFusion 56 answers or refuses these. Their guards stay for as long as jobs may use 55."""
+IS_55 = is_datafusion_55()
+
+
+def each_of(bugs: list[Bug]) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("bug", bugs, ids=lambda bug: str(bug.report))
 
 
 def stored(bug: Bug, folder: Path) -> Path:
@@ -184,7 +192,7 @@ def is_right(bug: Bug, table: Any) -> bool:
     return Counter(found) == Counter(bug.rows)
 
 
-@each_bug
+@each_of(BUGS + BUGS_OF_55)
 @pytest.mark.parametrize("partitions", ["1", "3"])
 def test_we_answer_correctly_or_refuse(
     here: Path, monkeypatch: pytest.MonkeyPatch, bug: Bug, partitions: str
@@ -197,22 +205,25 @@ def test_we_answer_correctly_or_refuse(
         assert is_right(bug, grid.sql(bug.query, t=stored(bug, here)).to_arrow())
 
 
-@each_bug
+@each_of(BUGS + BUGS_OF_55 if IS_55 else BUGS)
 def test_datafusion_still_needs_the_guard(tmp_path: Path, bug: Bug) -> None:
     settings = PARSER_SETTINGS | {"execution.target_partitions": 1}
     config = {f"datafusion.{key}": str(value).lower() for key, value in settings.items()}
     session = SessionContext(SessionConfig(config))
     session.register_parquet("t", stored(bug, tmp_path))
     answer = session.sql(bug.query).to_arrow_table()
-    assert not is_right(bug, answer), "DataFusion is right now, so remove the guard and this case"
+    assert not is_right(bug, answer), (
+        "DataFusion is right now, so only older versions need the guard"
+    )
 
 
-def test_datafusion_still_takes_a_null_filter_on_a_partition_for_true(tmp_path: Path) -> None:
+def test_only_datafusion_55_takes_a_null_filter_on_a_partition_for_true(tmp_path: Path) -> None:
     pq.write_to_dataset(pa.table({"n": [1], "s": ["null"]}), tmp_path, ["s"])
     session = SessionContext()
     session.register_parquet("t", f"{tmp_path}/", table_partition_cols=[("s", pa.string())])
     found = session.sql("SELECT n FROM t WHERE nullif(s, 'null') <> 'a'").count()
-    assert found == 1, "DataFusion is right now, so `catalog._scan` needs only one scan"
+    # Without DataFusion 55, `catalog._scan` would need only one scan.
+    assert found == (1 if IS_55 else 0)
 
 
 @pytest.mark.parametrize("is_allowed", [False, True])

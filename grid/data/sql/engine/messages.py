@@ -93,7 +93,7 @@ _REWORDINGS = (
         "Write it as a join",
     ),
     (
-        r"does not support logical expression WindowFunction",
+        r"does not support logical expression WindowFunction|Window function calls are not allowed",
         "a window function is not allowed in this place. To filter by it, use QUALIFY",
     ),
     (

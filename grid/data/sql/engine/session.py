@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from grid import GridError
-from grid.data.sql import text
+from grid.data.sql import is_datafusion_55, text
 from grid.data.sql.engine import messages
 from grid.data.sql.engine.resources import pool_bytes
 from grid.data.sql.errors import SqlError
@@ -47,6 +47,13 @@ SETTINGS = {
     # harmless, but this check would refuse to group by it.
     "execution.skip_physical_aggregate_schema_check": True,
 }
+SINCE_56 = {
+    # `catalog._scan` finds the folders of null partitions by this text, so it must stay text.
+    "execution.listing_table_hive_default_partition_name": "",
+    # With this, a join that spills waits for all its partitions, which a task may read in turn.
+    "execution.enable_nlj_coordinated_fallback": False,
+}
+"""The settings that DataFusion 55 would reject as unknown."""
 SPLIT = {
     # A dynamic filter gets its values from another operator, which may run in another process.
     "optimizer.enable_dynamic_filter_pushdown": False,
@@ -97,6 +104,7 @@ def open_session(
         "execution.sort_spill_reservation_bytes": pool // (3 * max(1, sorts)),
         "execution.perfect_hash_join_small_build_threshold": min(DIRECT_KEYS_MAX, pool >> 10),
         **SETTINGS,
+        **({} if is_datafusion_55() else SINCE_56),
         **(FRUGAL if frugal else {}),
         **(settings or {}),
     }
@@ -183,9 +191,11 @@ def _breaks_merge_join(plan: Callable[[str], Any], query: str) -> bool:
     A join's filter is the part of its condition that is no equality. It refers to the columns of
     the inputs by position, and DataFusion doesn't update it when it moves a projection below the
     join. That move changes the join's own columns, so we compare those before and after it. A hash
-    join doesn't have this bug.
+    join doesn't have this bug, and neither has DataFusion 56.
     """
-    if not re.search(_FILTERED_MERGE_JOIN, plan(query).execution_plan().display_indent()):
+    if not is_datafusion_55() or not re.search(
+        _FILTERED_MERGE_JOIN, plan(query).execution_plan().display_indent()
+    ):
         return False
     # This maps the name of each planning step to its plan. There, ";N" marks a nullable column.
     steps = dict(zip(*plan(f"EXPLAIN VERBOSE {query}").to_pydict().values(), strict=True))

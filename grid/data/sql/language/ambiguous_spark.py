@@ -183,6 +183,8 @@ _DIFFERENCES = {
     ),
     "array_remove": "array_remove removes the first match, but Spark all. Write array_remove_all",
     "array_append": "array_append takes null as an empty list, but Spark returns null",
+    "cardinality list": "cardinality counts the items of inner lists, unlike Spark. Write size(l)",
+    "flatten": "flatten skips an inner list that is null, but Spark returns null",
     "element_at": "element_at gives a list of the map's value, but Spark the value. Write m[key]",
     "struct": "struct names its members c0, c1 and so on, unlike Spark. Write named_struct",
     # Aggregates

@@ -23,6 +23,7 @@ from typing import Final
 
 from sqlglot import exp
 
+from grid.data.sql import is_datafusion_55
 from grid.data.sql.language.engine import is_a
 from grid.data.sql.language.rules import Context, Suspicion, rule
 from grid.data.sql.language.tree import is_call, user_of
@@ -69,6 +70,10 @@ _CHECKS_BY_FUNCTION: Final = {
 """Each function of one argument maps to its finding, and to a pattern for the affected values."""
 # A date with a two-digit year, or one of the words 'infinity' and 'epoch'.
 _UNUSUAL_DATE: Final = r"(?i)^ *(\d\d?[-/]\d\d?[-/]\d\d?\b|-?inf(inity)?$|epoch$)"
+_EXPONENT: Final = (
+    "in DataFusion 55, try_cast to a decimal gives null for '1e3'. "
+    "Write arrow_try_cast(s, 'Decimal128(18, 2)') for that, or try_cast(s AS DOUBLE)"
+)
 _CHECKS_BY_CAST_TYPE: Final = {
     ("date",): (
         "try_cast to a date reads '20240105', but no year of two digits. "
@@ -92,10 +97,10 @@ _CHECKS_BY_CAST_TYPE: Final = {
         r"^ *-?[\d.]+ *$|\d:\d| ago$",
     ),
     ("decimal",): (
-        "try_cast to a decimal gives null for '1e3' and '1_000'. "
+        "try_cast to a decimal gives null for '1_000'. "
         "Write arrow_try_cast(s, 'Decimal128(18, 2)') for that, "
         "or try_cast(replace(s, '_', '') AS DOUBLE)",
-        r"^[-+ \d.]+[eE_][-+\d]",
+        r"^[-+ \d.]+_[-+\d]",
     ),
     ("double", "float"): (
         "try_cast to a float gives null for '1_000'. "
@@ -141,6 +146,8 @@ def _cast(node: exp.Expr, context: Context) -> None:
     for types, (finding, pattern) in _CHECKS_BY_CAST_TYPE.items():
         if is_silent and kind.is_type(*types):
             _warn_if_sample_matches(node.this, finding, pattern, context)
+    if is_silent and kind.is_type("decimal") and is_datafusion_55():
+        _warn_if_sample_matches(node.this, _EXPONENT, r"^[-+ \d.]+[eE][-+\d]", context)
 
 
 def _warn_if_sample_matches(value: exp.Expr, finding: str, pattern: str, context: Context) -> None:

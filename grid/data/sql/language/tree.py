@@ -192,7 +192,7 @@ def selects(query: exp.Expr) -> Iterator[exp.Select]:
 def after_where(select: exp.Expr) -> Iterator[exp.Expr]:
     """Yield the parts of a SELECT that are computed from the rows that have passed WHERE."""
     for key in ("expressions", "distinct", "group", "having", "windows", "qualify", "order"):
-        yield from ensure_list(select.args.get(key) or None)  # The parser may store False.
+        yield from ensure_list(select.args.get(key))
 
 
 def is_plain(query: exp.Expr, *clauses: str) -> bool:

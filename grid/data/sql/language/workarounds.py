@@ -331,12 +331,15 @@ def _rounded_decimal(node: exp.Expr, context: Context) -> Replacement:
     if node.name.lower() not in ("round", "ceil", "floor") or not is_a(node, "decimal128"):
         return None
     value = node.expressions[0]
-    kind = type_of(node)
-    # `round` gets its present type fixed by a cast. The operand of `ceil` or `floor` gets the room.
+    kind = type_of(node if node.name.lower() == "round" else value)
+    # `round` gets its present type fixed by a cast. The operand of `ceil` or `floor` gets the room,
+    # and the result keeps the operand's places, which DataFusion 56 would drop.
     if node.name.lower() == "round":
         return cast(node, f"DECIMAL({kind.precision}, {kind.scale})")
-    wider = f"DECIMAL({min(kind.precision + 1, DIGITS_MAX)}, {kind.scale})"
-    return call(node.name, cast(value, wider))
+    digits = f"({min(kind.precision + 1, DIGITS_MAX)}, {kind.scale})"
+    rounded = call(node.name, cast(value, f"DECIMAL{digits}"))
+    # A CAST would look like the user's own choice of places, and so suppress the warning on them.
+    return build("arrow_cast($1, $2)", rounded, f"Decimal128{digits}")
 
 
 @rule(exp.Window)

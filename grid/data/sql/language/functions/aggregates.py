@@ -259,9 +259,19 @@ def _list_of_fractions(node: exp.Expr, context: Context) -> None:
         raise context.error(message, node)
 
 
+@aggregate("percentile_cont", "quantile_cont")
+def _interpolate_floats(call: Call) -> None:
+    """Make floats of decimals. DataFusion 56 would cut the result off after their places."""
+    # The values are the key in WITHIN GROUP, or the argument before the fraction.
+    for value in (*(key.this for key in call.order), *call.arguments[:-1]):
+        if is_a(value, "decimal"):
+            cast_in_place(value, "DOUBLE")
+
+
 @aggregate("percentile", "percentile_approx", "approx_percentile", "approx_quantile")
 def _percentile(call: Call) -> Replacement:
-    is_exact = call.name == "percentile"
+    if is_exact := call.name == "percentile":
+        _interpolate_floats(call)
     # Spark's third argument is an accuracy, which has no counterpart in DataFusion.
     value, fractions, *_ = call.counted(2) if is_exact else call.counted(2, 3)
     name = "percentile_cont" if is_exact else "approx_percentile_cont"

@@ -27,10 +27,9 @@ templates(
         # A key lists names of one function. A list has a template for each number of arguments.
         "if iff iif": "CASE WHEN $1 THEN $2 ELSE $3 END",
         "isnull": ["$1 IS NULL", "coalesce($1, $2)"],
-        # DataFusion's own `nvl` turns decimals into floats, and dates into text.
+        # In DataFusion 55, `nvl` turns decimals into floats, and dates into text.
         "ifnull nvl": "coalesce($1, $2)",
         "isnotnull": "$1 IS NOT NULL",
-        "ceiling": "ceil($1)",
         "mod": "$1 % $2",
         "sign": "CAST(nanvl(signum($1), 0) AS BIGINT)",
         "isfinite": "abs(CAST($1 AS DOUBLE)) < CAST('inf' AS DOUBLE)",
@@ -70,6 +69,12 @@ _TYPE_NAMES = {
     "month_day_nano_interval": "INTERVAL",
 }
 """The SQL names of Arrow's types. The others, such as `double`, have the same name in both."""
+
+
+@function("ceiling")
+def _ceiling(call: Call) -> None:
+    # Unlike the result of a template, a renamed call still gets the rules for `ceil`.
+    call.node.set("this", "ceil")
 
 
 @function("len", "length")
@@ -169,9 +174,10 @@ def _slice(node: exp.Expr, context: Context) -> None:
 
 
 @rule(exp.SimilarTo)
-def _similar_to(node: exp.Expr, context: Context) -> None:
-    """Match the whole text. DataFusion would accept a match of any part."""
-    node.set("expression", build(r"('\A(?:' || $1 || ')\z')", node.expression))
+def _similar_to(node: exp.Expr, context: Context) -> exp.Expr:
+    """Match the whole text with a regular expression. DataFusion has the wildcards of LIKE here."""
+    pattern = build(r"('\A(?:' || $1 || ')\z')", node.expression)
+    return exp.RegexpLike(this=node.this, expression=pattern)
 
 
 @function("substr")
