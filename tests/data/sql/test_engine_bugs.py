@@ -20,8 +20,9 @@ from datafusion import SessionConfig, SessionContext
 
 import grid
 from grid.data.sql import is_datafusion_55
-from grid.data.sql.engine.session import open_session
+from grid.data.sql.engine.session import frame_of, open_session, register_views
 from grid.data.sql.language import PARSER_SETTINGS
+from grid.data.sql.table import Table
 
 pytestmark = pytest.mark.slow
 
@@ -50,6 +51,12 @@ GAPS = {"k": [1, 2, 3, 4, 5, 6, 7], "v": [10, 20, 30, 40, None, None, 70]}
 NULLS = {"i": [None, 1], "s": [None, "a"]}
 LATE = pa.array([datetime(2024, 3, 1, 23, 30, tzinfo=UTC)], pa.timestamp("us", "Europe/Berlin"))
 MATCHING = "SELECT 1 FROM t i WHERE i.k = t.k"
+THREE = {"k": [1, 2, 3], "s": ["a"] * 3}
+REGROUPED = "SELECT i.k, s.k AS d FROM (SELECT k FROM t GROUP BY k) i, t s GROUP BY i.k, s.k"
+COUNTED = "LATERAL (SELECT count(*) AS c FROM t b WHERE b.k = a.k HAVING count(*) > {}) s"
+IS_SORTED = (
+    "SELECT bool_and(y >= p), count(x) FROM (SELECT *, lag(y) OVER (ORDER BY y) AS p FROM {})"
+)
 BUGS = [
     Bug(0, {"at": LATE}, "SELECT t.at >= DATE '2024-03-02' FROM t", [True]),
     Bug(
@@ -73,6 +80,39 @@ BUGS = [
         [1],
     ),
     Bug(25457, MANY, "SELECT count(*) = 0 FROM t WHERE random() BETWEEN 0.6 AND 0.5", [True]),
+    Bug(
+        27066,
+        THREE,
+        "SELECT count(*) FROM t a CROSS JOIN t b JOIN t c ON c.s = a.s AND c.k = a.k + b.k",
+        [3],
+    ),
+    Bug(
+        27066,
+        THREE,
+        "SELECT count(*) FROM (SELECT a.s AS x, c.s AS y FROM t a, t b, t c "
+        "WHERE c.k = a.k + b.k) WHERE x = y",
+        [3],
+    ),
+    Bug(
+        27646, MANY, IS_SORTED.format("(SELECT random() AS x, random() AS y FROM t)"), [(True, 600)]
+    ),
+    Bug(27646, MANY, IS_SORTED.format("(SELECT uuid() AS x, uuid() AS y FROM t)"), [(True, 600)]),
+    Bug(27113, THREE, f"SELECT sum(o.k) FROM t o JOIN ({REGROUPED}) f ON o.k = f.k", [18]),
+    Bug(27113, THREE, f"SELECT DISTINCT k FROM ({REGROUPED})", [1, 2, 3]),
+    Bug(
+        27113,
+        THREE,
+        "SELECT DISTINCT k FROM (SELECT i.k, b.k AS d FROM t a, t b, "
+        "LATERAL (SELECT k FROM t WHERE t.s = a.s GROUP BY k) i GROUP BY i.k, b.k)",
+        [1, 2, 3],
+    ),
+    Bug(26874, KEYS, f"SELECT a.k, c FROM t a, {COUNTED.format(1)}", [(1, 2), (1, 2)]),
+    Bug(
+        26874,
+        KEYS,
+        f"SELECT a.k, c FROM t a LEFT JOIN {COUNTED.format('a.k')} ON true",
+        [(1, 2), (1, 2), (3, None)],
+    ),
 ]
 BUGS_OF_55 = [
     Bug(25226, {"s": ["a", "a", LONG, "a"]}, "SELECT length(max(s)) FROM t", [5000], group_rows=2),
@@ -215,6 +255,20 @@ def test_datafusion_still_needs_the_guard(tmp_path: Path, bug: Bug) -> None:
     assert not is_right(bug, answer), (
         "DataFusion is right now, so only older versions need the guard"
     )
+
+
+def test_guards_see_into_views(here: Path) -> None:
+    def answer(view: str, query: str) -> list[Any]:
+        tables = {"t": Table(()), "v": Table((), view=(view, {"t": "t"}))}
+        session = open_session(here)
+        session.from_pydict(THREE, "t")
+        register_views(session, tables)
+        return sorted(frame_of(session, query, tables).to_pydict()["k"])
+
+    regrouped = "SELECT DISTINCT k FROM (SELECT v.k, t.k AS d FROM v, t GROUP BY v.k, t.k)"
+    assert answer("SELECT k FROM t GROUP BY k", regrouped) == [1, 2, 3]
+    joined = "SELECT c.k FROM t a CROSS JOIN t b JOIN t c ON c.s = a.s AND c.k = a.k + b.k"
+    assert answer(joined, "SELECT k FROM v") == [2, 3, 3]
 
 
 def test_only_datafusion_55_takes_a_null_filter_on_a_partition_for_true(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
@@ -73,6 +74,8 @@ FRUGAL = {"optimizer.prefer_hash_join": False, "execution.batch_size": 2048}
 They choose sort-merge joins, which can spill to disk, whereas hash joins can't.
 """
 _FILTERED_MERGE_JOIN = r"SortMergeJoinExec: .*, filter="
+_EQUAL_COLUMNS = r"(?m)(?:: |, |AND )[\w./*]+\.\w+ = [\w./*]+\.\w+(?=$|,| AND| Filter:)"
+"""A condition such as `a.k = b.k` in the text of a logical plan."""
 ROOMY_BYTES = 512 << 20
 """If the memory pool is at least this large, we use larger record batches, which are faster."""
 DIRECT_KEYS_MAX = 1 << 20
@@ -180,9 +183,39 @@ def frame_of(
             spread = translate(query, visible_tables, plan, huge, distinct_values.spread, is_view)
             plan(spread).execution_plan()
             translated = spread
+    if not is_view and _loses_join_key(session, translated, plan(translated)):
+        # The tables are then joined in the order in which they are written.
+        session.remove_optimizer_rule("eliminate_cross_join")
     if frugal and not is_view and _breaks_merge_join(plan, translated):
         configure(session, {"optimizer.prefer_hash_join": True})
     return plan(translated)
+
+
+def _loses_join_key(session: Any, query: str, frame: Any) -> bool:
+    """Return whether DataFusion would drop a condition in reordering the joins of `query`.
+
+    A key such as `c.k = a.k + b.k` fits no join once `c` precedes `b`, and is then forgotten
+    (apache/datafusion#27066). Such a key may arise only during optimization, so we compare the
+    plans before and after each reordering. `frame` is the query's `DataFrame`.
+    """
+    logical = frame.logical_plan().display_indent()
+    # The bug needs three tables. A subquery may become a join too.
+    joins = len(re.findall(r"Join:|Subquery:", logical))
+    if joins < 2 or logical.startswith(("Explain", "Analyze")):
+        return False
+    configure(session, {"explain.logical_plan_only": True})
+    steps = zip(*session.sql(f"EXPLAIN VERBOSE {query}").to_pydict().values(), strict=True)
+    configure(session, {"explain.logical_plan_only": False})
+    # Equalities of two columns are never lost, and aren't counted because duplicates get merged.
+    counts = [
+        (step, text.count(" = ") - len(re.findall(_EQUAL_COLUMNS, text)))
+        for step, text in steps
+        if text != "SAME TEXT AS ABOVE"
+    ]
+    return any(
+        step.endswith("eliminate_cross_join") and after < before
+        for (_, before), (step, after) in itertools.pairwise(counts)
+    )
 
 
 def _breaks_merge_join(plan: Callable[[str], Any], query: str) -> bool:

@@ -29,11 +29,14 @@ from grid.data.sql.language.engine import any_is_a, is_a
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.tree import (
     in_aggregate,
+    is_aggregate,
     is_correlated,
     is_plain,
     is_total,
     is_volatile,
     outer_columns,
+    own_nodes,
+    whole_call,
     with_items,
 )
 
@@ -68,6 +71,44 @@ def _without_having(query: exp.Expr) -> None:
     if having := query.args.pop("having", None):
         item = query.expressions[0].unalias()
         item.replace(build("CASE WHEN $1 THEN $2 END", having.this, item.copy()))
+
+
+@rule(exp.Join)
+def _lateral_having(node: exp.Expr, context: Context) -> None:
+    """Move the HAVING of a LATERAL total into its join, and select the aggregates that it needs.
+
+    DataFusion would return a row of nulls or zeros where HAVING leaves no row
+    (apache/datafusion#26874).
+    """
+    lateral = node.this
+    query = lateral.this.unnest() if isinstance(lateral, exp.Lateral) else lateral
+    if not is_total(query) or not is_correlated(query) or not query.args.get("having"):
+        return
+    if not (alias := lateral.args.get("alias")):
+        return
+    having = query.args.pop("having")
+    for index, aggregate in enumerate(list(filter(is_aggregate, own_nodes(having)))):
+        name = identifier(f"_having{index} ({alias.name})")
+        query.append("expressions", whole_call(aggregate).as_(name))
+        whole_call(aggregate).replace(exp.column(name, alias.this))
+        if alias.columns:
+            alias.append("columns", name.copy())
+    if not any(map(node.args.get, ("on", "kind", "side"))):
+        # A comma has no ON, and a JOIN in its place wouldn't see the tables before other commas.
+        node.meta["having"] = having.this
+        return
+    if node.kind == "CROSS":
+        node.set("kind", None)
+    node.set("on", exp.and_(node.args.get("on"), having.this))
+
+
+@rule(exp.Select)
+def _having_after_comma(node: exp.Expr, context: Context) -> None:
+    """Add the conditions that `_lateral_having` has left to WHERE, whose rules have run by now."""
+    assert isinstance(node, exp.Select)
+    for join in node.args.get("joins") or ():
+        if condition := join.meta.pop("having", None):
+            node.where(condition, copy=False)
 
 
 def _look_up(node: exp.Expr, query: exp.Expr) -> Replacement:

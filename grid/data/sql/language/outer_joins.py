@@ -11,7 +11,8 @@ If such a column is a key of a sort, a window or a group, its table gets a copy 
 The copy has the same values, but DataFusion can't deduce anything about it. All clauses after WHERE
 use the copy. ON and WHERE keep the original, so their conditions still reach the scan.
 
-ROLLUP, CUBE and GROUPING SETS pad their keys with nulls too, and get a similar treatment.
+ROLLUP, CUBE and GROUPING SETS pad their keys with nulls too, and get a similar treatment. Copies
+also keep DataFusion from believing that a column stays unique (`_regrouped_keys`).
 
 The resolver has left notes in the tree (`scopes.py`): a column's `meta["field"]` says where its
 values come from, a SELECT's `meta["scope"]` has the columns of its FROM clause, and its
@@ -21,14 +22,16 @@ values come from, a SELECT's `meta["scope"]` has the columns of its FROM clause,
 from __future__ import annotations
 
 import itertools
+import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import Any
 
 from sqlglot import exp
 
-from grid.data.sql.language.dialect import aliased, build, derived_table, identifier
+from grid.data.sql.language.dialect import aliased, build, derived_table, identifier, write
 from grid.data.sql.language.rules import Context, rule
-from grid.data.sql.language.scopes import Field
+from grid.data.sql.language.scopes import Field, Fields
 from grid.data.sql.language.tree import (
     GROUPINGS,
     after_where,
@@ -38,6 +41,7 @@ from grid.data.sql.language.tree import (
     is_rolled_up,
     outer_columns,
     own_nodes,
+    with_items,
 )
 
 
@@ -103,6 +107,69 @@ def _padded_keys(node: exp.Expr, context: Context) -> None:
 
 
 @rule(exp.Select)
+def _regrouped_keys(node: exp.Expr, context: Context) -> None:
+    """Copy the keys of an earlier grouping that are grouped again together with other keys.
+
+    If `i` is grouped by `k`, DataFusion takes `k` to be unique after `GROUP BY i.k, s.d` as well
+    (apache/datafusion#27113). It then drops a DISTINCT, a sort key or the repeated rows of a join.
+    """
+    keys = _grouping_keys(node)
+    if len(keys) < 2 or is_rolled_up(node):
+        return
+    for field in dict.fromkeys(field for key in keys for field in _fields(key)):
+        if field.relation is None or not _is_grouped(field, context, set()):
+            continue
+        if not isinstance(field.relation, exp.Lateral):
+            _add_opaque_copy(field)
+        # A LATERAL table can't get a copy, so we wrap each use. A subquery needs a plain column.
+        elif field.reference() not in _read_by_subqueries(node):
+            for part in after_where(node):
+                for use in list(_uses(part, {_without_brackets(field.reference())})):
+                    use.replace(_opaque(use.copy()))
+
+
+def _read_by_subqueries(select: exp.Expr) -> list[exp.Column]:
+    """Return the outer columns of the subqueries in the clauses after WHERE."""
+    queries = (each for part in after_where(select) for each in part.find_all(exp.Query))
+    return [each for query in queries for each in outer_columns(query)]
+
+
+def _grouping_keys(select: exp.Expr) -> list[exp.Expr]:
+    """Return the expressions by which GROUP BY, DISTINCT or a set operation merges rows."""
+    if group := select.args.get("group"):
+        return [with_items(key, select) for key in group.iter_expressions()]
+    user = select.find_ancestor(exp.SetOperation, exp.Select, exp.CTE)
+    is_in_set = isinstance(user, exp.SetOperation) and user.args.get("distinct")
+    return select.expressions if is_in_set or select.args.get("distinct") else []
+
+
+def _is_grouped(field: Field, context: Context, seen: set[Field]) -> bool:
+    """Return whether the values of `field` may come from a key of a grouping."""
+    if field in seen:
+        return False
+    seen.add(field)
+    sources = field.inputs
+    if field.item and (select := field.item.parent):
+        # An aggregate is a key only if duplicates are removed afterwards.
+        is_key = not select.args.get("group") or not combines_rows(field.item)
+        if (is_key and _grouping_keys(select)) or select.args.get("distinct"):
+            return True
+        sources = [*sources, *_fields(field.item)]
+    return field in context.grouped_columns or any(
+        _is_grouped(each, context, seen) for each in sources
+    )
+
+
+def grouped_columns(tables: dict[str, Fields], plan: Callable[[str], Any]) -> Iterator[Field]:
+    """Yield the columns of those `tables` that are views with a grouping in their plan."""
+    for name, fields in tables.items():
+        if fields:
+            logical = plan(f"SELECT * FROM {write(identifier(name))}").logical_plan()
+            if re.search(r"Aggregate:|Distinct:", logical.display_indent()):
+                yield from fields
+
+
+@rule(exp.Select)
 def _rolled_up_keys(node: exp.Expr, context: Context) -> None:
     """Keep DataFusion from taking the output of a ROLLUP, CUBE or GROUPING SETS for constant.
 
@@ -148,12 +215,8 @@ def _keys_of_grouping_sets(node: exp.Expr, context: Context) -> None:
         if not isinstance(each, GROUPINGS) and not each.is_int
     }
     # 2. Set aside the keys that a subquery reads. It can do so only while they are plain columns.
-    queries = (each for part in after_where(node) for each in part.find_all(exp.Query))
     keys_in_subqueries = [
-        each
-        for query in queries
-        for each in outer_columns(query)
-        if _without_brackets(each) in keys
+        each for each in _read_by_subqueries(node) if _without_brackets(each) in keys
     ]
     keys.difference_update(map(_without_brackets, keys_in_subqueries))
     # 3. Wrap all other keys. `after_where` includes GROUP BY itself.

@@ -16,8 +16,9 @@ function call is an `exp.Anonymous`. An *item* is one expression in the list aft
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
@@ -26,6 +27,7 @@ from sqlglot import exp
 from grid.data.sql.errors import SqlError
 from grid.data.sql.language.dialect import operand
 from grid.data.sql.language.parsing import error_at
+from grid.data.sql.language.scopes import Field
 
 _FIRST = ("with_", "from_", "joins", "this", "expression", "expressions")
 """The order in which the parts of a node are visited. Tables precede the expressions that read
@@ -54,6 +56,11 @@ class Context:
     """
     is_for_spark: bool = False
     """Whether the query has a spelling that only Spark knows (`ambiguous_spark.py`)."""
+
+    grouped_columns: set[Field] = field(default_factory=set)
+    """The columns of the views that group their rows or remove duplicates."""
+    draws: Iterator[int] = field(default_factory=itertools.count)
+    """Numbers the calls of `random()` and `uuid()`."""
 
     doubts: dict[str, None] = field(default_factory=dict)
     """The findings of `ambiguities.py`, in their order."""

@@ -71,6 +71,7 @@ def translate(
         with parsing.deep_recursion():
             tree = rewritten(statement.tree.copy(), text)
             (resolver := Resolver(text, tables, plan)).query(tree, None, ())
+            context.grouped_columns.update(outer_joins.grouped_columns(resolver.tables, plan))
             outer_joins.rename_namesakes(tree)
             tree = rules.applied(tree, context)
             tree.meta.update(doubts=context.doubts, suspicions=context.suspicions)

@@ -17,6 +17,8 @@ etc. `is_a` tests an expression's type. An *item* is one expression in the list 
 
 from __future__ import annotations
 
+import zlib
+
 from sqlglot import exp
 
 from grid.data.sql import errors
@@ -43,6 +45,8 @@ from grid.data.sql.language.operators import DIGITS_MAX
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.tree import (
     ORDERINGS,
+    VOLATILE,
+    in_aggregate,
     is_aggregate,
     is_call,
     is_constant,
@@ -95,6 +99,39 @@ def _random_coalesce(choice: Call) -> Replacement:
         return None
     # A list evaluates each argument once, and `array_any_value` picks the first that is not null.
     return call("array_any_value", call("make_array", *choice.arguments))
+
+
+@rule(exp.Select)
+def _separate_draws(node: exp.Expr, context: Context) -> None:
+    """Give each random call among the items a spelling of its own, as in `least(random(), 7)`.
+
+    DataFusion takes `random() AS x, random() AS y` for equal columns, and sorts by `x` when it is
+    asked for `y` (#27646). It merges a query with its subqueries and views, so the number depends
+    on the query's text as well. The bound exceeds every draw, and so changes no value.
+    """
+    # An item must stay equal to its key of GROUP BY.
+    if (group := node.args.get("group")) and any(
+        is_volatile(with_items(key, node)) for key in group.iter_expressions()
+    ):
+        return
+    clauses = filter(None, map(node.args.get, ("order", "distinct")))
+    keys = [each for clause in clauses for each in own_nodes(clause)]
+    for item in node.expressions:
+        if not isinstance(item, exp.Alias) or not is_volatile(item):
+            continue
+        repetitions = [key for key in keys if key == item.this and key.parent]
+        for draw in list(own_nodes(item)):
+            # HAVING and QUALIFY may repeat an aggregate or a window, which must stay equal too.
+            is_combined = in_aggregate(draw) or isinstance(
+                draw.find_ancestor(exp.Window, exp.Select), exp.Window
+            )
+            if is_call(draw, *VOLATILE) and not is_combined:
+                number = 1 + zlib.crc32(context.text.encode(errors="replace")) + next(context.draws)
+                bound = f"z{number}" if is_call(draw, "uuid") else number
+                draw.replace(build("least($1, $2)", draw.copy(), bound))
+        # A sort key that repeats an item stands for that item.
+        for key in repetitions:
+            key.replace(item.this.copy())
 
 
 def _is_random(node: exp.Expr) -> bool:
