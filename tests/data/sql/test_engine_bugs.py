@@ -106,6 +106,13 @@ BUGS = [
         "LATERAL (SELECT k FROM t WHERE t.s = a.s GROUP BY k) i GROUP BY i.k, b.k)",
         [1, 2, 3],
     ),
+    Bug(
+        27113,
+        THREE,
+        "SELECT count(*) FROM t a, LATERAL (SELECT b.k AS d "
+        "FROM (SELECT DISTINCT k FROM t) i, t b WHERE i.k = a.k GROUP BY b.k) s",
+        [9],
+    ),
     Bug(26874, KEYS, f"SELECT a.k, c FROM t a, {COUNTED.format(1)}", [(1, 2), (1, 2)]),
     Bug(
         26874,
@@ -115,6 +122,12 @@ BUGS = [
     ),
 ]
 BUGS_OF_55 = [
+    Bug(
+        0,
+        {"k": [1]},
+        "SELECT c, e FROM t a, LATERAL (SELECT count(*) AS c, 7 AS e FROM t b WHERE b.k = a.k + 1) s",
+        [(0, 7)],
+    ),
     Bug(25226, {"s": ["a", "a", LONG, "a"]}, "SELECT length(max(s)) FROM t", [5000], group_rows=2),
     Bug(
         23534,

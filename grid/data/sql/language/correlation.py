@@ -28,8 +28,10 @@ from grid.data.sql.language.dialect import build, call, identifier
 from grid.data.sql.language.engine import any_is_a, is_a
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.tree import (
+    combines_rows,
     in_aggregate,
     is_aggregate,
+    is_constant,
     is_correlated,
     is_plain,
     is_total,
@@ -73,6 +75,15 @@ def _without_having(query: exp.Expr) -> None:
         item.replace(build("CASE WHEN $1 THEN $2 END", having.this, item.copy()))
 
 
+@rule(exp.Lateral)
+def _lateral_constants(node: exp.Expr, context: Context) -> None:
+    """Keep the constant items of a total, which DataFusion 55 makes null if no row matches."""
+    query = node.this.unnest()
+    for item in query.expressions if is_total(query) and is_correlated(query) else ():
+        if isinstance(item, exp.Alias) and is_constant(item) and not combines_rows(item):
+            item.set("this", build("CASE WHEN count(*) >= 0 THEN $1 END", item.this))
+
+
 @rule(exp.Join)
 def _lateral_having(node: exp.Expr, context: Context) -> None:
     """Move the HAVING of a LATERAL total into its join, and select the aggregates that it needs.
@@ -97,7 +108,7 @@ def _lateral_having(node: exp.Expr, context: Context) -> None:
         # A comma has no ON, and a JOIN in its place wouldn't see the tables before other commas.
         node.meta["having"] = having.this
         return
-    if node.kind == "CROSS":
+    if node.text("kind").upper() == "CROSS":
         node.set("kind", None)
     node.set("on", exp.and_(node.args.get("on"), having.this))
 

@@ -38,6 +38,7 @@ from grid.data.sql.language.tree import (
     combines_rows,
     in_aggregate,
     is_call,
+    is_correlated,
     is_rolled_up,
     outer_columns,
     own_nodes,
@@ -114,13 +115,17 @@ def _regrouped_keys(node: exp.Expr, context: Context) -> None:
     (apache/datafusion#27113). It then drops a DISTINCT, a sort key or the repeated rows of a join.
     """
     keys = _grouping_keys(node)
+    # When DataFusion makes a correlated query into a join, it also groups by the join's columns.
+    where = node.args.get("where") if keys and is_correlated(node) else None
+    keys = [*keys, where] if where else keys
     if len(keys) < 2 or is_rolled_up(node):
         return
     for field in dict.fromkeys(field for key in keys for field in _fields(key)):
-        if field.relation is None or not _is_grouped(field, context, set()):
+        is_own = "scope" in node.meta and field in node.meta["scope"].qualified
+        if not is_own or not _is_grouped(field, context, set()):
             continue
         if not isinstance(field.relation, exp.Lateral):
-            _add_opaque_copy(field)
+            _add_opaque_copy(field, where)
         # A LATERAL table can't get a copy, so we wrap each use. A subquery needs a plain column.
         elif field.reference() not in _read_by_subqueries(node):
             for part in after_where(node):
@@ -274,8 +279,8 @@ def _fields(value: exp.Expr) -> Iterator[Field]:
             yield node.meta["field"]
 
 
-def _add_opaque_copy(field: Field) -> None:
-    """Add a copy of `field` to its table, and use the copy in the clauses after WHERE."""
+def _add_opaque_copy(field: Field, where: exp.Expr | None = None) -> None:
+    """Add a copy of `field` to its table. Use it in the clauses after WHERE, and in `where`."""
     table = field.relation
     assert table is not None, f"the column {field.name} of {field.table} has no relation"
     select = table.find_ancestor(exp.Select)
@@ -291,7 +296,7 @@ def _add_opaque_copy(field: Field) -> None:
     # In `(b JOIN c)`, sqlglot attaches the join to `b`. It must stay outside the subquery.
     outer.set("joins", table.args.pop("joins", None))
     inner.set("from_", exp.From(this=table))
-    for part in after_where(select):
+    for part in filter(None, [where, *after_where(select)]):
         for column in list(part.find_all(exp.Column)):
             if column.meta.get("field") is field:
                 column.replace(copy.reference())
