@@ -31,6 +31,15 @@ test_oldest() {
     .uv/oldest/bin/pytest "${options[@]}" -m smoke tests/cli/watching/test_top.py
 }
 
+# Run the tests of stored homes on Python 3.11, because most of their running jobs name that version.
+test_homes() {
+    local python
+    python=$(supported="==3.11.*" installed | tail -n 1)
+    [ -n "$python" ] || { echo "the stored homes: Python 3.11 is not installed" >>"$omissions"; return; }
+    UV_PROJECT_ENVIRONMENT=.uv/homes "$uv" run --quiet --python "$python" \
+        pytest "${options[@]}" -p no:cacheprovider -n 3 -m "not full" tests/upgrade/test_*{home,migration}*.py
+}
+
 # Run the tests that need PyTorch, which takes gigabytes and so is in no group of the lock file.
 test_training() {
     "$uv" venv --quiet --clear .uv/training

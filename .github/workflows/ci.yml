@@ -26,7 +26,7 @@ jobs:
       matrix:
         parts:
           - checks readme
-          - oldest fallbacks slots
+          - oldest fallbacks slots homes
           - training
           - lowest highest conda threads
           - tests:1/6
