@@ -149,7 +149,10 @@ def test_only_trusted_jobs_see_a_peers_secrets(grid: Grid) -> None:
         pytest.skip(server.ready["warning"])
     jobs.see_each_other([laptop, server])
     runs(server("secret", "shop", stdin="a decoy"), "")
-    script = f"import os\nprint(os.access('{server.home}/secrets/shop', os.R_OK))"
+    # The laptop has this path too, so Python's own tests of it would get the answer from there.
+    path = bytes(server.home / "secrets/shop").hex()
+    read = f"subprocess.run(['cat', bytes.fromhex('{path}')], capture_output=True).stdout"
+    script = f"import subprocess\nprint(b'a decoy' in {read})"
     runs(laptop.job(script, "--network"), "True\n")
     assert server("trust", "--drop", "all").status == 0
     runs(laptop("result", laptop.detached(script, "--network")), "False\n")
