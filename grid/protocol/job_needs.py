@@ -71,7 +71,9 @@ class NeedTable:
     def of(self, spec: JobSpec) -> tuple[str, ...]:
         """Return all that a job is known to need."""
         key = spec.submitter, spec.nonce
-        return self._needs.renew(key, self._needs[key]) if key in self._needs else spec.needs
+        if key in self._needs:
+            self._needs.move_to_end(key)
+        return self._needs.get(key, spec.needs)
 
     def add(self, spec: JobSpec, names: Iterable[str]) -> None:
         """Record further needs. Only traits and one release are kept, which bounds their number."""

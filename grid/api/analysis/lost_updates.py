@@ -286,7 +286,7 @@ def _may_import(uses: Uses) -> bool:
         each for each in values if type(each) is types.ModuleType and is_user_code(each.__name__)
     ]
     return LazyImport in map(type, values) or bool(
-        submodules(user_modules, set(mentioned(uses.codes)))
+        user_modules and submodules(user_modules, mentioned(uses.codes))
     )
 
 

@@ -136,7 +136,8 @@ def installed_in(folder: str) -> frozenset[str]:
 
 def is_own_module(name: str) -> bool:
     """Return True if the module with this name is loaded and is one of the user's own modules."""
-    return is_own(if_imported(name, "__file__"))
+    # This runs for each pickled class and method, so it saves the call of `if_imported`.
+    return is_own(getattr(sys.modules.get(name), "__file__", None))
 
 
 @functools.lru_cache(4096)

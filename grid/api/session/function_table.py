@@ -27,7 +27,6 @@ from grid.api.call_types import BlobNames, Function, Iterables, Reduced
 from grid.api.channel import requests
 from grid.api.errors import GridError
 from grid.api.folders import outside_writes
-from grid.api.module_lookup import frame_module
 from grid.api.pickling import serialize
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, dump_function, unwrap, wrap
@@ -269,7 +268,8 @@ def _is_direct_call() -> bool:
     `grid.Executor`, `grid.Pool` and the backends of libraries.
     """
     frame: Any = sys._getframe()
-    while (module := frame_module(frame)).startswith(_CALLING_MODULES):
+    # Every map runs this loop, so it saves the call of `frame_module` for each frame.
+    while (module := str(frame.f_globals.get("__name__"))).startswith(_CALLING_MODULES):
         frame = frame.f_back
     return not module.startswith("grid.")
 

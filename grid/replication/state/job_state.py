@@ -296,14 +296,18 @@ class JobState:
         if stage.total is not None and end > stage.total:
             stage.total = None
         # Arguments of the wrong length can't be split into the pieces, and count as not kept.
-        all_arguments = event.arguments if _length(event.arguments) == total_bytes else None
+        all_arguments = (
+            event.arguments
+            if event.arguments is not None and _length(event.arguments) == total_bytes
+            else None
+        )
         if isinstance(all_arguments, bytes):
             self.inline_bytes += total_bytes
         # Give each segment its own slice of the arguments.
         task = event.first
         offset = 0
         for count, size, digest in event.pieces:
-            arguments = _part(all_arguments, offset, size)
+            arguments = _part(all_arguments, offset, size) if all_arguments is not None else None
             stage.segments.record(task, task + count, task, count, size, digest, arguments)
             task += count
             offset += size
