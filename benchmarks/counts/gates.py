@@ -49,7 +49,10 @@ class Calls:
             counts = module.partition(".")[0] in ("grid", "dht") and code.co_name not in INLINED
             start = sys.maxsize
             if counts and code.co_flags & RESUMABLE:
-                start = 2 * code.co_code[::2].index(dis.opmap["RESUME"])
+                # On Python 3.15, a generator expression has another RESUME before its creation.
+                opcodes = code.co_code[::2]
+                created = opcodes.index(dis.opmap["RETURN_GENERATOR"])
+                start = 2 * opcodes.index(dis.opmap["RESUME"], created)
             # Generated methods, such as those of dataclasses, differ between versions.
             name = f"{module}.{code.co_qualname}" if counts and code.co_filename[0] != "<" else ""
             self._known[id(code)] = code, name, start

@@ -6,23 +6,20 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Callable
+from types import FrameType
 
 import pytest
 
-from benchmarks.counts import bounds, lockstep, simulated
+from benchmarks.counts import bounds, gates, lockstep, simulated
 
 pytestmark = pytest.mark.slow
-
-WITHOUT_LAZY_IMPORTS = pytest.mark.skipif(
-    sys.version_info >= (3, 15), reason="the bounds lack the calls that look for lazy imports"
-)
 
 
 @pytest.mark.parametrize(
     ("count", "roles"),
     [
-        pytest.param(lockstep.count, ("script", "worker"), id="script", marks=WITHOUT_LAZY_IMPORTS),
-        pytest.param(simulated.count, ("leader", "replicas"), id="peers", marks=pytest.mark.slow),
+        pytest.param(lockstep.count, ("script", "worker"), id="script"),
+        pytest.param(simulated.count, ("leader", "replicas"), id="peers"),
     ],
 )
 def test_python_calls_for_one_task_stay_within_their_bounds(
@@ -32,3 +29,21 @@ def test_python_calls_for_one_task_stay_within_their_bounds(
     recorded = {name for name in json.loads(bounds.RECORDED.read_text()) if name.endswith(roles)}
     assert {name for name, calls in counts.items() if calls} == recorded
     assert not bounds.exceeded(counts)
+
+
+def test_a_generator_counts_once_on_every_python() -> None:
+    source = "def numbers(): yield from (n for n in range(3))\nlist(numbers())"
+    code = compile(source, "example.py", "exec")
+    calls = gates.Calls()
+
+    def see(frame: FrameType, event: str, argument: object) -> None:
+        if event == "call" and (name := calls.name_of(frame)):
+            calls.add(name)
+
+    sys.setprofile(see)
+    try:
+        exec(code, {"__name__": "grid"})
+    finally:
+        sys.setprofile(None)
+    names = "grid.<module>", "grid.numbers", "grid.numbers.<locals>.<genexpr>"
+    assert calls.counts == dict.fromkeys(names, 1)
