@@ -256,22 +256,30 @@ class Selection:
 
         The earlier runs of a pipeline have the same name too. We tell them from a sweep's jobs in
         that they have failed, or that another job has already been queued after them. A single job
-        that had ended before the newest was submitted is an earlier trial, too.
+        that had ended before the newest was submitted is an earlier trial, too. But a job that
+        waits for the newest as well merges a sweep, and is no step of an earlier run.
         """
         for name, rest in [*self.names.items()]:
             if not (others := set(rest).difference(chosen)) or self._is_shell(rest[0]):
                 continue
             if not self.rows:
                 self._list()
+            newest = self.resolve(name)
+            newest_runs = {newest, self.rows[newest].reuses if newest in self.rows else None}
+            failed = set()
             first_job = rest[0]
             for job in dropwhile(first_job.__ne__, self.rows):
-                if self.rows[job].state in UNSUCCESSFUL:
-                    others.discard(job)
+                if job in others and self.rows[job].state in UNSUCCESSFUL:
+                    failed.add(job)
                 with suppress(ControlError):
                     earlier_jobs = self.client.ask(Description, "show", job=job).after
-                    others -= {each.id for each in earlier_jobs or ()}
-            newest = self.resolve(name)
-            self.names[name] = [job for job in rest if job in others]
+                    awaited = {each.id for each in earlier_jobs or ()}
+                    if job == newest or newest_runs.isdisjoint(awaited):
+                        others -= awaited
+            # A job that has failed beside the newest can't be waited for, but the user must hear.
+            passed_over = others - {job for job in failed if not self._overlap(job, newest)}
+            self.names[name] = [job for job in rest if job in passed_over]
+            others -= failed
             if len(others) > 1 or any(self._overlap(job, newest) for job in others):
                 raise UsageError(
                     f"{name} is the name of a sweep of {len(rest) + 1} jobs",

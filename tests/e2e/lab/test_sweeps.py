@@ -43,8 +43,19 @@ def test_pattern_merges_a_sweep_with_a_retried_run(grid: Grid, tmp_path: Path) -
     assert f"the job gets {stale.name}/result from your folder" in done.err
 
     done = peer("submit", "--after", "fit", "--", "sh", "-c", "cat res''ult")
-    runs(done, "2\n")
-    assert "write 'fit*' in place of the name" in done.err
+    assert (done.status, done.out) == (2, "")
+    assert "write 'fit*' in place of the name" in done.error
+    assert f"For the newest alone, write {new}" in done.error
+    runs(peer("submit", "--after", new, "--", "sh", "-c", "cat res''ult"), "2\n")
+
+
+def test_name_warns_of_the_jobs_of_its_sweep_that_have_failed(grid: Grid) -> None:
+    (peer,) = lab(grid, 1)
+    assert peer("pause").status == 0
+    first, _ = (queue(peer, "--name", "fit", "--", "echo", word) for word in "ab")
+    assert peer("cancel", first).status == 0
+    done = peer("submit", "-d", "--after", "fit", "--", "true")
+    assert (done.status, "write 'fit*' in place of the name" in done.err) == (0, True)
 
 
 def test_job_that_waits_for_a_sweep_counts_all_its_jobs_in_one_line(grid: Grid) -> None:
