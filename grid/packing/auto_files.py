@@ -44,7 +44,7 @@ from grid.ipc.advice import contains
 from grid.ipc.errors import PackError
 from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import command, first_few, format_size, plural
-from grid.packing import inputs
+from grid.packing import file_servers, inputs
 from grid.packing.credentials import Gate
 from grid.packing.inputs import holds_home
 from grid.packing.path_literals import ANYWHERE, ROOTED, UNKNOWN, WORDS
@@ -630,15 +630,18 @@ def listed(groups: Sequence[Group]) -> str:
     return first_few(descriptions, SHOWN_MAX)
 
 
+def _is_literal(path: str) -> bool:
+    """Return whether a file has this name, although it looks like a pattern."""
+    return (not os.path.isabs(path) or file_servers.answers(path)) and os.path.lexists(path)
+
+
 def fixed_prefix(path: str) -> str:
     """Return the leading components of `path` that contain no wildcard and no unknown part.
 
     A file's name may literally contain wildcard characters. If `path` names such a file, return the
     whole path.
     """
-    if UNKNOWN not in path and (
-        not patterns.has_magic(path) or os.path.lexists(path.lstrip(ROOTED))
-    ):
+    if UNKNOWN not in path and (not patterns.has_magic(path) or _is_literal(path.lstrip(ROOTED))):
         return path
     parts = []
     for part in path.split("/"):

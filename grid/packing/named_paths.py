@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from grid.ipc import advice, patterns
-from grid.packing import credentials
+from grid.packing import credentials, file_servers
 from grid.packing.auto_files import FileCollector
 from grid.packing.path_literals import UNKNOWN
 from grid.packing.without import Without
@@ -41,7 +41,7 @@ def entries(
     for text in islice(collector.named, PATHS_MAX):
         path = os.path.normpath(os.path.expanduser(text))
         is_common = _NOT_THE_USERS.match(path) or advice.contains(path, home)
-        if not is_common and os.path.exists(path):
+        if not is_common and (not file_servers.answers(path) or os.path.exists(path)):
             yield from _present(path, os.path.normpath(text), without)
     for path in collector.outside:
         if lacks(path) and os.path.exists(path):
@@ -52,7 +52,7 @@ def entries(
     for folder in dict.fromkeys([*collector.cwd.parents, Path(home)]):
         for name in _names_in(folder, collector.words):
             path = str(folder / name)
-            if lacks(path) and not _NOT_THE_USERS.match(path):
+            if not _NOT_THE_USERS.match(path) and (not file_servers.answers(path) or lacks(path)):
                 # A plain name directly in / is the system's, and no file of settings.
                 if folder in collector.cwd.parents and (folder.name or "." in name):
                     yield from _present(path, f"./{os.path.relpath(path, root)}", without)
@@ -77,7 +77,7 @@ def complete_patterns(collector: FileCollector, root: Path, sent: set[str]) -> I
 def _present(path: str, name: str, without: Without) -> Iterator[str]:
     if not without.covers(path):
         yield patterns.OUTSIDE + name
-        if os.path.isdir(path):
+        if not file_servers.answers(path) or os.path.isdir(path):
             yield f"{patterns.OUTSIDE}{name}/"
 
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from grid.ipc.advice import contains
 from grid.ipc.answers.machines import Members
+from grid.packing import file_servers
 from grid.packing.submission import Submission
 from grid.packing.tarball import FolderSnapshot
 from grid.packing.terms import JobOptions
@@ -66,7 +67,7 @@ class SharedLinks:
     def is_visible(self, path: str) -> bool:
         """Return whether some machine shows an absolute path to the job, which then needs that."""
         members = self._members()
-        spellings = path, os.path.realpath(path)
+        spellings = [path, os.path.realpath(path)] if file_servers.answers(path) else [path]
         return members.shows_all or any(self._need(each, members.shares) for each in spellings)
 
     def is_trusted(self) -> bool:

@@ -30,7 +30,7 @@ from grid.ipc import patterns
 from grid.ipc.advice import contains
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import command
-from grid.packing import checks, credentials, dotfiles
+from grid.packing import checks, credentials, dotfiles, file_servers
 from grid.packing.auto_files import SHOWN_MAX, fixed_prefix
 from grid.packing.commands import shell_reads
 from grid.packing.shared_links import SharedLinks
@@ -115,13 +115,19 @@ def _must_be_sent(pattern: str, prepared: Prepared) -> bool:
 def _counts(path: str, has_conda: bool) -> bool:
     """Return whether an absolute path or pattern belongs to the user, and not to the machine."""
     short = path.replace(os.path.expanduser("~/"), "~/", 1)
-    is_scratch = os.path.dirname(path) in visible.TEMPORARY and not os.path.isdir(path)
+    is_temporary = os.path.dirname(path) in visible.TEMPORARY
+    is_scratch = is_temporary and file_servers.answers(path) and not os.path.isdir(path)
     is_conda = has_conda and home.PROVIDED.match(short)
     return not (is_scratch or is_conda or UNCOUNTED.match(fixed_prefix(short)))
 
 
 def _found(pattern: str, without: Without) -> list[str]:
-    """Return the first matches of an absolute pattern that are files or hold some."""
+    """Return the first matches of an absolute pattern that are files or hold some.
+
+    A path on a dead mount may hold files, so it counts.
+    """
+    if not file_servers.answers(prefix := fixed_prefix(pattern)):
+        return [] if without.covers(pattern) else [prefix]
     matches = [pattern] if os.path.exists(pattern) else glob.iglob(pattern)
     return [
         path
@@ -138,7 +144,12 @@ def _refusal(missed: list[str]) -> PackError:
     remedies = []
     for path in paths:
         folder = fixed_prefix(path)
-        if objection := credentials.objection(os.path.abspath(path)):
+        if not file_servers.answers(os.path.abspath(folder)):
+            remedies.append(
+                f"{folder} doesn't answer here, so check its server, or type on a machine that "
+                f"has it: {command('grid', 'set', '--share', folder)}"
+            )
+        elif objection := credentials.objection(os.path.abspath(path)):
             remedies.append(f"{path}: {objection}")
         elif os.path.isabs(path):
             remedies.append(

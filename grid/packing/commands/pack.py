@@ -219,9 +219,9 @@ def _complete_folders(program: Program, prepared: Prepared) -> None:
     submission = prepared.submission
     folders = [*collector.argument_paths]
     reads = shell_reads.read_by([([*program.interpreter, *program.words], ".")], submission.env)
-    for path in filter(os.path.isdir, reads):
+    for path in filter(os.path.isdir, filterfalse(os.path.isabs, reads)):
         folder = os.path.abspath(path)
-        if not Without(submission.options).covers(folder) and not os.path.isabs(path):
+        if not Without(submission.options).covers(folder):
             collector.take(path, collector.cwd)
             if group := collector.groups.get(folder):
                 group.is_listed = True

@@ -188,8 +188,9 @@ class _Shell:
             has_shell = is_sourced or programs.SHELL.fullmatch(os.path.basename(command[0]))
             arguments = operands if has_shell and operands else command
             file = self._path(arguments[0])
-            is_code = has_shell or programs.is_shell_script(programs.program_of([file]))
-            if os.path.isabs(file) or not is_code:
+            if os.path.isabs(file):
+                return
+            if not (has_shell or programs.is_shell_script(programs.program_of([file]))):
                 return
             text = os.fsdecode(first_bytes(file, TEXT_BYTES_MAX))
         outer_variables = self._variables
@@ -202,7 +203,8 @@ class _Shell:
         path = self._path(word)
         if path != "*" and not _is_among(path, self._written):
             # As in `train; ls -l model.pt`, an earlier program probably writes that file again.
-            is_output = self._has_run_program and downloads.key_of(path) in self._outputs
+            may_be_output = self._has_run_program and not os.path.isabs(path)
+            is_output = may_be_output and downloads.key_of(path) in self._outputs
             self.reads[path] = self.reads.get(path) or (self._has_run_code and not is_output)
 
     def _path(self, word: str) -> str:

@@ -213,6 +213,9 @@ def test_a_job_names_the_dead_share_of_a_helper_that_cannot_make_it_wait(tmp_pat
             done = leader("submit", "--tag", "far", "--", "sh", "-c", f"test -e {data}/a; true")
             warning = f"{data} doesn't answer, so its files may look missing"
             assert (done.status, done.err.count(warning)) == (0, 1), done.err
+            unshared = data.parent / "other"
+            done = leader("submit", "--tag", "far", "--", "sh", "-c", f"date; cat {unshared}")
+            assert (done.status, f"{unshared} doesn't answer here" in done.err) == (2, True)
             job = queue(leader, "--tag", "far", "--", "sleep", "infinity")
             named = f"{data} doesn't answer on helper"
             until(lambda: named in leader("status", job, COLUMNS="300").out, "the share is named")
