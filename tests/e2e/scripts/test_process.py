@@ -177,7 +177,7 @@ MESS = (
     LOOK
     + """
 def change(i):
-    before = look()
+    before = grid.context().peer, look()
     if i % 4 == 1:
         os.environ.clear()
         os.chdir("/")
@@ -196,7 +196,15 @@ def change(i):
         sys.stdout = sys.stderr = None
     return before
 
-print([i for i, seen in enumerate(grid.map(change, range(12))) if seen != look()])
+# Each machine has its own PATH, because a helper's sandbox leaves out its owner's personal folders.
+paths = {grid.context().peer: os.environ["PATH"]}
+
+def is_fresh(peer, seen):
+    expected = look()
+    expected["variables"]["PATH"] = paths.setdefault(peer, seen["variables"]["PATH"] or "lost")
+    return seen == expected
+
+print([i for i, before in enumerate(grid.map(change, range(12))) if not is_fresh(*before)])
 """
 )
 
