@@ -14,6 +14,7 @@ Our choice between pickling by name and by value must agree with cloudpickle's:
 
     should_pickle_by_reference  It decides that for a function, class or module.
     lookup_module_and_qualname  It decides whether any other object can be imported by a name.
+    PICKLE_BY_VALUE_MODULES     It names the modules given to `register_pickle_by_value`.
     BUILTIN_TYPE_NAMES          These types can't be imported, but must not be copied either.
 
 `pickler.py` starts from cloudpickle's reductions, and corrects what varies between machines:
@@ -60,6 +61,7 @@ from cloudpickle.cloudpickle import (  # isort: skip
     _BUILTIN_TYPE_NAMES as BUILTIN_TYPE_NAMES,
     _DYNAMIC_CLASS_TRACKER_BY_CLASS as CLASS_TRACKER_BY_CLASS,
     _DYNAMIC_CLASS_TRACKER_LOCK as CLASS_TRACKER_LOCK,
+    _PICKLE_BY_VALUE_MODULES as PICKLE_BY_VALUE_MODULES,
     _cell_reduce as cell_reduce,
     _class_setstate as class_setstate,
     _code_reduce as code_reduce,

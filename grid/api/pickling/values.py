@@ -2,7 +2,8 @@
 called segments.
 
 - The standard C pickler is tried first because it is the fastest. cloudpickle is used only if the C
-  pickler fails, or if the value refers to the `__main__` module, which a worker can't import.
+  pickler fails, or if the value refers to a module that a worker can't import. That is `__main__`,
+  or one that was given to `cloudpickle.register_pickle_by_value`.
 - The bytes of a value never depend on the values that were pickled before it.
 - A buffer of at least `OUT_OF_BAND_BYTES`, such as the data of a numpy array, is kept outside the
   pickle to avoid copies. A writable buffer is still writable after loading, provided that it is
@@ -26,8 +27,13 @@ from typing import Any
 from grid.api.call_types import Args, BlobNames, Kwargs
 from grid.api.pickling.arrays import Arrays
 from grid.api.pickling.class_table import ClassTable
+from grid.api.pickling.cloudpickle_private import (
+    PICKLE_BY_VALUE_MODULES,
+    should_pickle_by_reference,
+)
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.exceptions import limit
+from grid.api.pickling.module_origin import is_own_module
 from grid.api.pickling.paths import needs_rewriting, reduce_path, relocatable
 from grid.api.pickling.pickler import CloudPickler
 from grid.api.pickling.reducers import reduce_constant
@@ -162,7 +168,8 @@ class _PlainPickler(pickle.Pickler):
     """The standard pickler, except that it rejects exceptions and `object()` sentinels.
 
     The standard pickler would lose an exception's traceback and a sentinel's identity, so such
-    values are left to `CloudPickler`.
+    values are left to `CloudPickler`. So are the classes and functions of a module that is
+    registered to be pickled by value, of which it would write only the names.
     """
 
     saw_instances = False
@@ -173,6 +180,15 @@ class _PlainPickler(pickle.Pickler):
         self.saw_instances = True
         if isinstance(obj, BaseException) or type(obj) is object:
             raise pickle.PicklingError(f"a {type(obj).__name__} needs CloudPickler")
+        if (
+            PICKLE_BY_VALUE_MODULES
+            and issubclass(type(obj), (type, types.FunctionType))
+            and not should_pickle_by_reference(obj)
+            # `grid.connect` registers the user's own modules, whose source workers get. A stored
+            # instance must keep naming its class, so that it follows a reload of the module.
+            and not is_own_module(obj.__module__)
+        ):
+            raise pickle.PicklingError(f"{obj.__qualname__} needs CloudPickler")
         # Each returns None unless `obj` is its special case: a `Path`, a tensor or an array that
         # shares memory, or a library's sentinel. `NotImplemented` selects the normal pickling.
         return reduce_path(obj) or self.arrays.reduce(obj) or reduce_constant(obj) or NotImplemented

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import cloudpickle
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -164,6 +165,28 @@ def test_script_classes_are_found_inside_large_values(script: types.ModuleType) 
     assert loaded[0] == text
     assert isinstance(loaded[1], script.Point)
     assert isinstance(loaded[2][0](1), script.Point)
+
+
+@pytest.mark.parametrize("padding", ["", "x" * 200_000], ids=["small", "large"])
+@pytest.mark.parametrize("expression", ["Shape", "Shape()", "area"])
+def test_values_from_a_module_registered_by_value_load_without_it(
+    monkeypatch: pytest.MonkeyPatch, expression: str, padding: str
+) -> None:
+    module = types.ModuleType("only_at_home")
+    exec("def area(): return 6\nclass Shape:\n    def __call__(self): return 6", vars(module))
+    value = eval(expression, vars(module))
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    cloudpickle.register_pickle_by_value(module)
+    try:
+        data = joined(serialize.dump_segment([(padding, value)], segment_format.MANY)[0])
+    finally:
+        cloudpickle.unregister_pickle_by_value(module)
+    monkeypatch.delitem(sys.modules, module.__name__)
+    ((_, loaded),) = serialize.load_segment(data).items
+    if expression == "Shape":
+        assert loaded is module.Shape
+    else:
+        assert loaded() == 6
 
 
 def test_script_class_identities_are_the_same_in_a_replay(script: types.ModuleType) -> None:
