@@ -12,6 +12,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
+from tests import PATIENCE_S
+
 TOKEN = "hf_the_token_of_the_submitter"
 
 
@@ -56,6 +58,7 @@ class Hub(ThreadingHTTPServer):
             "HF_HUB_CACHE": str(cache / "hub"),
             "HF_TOKEN": "",
             "HF_HUB_OFFLINE": "",
+            "HF_HUB_ETAG_TIMEOUT": str(int(PATIENCE_S)),
             "HF_HUB_DISABLE_TELEMETRY": "1",
             "XDG_CACHE_HOME": str(cache),
         }
