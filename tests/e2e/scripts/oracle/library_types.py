@@ -204,7 +204,7 @@ NUMPY = [
     *kinds("numpy: ndarray/fortran", "numpy.ones((2, 3), order='F')", _ARRAY, *_ARRAY_CHANGES),
     *kinds("numpy: ndarray/objects", "numpy.array([[1], {}], dtype=object)", _ARRAY, "<T>[0].append(<v>)", "<T>[1] = <v>"),
     *kinds("numpy: ndarray/strings", "numpy.array(['a' * 30, 'b'], dtype='T')", "table.tolist()", "<T>[0] = '<v>' * 10", "<T>[1] = '<v>'"),
-    *kinds("numpy: ndarray/dates", "numpy.array([1, 2], dtype='M8[D]')", _ARRAY, "<T>[0] = <v>", "<T>[...] += 1", weight=0.5),
+    *kinds("numpy: ndarray/dates", "numpy.array([1, 2], dtype='M8[D]')", _ARRAY, "<T>[0] = <v>", "<T>.view('i8')[...] += 1", weight=0.5),
     *kinds("numpy: ndarray/structured", "numpy.zeros(2, dtype=[('a', 'i4'), ('b', 'O')])", "table.tolist(), table.dtype.names", "<T>['a'][0] = <v>", "<T>[0][1] = [<v>]", "<T>.dtype.names = 'a', 'b<v>'"),
     *kinds("numpy: recarray", "numpy.rec.fromrecords([(1, 2.0)], names='a,b')", "table.tolist()", "<T>.a[0] = <v>", "<T>.b = <v>", weight=0.5),
     *kinds("numpy.ma: MaskedArray", "<C>([1.0, 2.0, 3.0], mask=[0, 1, 0])", "table.data.tolist(), table.mask.tolist(), float(copy.deepcopy(table).fill_value)", "<T>[0] = <v>", "<T>.mask[2] ^= True", "<T>.fill_value = <v>", "<T>.data[1] = <v>", imports="copy", weight=3),
