@@ -6,6 +6,7 @@ telling=(-m "not full" tests/api/test_embedded.py tests/worker/test_process.py t
 newest_python=(-m "not full" tests/e2e/{test_tasks,scripts/test_python_315}.py tests/api/analysis/test_{reports,purity}.py tests/platform/test_fallbacks.py
     "tests/api/test_module_changes.py::test_random_changes_give_the_results_of_a_serial_run[0]"
     tests/e2e/pools/test_as_is_messages.py::test_ending_the_workers_of_an_executor_ends_its_calls
+    "tests/benchmarks/test_bounds.py::test_python_calls_for_one_task_stay_within_their_bounds[script]"
     tests/e2e/scripts/test_process.py tests/e2e/scripts/test_projects.py::test_editable_project_in_another_folder)
 supported=$(python3 -c 'import tomllib; print(tomllib.load(open("pyproject.toml", "rb"))["project"]["requires-python"])')
 

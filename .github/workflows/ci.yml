@@ -45,6 +45,7 @@ jobs:
           python-version: |
             3.11
             3.15
+            3.14
       - uses: mamba-org/setup-micromamba@v2
       - name: Allow the user namespaces that the sandbox needs
         run: sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
@@ -60,7 +61,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.15"
+          python-version: "3.14"
       - run: python -m pip install uv
       - run: uv run --locked --no-dev python examples/wordcount.py
       - run: >-

@@ -7,7 +7,7 @@
     python -m benchmarks bounds --record
 
 These counts don't depend on the machine or its load. They include only the product's own functions.
-Record them on the Python that CI uses, since before 3.15 a script omits the calls that look for
+Record them on the newest Python, since before 3.15 a script omits the calls that look for
 lazy imports. `lockstep.py` counts the script and the worker, and `simulated.py` the peers.
 docs/design/call-path.md explains the method.
 """
