@@ -14,6 +14,8 @@ position in the order of delivery (`grid.replication.state.job_state`).
 - If the script makes different calls than before, some turns never arrive. `replayer.py`, which
   manages the restarted run, calls `give_up` when results are waiting but nothing is running or
   making progress. From then on, results are delivered without waiting.
+- The same can happen if two threads make equal calls in the opposite order. Each call then gets the
+  other's turn, and a thread may wait behind the turn of its own next call.
 
 This module does no I/O and reads no clock.
 """

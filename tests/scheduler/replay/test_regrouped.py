@@ -11,7 +11,7 @@ import trio
 from grid.api.pickling.compare import same_items
 from grid.ipc import wire
 from grid.replication.state.events import Told
-from grid.scheduler.replay.replayer import GRACE_S
+from grid.scheduler.replay.replayer import GRACE_S, QUIET_SWEEPS_MAX
 from tests.scheduler.replay.test_replay import cut, done, fold, opened, segment
 from tests.scheduler.replay.test_replayer import Job, Led, job
 from tests.scheduler.test_scheduler import DIGEST, values
@@ -81,3 +81,23 @@ async def test_results_that_were_not_kept_run_again(job: Job, autojump_clock: An
     job.job_state = fold(opened(0, DIGEST), cut(0, 0, 2, segment(0, 1)), done(0, 0, 2, None))
     submit(led := job.lead(), [0, 1], [])
     assert await repeats(led) == ({0, 1}, "")
+
+
+async def test_threads_that_swap_equal_calls_get_their_results_without_a_rerun(
+    job: Job, autojump_clock: Any
+) -> None:
+    # Thread A called f(4) and then f(16). Thread B's own f(4) finished last.
+    submit(first := job.lead(), [4, 4, 16], [1, 2])
+    for task in 0, 2, 1:
+        first.done(task, task + 1)
+    # This time B comes first, so A's f(4) waits for the turn of f(16), which A has yet to call.
+    submit(second := job.next(first), [4, 4], [1])
+    await trio.sleep(GRACE_S * 1.5)
+    for _ in range(1 + QUIET_SWEEPS_MAX):
+        assert second.driver.results() == [(0, 1)]
+        second.scheduler.sweep(trio.current_time())
+    assert second.driver.values() == values(0, 2)
+    data = segment(16)
+    second.producer.handle(wire.Page(0, 2, (1,), (len(data),)), data)
+    assert await repeats(second) == (set(), "")
+    assert second.driver.values() == values(0, 3)

@@ -7,6 +7,10 @@ unordered results were delivered.
 Given the record of an earlier run, `Run.play` acts as a new leader. A call that is in the record
 gets its recorded result, and unordered results arrive in the recorded order. Any other call runs,
 and is listed in `reruns`.
+
+Unlike a real leader, this one never abandons the recorded order, because that needs a clock. Two
+threads of a script must therefore not submit equal calls. If they did so in the opposite order in
+the replay, each would get the other's turn, and one could wait for a call that it has yet to make.
 """
 
 # ruff: noqa: ASYNC230, ASYNC240 - small files

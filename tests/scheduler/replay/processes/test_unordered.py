@@ -86,6 +86,7 @@ print([error and error.args for error in errors])
 """,
 }
 
+# No two threads make equal calls, because they could then get each other's turns (see `leader.py`).
 THREADS = {
     "threads_submit": """
 import threading
@@ -108,7 +109,7 @@ def one(n):
     first = grid.submit(work, n).result()
     return grid.submit(work, first).result() + sum(grid.map(work, [n, n + 1]))
 with ThreadPoolExecutor(5) as pool:
-    print(list(pool.map(one, range(25))))
+    print(list(pool.map(one, range(100, 125))))
 """,
 }
 
