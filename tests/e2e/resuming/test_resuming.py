@@ -10,6 +10,7 @@ import pytest
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import runs, until
 from tests.e2e.lab.labs import lab, queue
+from tests.e2e.resuming import time_limits
 from tests.e2e.resuming.interruptions import await_snapshot, said, snapshot_time
 
 pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
@@ -325,17 +326,23 @@ echo "restart ${SLURM_RESTART_COUNT:-none}"
 
 @pytest.mark.parametrize("end", ["cancel", "task-timeout", "failure"])
 def test_retry_continues_from_the_last_snapshot_after_its_machine_is_gone(grid, story, end):
+    if end == "task-timeout":
+        time_is_up = time_limits.take_control(grid, story.folder / "site")
     laptop, first, second = desks(grid)
     saves = f"""
         signal.signal(signal.SIGTERM, lambda *_: (save("model", "last"), sys.exit(0)))
         note("begun")
         sys.exit(save("model", "last") or 2) if {end == "failure"} else wait_for("never")
     """
-    options = ["--task-timeout", "8s"] if end == "task-timeout" else []
+    options = ["--task-timeout", time_limits.LIMIT] if end == "task-timeout" else []
     job = story.begin(laptop, [saves, 'print(load("model"))'], *options, "train.py")
     story.reaches("begun")
     if end == "cancel":
         assert laptop("cancel", job).status == 0
+    elif end == "task-timeout":
+        time_is_up.touch()
+        assert laptop("wait", job).status == 124
+        time_is_up.unlink()
     assert laptop("wait", job).status != 0
     first.kill()
     assert second("resume").status == 0
