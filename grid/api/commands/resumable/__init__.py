@@ -5,7 +5,7 @@ All of this runs in the job's own processes, so no peer reads a folder that a pr
 
 - `attempt.py` runs one attempt, and decides what follows its end.
 - `start.py` restores a snapshot, and says so in the log.
-- `environments.py` keeps an environment or a `.git` that was made in a shell out of its output.
+- `environments.py` removes a shell's new environments, and turns a new `.git` into `.git.tar`.
 - `trial.py` chooses that snapshot, and an older one if the program fails with it.
 - `saver.py` takes snapshots, and saves them with the program's output.
 - `timing.py` chooses the moments for snapshots.

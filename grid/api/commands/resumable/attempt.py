@@ -90,7 +90,7 @@ def execute(
         # No job may resume from what a program has computed to its end without some of its files.
         record.has_succeeded = not ended.status or ended.why == process.WENT_ON
         # This follows the last snapshot, so that a retry still has what stays behind.
-        for note in environments.leave_behind(root, submitted) if submitted is not None else ():
+        for note in environments.prepare_output(root, submitted) if submitted is not None else ():
             streams[1].write(os.fsencode(f"grid: {note}\n"))
         saver.finish()
     if record.has_fallen_back:

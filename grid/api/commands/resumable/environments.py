@@ -22,8 +22,11 @@ PARTS: Final = "bin etc include lib lib64 man share pyvenv.cfg CACHEDIR.TAG .git
 REPOSITORIES: Final = ".git", ".hg", ".jj", ".svn"
 
 
-def leave_behind(root: str, submitted: Container[str]) -> list[str]:
-    """Remove those below `root` that are not among `submitted`, and return a line for each."""
+def prepare_output(root: str, submitted: Container[str]) -> list[str]:
+    """Remove the environments below `root`, and replace each repository with an archive of it.
+
+    Those among `submitted` stay as they are. Return a line for the user about each of the others.
+    """
     names = scan(root)
     folders = [os.path.dirname(name) for name in names if name.endswith("/pyvenv.cfg")]
     made = [each for each in folders if each not in submitted and f"{each}/bin/python" in names]
