@@ -678,8 +678,6 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
             module=job.module,
             recipient=recipient,
         )
-    if options.get("script-on") == "any" and not (job.detach or submission.queues):
-        raise UsageError("this job starts here if you watch it", "add -d to --script-on any")
     # 3. Add environment variables, and the features that a peer `needs` to take part. The lock
     # lists the job's packages. These two show that the job may read PostgreSQL or S3, so it gets
     # the user's connection settings.

@@ -95,7 +95,7 @@ class SubmitFlags(Flags, frozen=True):
         metavar="N",
         min=0,
         max=4096,
-        help="CPU cores per task (default 1). With -d and 0, the script itself holds none.",
+        help="CPU cores per task (default 1). With 0, a queued script itself holds none.",
     )
     memory: str | None = _need(metavar="SIZE", help="Memory per task, e.g. 4G.")
     gpus: str | None = _need(metavar="N", help="GPUs per task, or a part of one, e.g. 0.5.")
@@ -190,8 +190,8 @@ class SubmitFlags(Flags, frozen=True):
     )
     script_on: str | None = _rare(
         metavar="here|any",
-        help="Start a script that queues on this machine, or on any that has room. "
-        "By default it starts on one that has this machine's shared folders.",
+        help="Start the script on this machine, or queue it for any that has room. "
+        "By default, one that queues starts on a machine that has this one's shared folders.",
     )
     strict: bool = _rare(help="Pause the job unless most machines with a copy of it are reachable.")
     alone_after: str | None = _rare(
@@ -238,10 +238,10 @@ class SubmitFlags(Flags, frozen=True):
                 "with --replicas 1 the script can't move",
                 "leave out --replicas 1 or --script-on any",
             )
-        if self.cpus == 0 and not self.detach:
+        if self.cpus == 0 and not (self.detach or self.script_on == "any"):
             raise UsageError(
-                "--cpus 0 is only for a detached script, because one that you watch holds no core",
-                "leave out --cpus 0, or add -d",
+                "--cpus 0 is only for a script that queues, because no other holds a core",
+                "leave out --cpus 0, or add -d or --script-on any",
             )
         if self.json and not self.detach:
             raise UsageError(

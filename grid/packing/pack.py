@@ -282,6 +282,7 @@ def prepare(
     submission = assemble(name, str(script_path), list(args), merged_options, shipment, staging)
     variables.check(submission.options_with_env, script_imports)
     submission.notes += script_imports.notes
+    submission.uses_grid = script_imports.uses_grid
     if not (script_imports.may_call or "as-is" in options):
         submission.makes_no_calls = True
         submission.queues = any(map(merged_options.get, ("gpus", "gpu-memory", "tags")))

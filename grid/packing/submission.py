@@ -82,6 +82,8 @@ class Submission:
     """
     makes_no_calls: bool = False
     """True for a script that can make no calls. It is refused if no member has its resources."""
+    uses_grid: bool = False
+    """True for a script whose code imports `grid`."""
     linked: list[str] = field(default_factory=list)
     """The shared folders that the job needs (see `shared_links.py`)."""
     versions: Versions = field(default_factory=dict)

@@ -231,6 +231,11 @@ class JobRegistry:
         """Return True if the job has a run here. One from `grid.connect` has a run and no role."""
         return job in self._led
 
+    def has_calls(self, job: JobId) -> bool:
+        """Return True if the job's replica is open here, and its log has tasks."""
+        hosted = self.hosted_job(job)
+        return bool(hosted and hosted.replica and hosted.replica.job_state.has_calls)
+
     def hosted_job(self, job: JobId) -> HostedJob | None:
         """Return the record of a job that has a replica here."""
         return self._hosted.get(job)

@@ -34,6 +34,7 @@ from grid.protocol.errors import PeerError
 from grid.protocol.job import JobId, JobSpec, OutputFile
 from grid.protocol.policy import Refusal
 from grid.protocol.reports.lane_recorder import LaneRecorder
+from grid.protocol.traits import Trait
 from grid.storage import payload as payloads
 from grid.storage.exchange import Exchange
 from grid.storage.job_blobs import JobData
@@ -111,6 +112,8 @@ class Services:
     """
     is_live: Callable[[JobId], bool] = lambda job: False
     """A function that returns True if a job has been announced, and has not ended."""
+    has_calls: Callable[[JobId], bool] = lambda job: False
+    """A function that returns True if this peer's replica of a job shows that it has tasks."""
     installing: dict[JobId, str] = field(default_factory=dict)
     """The names of the jobs whose packages are being installed here."""
     sandbox: Sandbox | None = None
@@ -156,6 +159,10 @@ class Services:
     def may_help(self, job: JobId, spec: JobSpec) -> bool:
         """Return True if a job has not ended, and this machine accepts it and has slots."""
         return self.is_live(job) and self.slots.total > 0 and not self.refusal(spec)
+
+    def only_leads(self, spec: JobSpec) -> bool:
+        """Return True if the job is a shell, and this machine has no slots in which to run it."""
+        return Trait.SHELLS in spec.needs and not self.slots.total
 
     def marker(self, job: JobId, spec: JobSpec) -> Marker | None:
         """Return the marker of a job with `--in-place`, or None for any other job.

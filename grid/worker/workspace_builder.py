@@ -132,6 +132,11 @@ async def open_workspace(
     marker = services.marker(job, spec)
     if inherited is not None:
         spec = msgspec.structs.replace(spec, inputs=inherited.inputs, lay_out=True)
+    # The script that leads a shell needs neither its packages nor its program. Only the job's first
+    # start has to try them, so that a shell which can start nowhere fails instead of waiting.
+    is_bare = services.only_leads(spec) and services.has_calls(job)
+    if is_bare:
+        spec = msgspec.structs.replace(spec, lock=None, wheels=(), argv=())
     decrypted = decrypt_env(spec, key)
     sandbox_spec, spare = await _choose_sandbox(spec, services, caller)
     builder = _Builder(job, spec, services, data, sandbox_spec, spare)
@@ -168,6 +173,9 @@ async def open_workspace(
         # A trial is not registered among the job's workspaces, nor as the newest of them.
         open_workspaces = [] if is_trial else services.workspaces_of(job)
         runner = builder.start_runner(processes, scheduler, nursery)
+        # Without the packages no task may run here, even if `grid set` gives this machine slots.
+        if not is_bare:
+            services.slots.runners.append(runner)
         workspace = Workspace(
             job,
             builder.folder,
@@ -442,7 +450,7 @@ class _Builder:
     def start_runner(
         self, processes: JobProcesses, scheduler: SchedulerLink, nursery: trio.Nursery
     ) -> TaskRunner:
-        """Serve the requests of the job's processes, and let the job compete for slots."""
+        """Serve the requests of the job's processes, and return the runner of its tasks."""
         spec = self._spec
         services = self._services
         data = self._data
@@ -483,7 +491,6 @@ class _Builder:
         if self.stubs is not None:
             filler = Filler(data, self.folder, self.stubs, runner.running)
             processes.fill = partial(_fill_stub, filler, nursery)
-        services.slots.runners.append(runner)
         return runner
 
     @cached_property
@@ -513,7 +520,8 @@ class _Builder:
         if runner is not None:
             runner.closed = True
             runner.tracer.close()
-            slots.runners.remove(runner)
+            if runner in slots.runners:
+                slots.runners.remove(runner)
         with trio.CancelScope(shield=True):
             if self._processes is not None:
                 await self._processes.aclose()

@@ -17,6 +17,7 @@ from trio.testing import MockClock
 from grid.ipc.control_client import ControlError
 from grid.peer.jobs.led_jobs import LedJobs
 from grid.peer.jobs.submission import Submissions, job_options
+from grid.protocol.job import JobSpec
 from grid.protocol.job_needs import NeedTable
 from grid.storage.blobs.blob import BlobId, blob_id
 from grid.storage.blobs.store import BlobStore
@@ -32,6 +33,10 @@ def submissions(store: BlobStore) -> Submissions:
         jobs=SimpleNamespace(needs=NeedTable()),
     )
     unused: Any = None
+
+    async def unplaced(spec: JobSpec, submission: dict[str, Any]) -> JobSpec:
+        return spec
+
     return Submissions(
         MEMBERSHIP,
         store,
@@ -44,7 +49,7 @@ def submissions(store: BlobStore) -> Submissions:
         reuse=unused,
         retry=unused,
         place_detached=unused,
-        has_better_host=lambda spec: False,
+        place_watched=unplaced,
     )
 
 

@@ -45,7 +45,7 @@ from grid.peer.kept.removals import Removals
 from grid.peer.kept.repair import Repair
 from grid.peer.members.directory import Directory
 from grid.peer.policy.quarantine import Quarantine
-from grid.peer.queue import admission
+from grid.peer.queue import admission, watched
 from grid.peer.queue.capacities import Capacities
 from grid.peer.queue.dormancy import Dormancy
 from grid.peer.queue.job_queue import JobQueue
@@ -215,7 +215,7 @@ class Leadership:
             self.reuse.prepare,
             self.retries.make,
             self.placer.place,
-            self.placer.has_better_host,
+            partial(watched.place, self.placer),
         )
 
     def _send(self, peer: PeerId, message: Reserve | Insist | Offer) -> None:

@@ -100,6 +100,7 @@ class Work:
             relinked=self.files.relinked,
             refusal=net.access.refusal,
             needs=jobs.needs.of,
+            has_calls=jobs.has_calls,
             trusts=net.access.trusts,
             members=lambda job, spec: self.wheels.members(job, spec),
             is_live=lambda job: (entry := local.board.get(job)) is not None and entry.live,

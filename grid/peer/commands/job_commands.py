@@ -58,6 +58,7 @@ from grid.peer.jobs.queries import HAS_ENDED
 from grid.peer.jobs.submission import script_on
 from grid.peer.kept.reach import add_reach
 from grid.peer.params import bad_request
+from grid.peer.queue import watched
 from grid.peer.queue.report import placement_notes, report
 from grid.protocol import codec
 from grid.protocol.errors import PeerError
@@ -141,7 +142,7 @@ class Commands:
         the job over, so that the user may switch this machine off. If no other machine can, warn
         the user.
 
-        A watched script queues like a detached one if its GPUs can only be meant for itself.
+        Some watched scripts queue like detached ones (see `grid.peer.queue.watched`).
         """
         if call.params.get("detach"):
             await self._submit_detached(call)
@@ -159,10 +160,12 @@ class Commands:
         if spec.placement is not None:
             self.detaching.later(job)
         await call.event("accepted", Accepted(job.hex()))
-        notes = self.submissions.notes(spec, submission)
-        if submission.get("queues") and (hosted_job := self.hosted.jobs.hosted_job(job)):
-            placer = self.detaching.queue.starts.placer
+        placer = self.detaching.queue.starts.placer
+        notes = self.submissions.notes(spec, submission) + watched.notes(placer, spec, submission)
+        if spec.is_placed_script and (hosted_job := self.hosted.jobs.hosted_job(job)):
             notes += placement_notes(placer, hosted_job, script_on(submission))
+        if spec.placement and spec.options.distrusts_leaders:
+            notes += self._leader_warning(job, spec)
         for note in notes:
             await call.note(note)
         try:

@@ -109,8 +109,8 @@ class Submissions:
     """A function that makes the spec of `grid retry` (see `grid.peer.reuse.retries`)."""
     place_detached: Callable[[JobSpec, str], Awaitable[JobSpec]]
     """A function that says where a detached job may start (see `grid.peer.queue.placement`)."""
-    has_better_host: Callable[[JobSpec], bool]
-    """A function that says whether a watched job should move too, for its shared folders."""
+    place_watched: Callable[[JobSpec, dict[str, Any]], Awaitable[JobSpec]]
+    """A function that does so for a watched job and its submission (`grid.peer.queue.watched`)."""
     _unflushed: dict[BlobId, None] = field(default_factory=dict)
     """The packs that may not be on the disk yet. The store's quota bounds their number."""
     _adopted: trio.Event = field(default_factory=trio.Event)
@@ -228,26 +228,21 @@ class Submissions:
             # machine stays tied to it.
             stays = spec.placement is not None and spec.placement.on == self.mesh.id
             spec = replace(spec, placement=None, is_unreserved=False)
-            queues = is_detached or bool(submission.get("queues"))
-            if script_on(submission) != "here":
-                queues |= self.has_better_host(spec)
-            if queues:
+            if is_detached:
                 spec = await self.place_detached(spec, "here" if stays else script_on(submission))
-                # A watched script that may go nowhere else starts here, with this machine's GPUs if
-                # it has any.
-                if spec.is_unreserved and not is_detached:
-                    spec = await self.place_detached(replace(spec, is_unreserved=False), "here")
-                # If a script makes calls, its resources are for the tasks, which wait for them.
-                if spec.is_unreserved and submission.get("makes_no_calls"):
-                    elsewhere = "If another one has it, add --script-on any. "
-                    raise ControlError(
-                        "usage",
-                        f"no machine that may run the script has {in_words(needs_of(spec))}",
-                        "see what the machines offer with grid status. "
-                        + ("" if script_on(submission) == "any" else elsewhere)
-                        + "To run without it, leave out --gpus, --memory or --tag",
-                    )
-                spec = replace(spec, is_unreserved=spec.is_unreserved and is_detached)
+            else:
+                spec = await self.place_watched(spec, submission)
+            # If a script makes calls, its resources are for the tasks, which wait for them.
+            if spec.is_unreserved and submission.get("makes_no_calls"):
+                elsewhere = "If another one has it, add --script-on any. "
+                raise ControlError(
+                    "usage",
+                    f"no machine that may run the script has {in_words(needs_of(spec))}",
+                    "see what the machines offer with grid status. "
+                    + ("" if script_on(submission) == "any" else elsewhere)
+                    + "To run without it, leave out --gpus, --memory or --tag",
+                )
+            spec = replace(spec, is_unreserved=spec.is_unreserved and is_detached)
         except (ControlError, trio.Cancelled):
             self.store.unpin(pin_owner)
             raise

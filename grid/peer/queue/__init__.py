@@ -14,6 +14,7 @@ can't overfill a machine. Nor can they start the job twice, because only its Raf
 - `plan.py` decides which machines are asked for which jobs. It does no I/O.
 - `offers.py` sends those requests, and `reserving.py` answers them on each machine.
 - `placement.py` says which machines suit a job.
+- `watched.py` decides whether a job that its user watches queues too.
 - `capacities.py` remembers what the members offer, so that a job can wait for one that is off.
 - `older_hosts.py` leaves a job of the previous release to the older machines.
 - `shared_folders.py` queues a script again that has failed on a machine without its folders.

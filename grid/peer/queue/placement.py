@@ -7,7 +7,7 @@ The commands of a batch job may run on any machine that accepts the job. A Pytho
 job's leader, so starting it elsewhere moves the leadership. That must neither change the script's
 result nor weaken trust. The submitter therefore writes a `Placement` into the spec (the job's
 signed description) of each *detached* job, one that was submitted with `grid submit -d`, and of
-a watched script that asks for GPUs and can make no calls:
+some watched ones (see `watched.py`):
 
     Placement(on=peer)                 only that machine
     Placement()                        any machine
@@ -80,12 +80,12 @@ class Placer:
     )
     """The latest failure of a machine to start a job, by (peer, `trial_key` of the job)."""
 
-    async def place(self, spec: JobSpec, script_on: str) -> JobSpec:
+    async def place(self, spec: JobSpec, script_on: str, *, may_wait: bool = True) -> JobSpec:
         """Return a new detached job's spec with its placement, given the value of `--script-on`.
 
         A script that no member is known to fit gets none, and so skips the queue. That is decided
         once, at submission. If it were decided again later, a whole queue would start on the wrong
-        machine whenever the right one restarts.
+        machine whenever the right one restarts. Members that are off count only with `may_wait`.
         """
         if kind_of(spec) not in (JobKind.SCRIPT, JobKind.COMMANDS):
             return spec
@@ -98,19 +98,16 @@ class Placer:
             # A spec that is returned unchanged has no placement.
             return spec if must_stay_here else replace(spec, placement=Placement(shares=shares))
         spec_with_placement = replace(spec, placement=self._script_placement(spec, script_on))
-        if not self._could_hold(spec_with_placement):
+        could_hold = self._could_hold if may_wait else self.fitting
+        if not could_hold(spec_with_placement):
             # Only connected machines make offers, so connect to more before giving up.
             await self.candidates.connect_widely()
             await self.offers.survey()
-        if self._could_hold(spec_with_placement):
+        if could_hold(spec_with_placement):
             return spec_with_placement
         # A local grid offers its GPUs only once the job has started.
         lacks_resources = in_words(queueing.needs_of(spec)) and not self.services.is_local_grid
         return replace(spec, is_unreserved=bool(lacks_resources))
-
-    def has_better_host(self, spec: JobSpec) -> bool:
-        """Return True if another member has shared folders that the job needs and lacks here."""
-        return bool(self.capacities.missing_targets(self.services.me, spec))
 
     def _could_hold(self, spec: JobSpec) -> bool:
         """Return True if some machine could reserve the job's resources, now or later."""

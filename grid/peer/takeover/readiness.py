@@ -134,6 +134,9 @@ class Readiness:
         # Check the job's encryption key before the trial. A wrong key is the sender's fault, and
         # must not make this machine count as unable to start the job.
         decrypt_env(entry.spec, request.key)
+        # A trial would install the packages of a shell that this machine could only ever end.
+        if self.services.only_leads(entry.spec) and not self.services.has_calls(job):
+            return unable("it has --no-work")
         return self.withheld(job, entry) or self.check(job, entry.spec, request.key)
 
     def check(self, job: JobId, spec: JobSpec, key: bytes) -> Prepared:

@@ -41,7 +41,7 @@ def test_script_moves_to_the_card_and_is_followed(grid: Grid, sandbox: str) -> N
     runs(done, "cpu\n")
     assert NOT_RESERVED in done.err
     assert "has 1 GPU" in laptop.job(SEES, "--gpus", "1", "--script-on", "here").err
-    assert laptop.job("import grid", "--gpus", "1", "--script-on", "any").status == 2
+    runs(laptop.job("import grid\n" + SEES, "--gpus", "1", "--script-on", "any"), "0\n")
 
 
 @pytest.mark.clocks("failures")

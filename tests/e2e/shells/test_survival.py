@@ -6,6 +6,7 @@ import pytest
 
 from tests import PATIENCE_S
 from tests.doubles.nvidia import Card
+from tests.doubles.packages import wheel
 from tests.e2e.cables import Cables
 from tests.e2e.gpus.stations import ON_LINUX, Station, colleague
 from tests.e2e.grids import Grid, Peer, until
@@ -87,6 +88,28 @@ def test_an_interrupted_shell_ends_with_a_clear_line_and_retry_has_its_files(gri
         shell.press("exit\r")
         assert shell.finish() == 0
     assert (laptop.folder / "notes.txt").read_text() == "kept-2\n"
+
+
+def test_machines_without_slots_end_a_lost_shell_without_its_packages(grid: Grid, tmp_path):
+    laptop = grid.home("lap").start("--no-work")
+    invite = laptop("invite", "--json", "--same-owner", "--uses", "2").json["invite"]
+    station = grid.home("ws").start(invite)
+    tablet = grid.home("tablet").start("--no-work", invite)
+    until(lambda: len(laptop.status()["peers"]) == 3, "the peers see each other")
+    with Shell(laptop, "shell", "--with", str(wheel(tmp_path, "gridbase"))) as shell:
+        job = shell.ready().job
+        shell.run("echo kept-$((1 + 1)) > notes.txt")
+        until(lambda: has_snapshot_with(laptop, job), "the snapshot has a copy")
+        station.kill()
+        assert shell.finish() == 125, shell.text
+        assert "the shell has ended, because ws was lost" in shell.text
+    installed = [any(peer.home.glob("envs/**/gridbase*")) for peer in (station, laptop, tablet)]
+    assert installed == [True, False, False]
+    grid.join(laptop)
+    with Shell(laptop, "retry", job) as shell:
+        assert "kept-2" in shell.ready().run("python -c 'import gridbase' && cat notes.txt")
+        shell.press("exit\r")
+        assert shell.finish() == 0
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,125 @@
+"""A watched script that computes by itself leaves a machine with --no-work, or says why not."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.e2e.grids import Grid, Peer, runs, until
+
+pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
+
+STAYS = "the script runs on this machine despite --no-work, because "
+HELLO = "print('hello')\n"
+WAITS = """
+import os, sys, time
+print("begun", flush=True)
+while not os.path.exists(sys.argv[1]):
+    time.sleep(0.05)
+print("done")
+"""
+POOL = """
+from concurrent.futures import ProcessPoolExecutor
+if __name__ == "__main__":
+    with ProcessPoolExecutor() as pool:
+        print(sum(pool.map(abs, range(-4, 0))))
+"""
+
+
+class Pair(NamedTuple):
+    laptop: Peer
+    station: Peer
+
+
+def start_pair(grid: Grid) -> Pair:
+    grid.options += ["--allow-network"]
+    laptop = grid.home("laptop").start("--no-work")
+    invite = laptop("invite", "--same-owner", "--json").json["invite"]
+    station = grid.home("ws").start(invite, slots=1)
+    until(lambda: len(laptop.status()["peers"]) == 2, "the peers see each other")
+    return Pair(laptop, station)
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
+    with Grid(tmp_path_factory.mktemp("no-work"), shared=True) as grid:
+        yield start_pair(grid)
+
+
+def test_script_runs_elsewhere_with_its_input_status_and_files(pair: Pair) -> None:
+    laptop, station = pair
+    text = "import sys\nopen('copy.txt', 'w').write(input())\nprint(1)\nsys.exit('it failed')"
+    done = laptop("submit", laptop.script(text), stdin="piped\n")
+    assert (done.status, done.out) == (1, "1\n"), done.err
+    assert "it failed" in done.err
+    assert STAYS not in done.err
+    assert (laptop.folder / "copy.txt").read_text() == "piped"
+    assert laptop.show("last")["leader"] == station.id
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "out"),
+    [
+        (POOL, ["--as-is"], "10\n"),
+        (HELLO, ["--network", "--script-on", "any"], "hello\n"),
+        ("import grid\nprint(sum(grid.map(abs, [-1, -2])))", ["--script-on", "any"], "3\n"),
+    ],
+    ids=["as it is", "with the network", "with calls"],
+)
+def test_options_move_a_script(pair: Pair, text: str, options: list[str], out: str) -> None:
+    done = pair.laptop.job(text, *options)
+    runs(done, out)
+    assert STAYS not in done.err
+    assert pair.laptop.show("last")["leader"] == pair.station.id
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "why"),
+    [
+        (HELLO, ["--script-on", "here"], "it has --script-on here"),
+        (HELLO, ["--network"], "with --network it may need"),
+        (HELLO, ["--replicas", "1"], "it has --replicas 1"),
+        (HELLO, ["--memory", "9000G"], "no other machine can run it"),
+        ("BACKEND = 'grid'\n" + HELLO, [], "its code may make calls"),
+    ],
+)
+def test_script_that_stays_is_told_why(pair: Pair, text: str, options: list[str], why: str):
+    done = pair.laptop.job(text, *options)
+    runs(done, "hello\n")
+    assert done.err.count(STAYS) == done.err.count(STAYS + why) == 1
+    assert pair.laptop.show("last")["leader"] == pair.laptop.id
+
+
+def test_script_whose_module_imports_grid_stays_without_a_word(pair: Pair) -> None:
+    pair.laptop.script("def total():\n    import grid\n    return sum(grid.map(abs, [-3]))", "a.py")
+    done = pair.laptop.job("import a\nprint(a.total())")
+    runs(done, "3\n")
+    assert STAYS not in done.err
+    assert pair.laptop.show("last")["leader"] == pair.laptop.id
+
+
+def test_script_queues_and_outlives_its_watcher(pair: Pair, tmp_path: Path) -> None:
+    laptop, gate = pair.laptop, tmp_path / "gate"
+    script = laptop.script(WAITS)
+    first = laptop.begin("submit", "--name", "first", script, str(gate))
+    first.lines_until("stdout", "begun")
+    second = laptop.begin("submit", "--name", "second", script, str(gate))
+    second.lines_until("stderr", "job ")
+    until(lambda: laptop.show("second")["phase"] == "queued", "the second script is queued")
+    first.interrupt()
+    assert "grid logs -f" in first.finish().err
+    gate.touch()
+    runs(second.finish(), "begun\ndone\n")
+    runs(laptop("result", "first"), "begun\ndone\n")
+
+
+def test_script_does_not_wait_for_a_machine_that_is_off(grid: Grid) -> None:
+    laptop, station = start_pair(grid)
+    runs(laptop.job(HELLO), "hello\n")
+    station.kill()
+    done = laptop.job(HELLO)
+    runs(done, "hello\n")
+    assert STAYS + "no other machine can run it" in done.err
