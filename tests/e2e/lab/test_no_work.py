@@ -123,3 +123,14 @@ def test_script_does_not_wait_for_a_machine_that_is_off(grid: Grid) -> None:
     done = laptop.job(HELLO)
     runs(done, "hello\n")
     assert STAYS + "no other machine can run it" in done.err
+
+
+def test_script_without_a_sandbox_stays_with_its_files_unless_told_otherwise(grid: Grid) -> None:
+    grid.wrapper = ["env", "GRID_SANDBOX=off"]
+    grid.options += ["--trust", "all"]
+    laptop, station = start_pair(grid)
+    grid.join(station)
+    until(lambda: len(laptop.status()["peers"]) == 3, "the peers see each other")
+    assert STAYS + "other machines may lack files" in laptop.job(HELLO).err
+    runs(laptop.job(HELLO, "--script-on", "any"), "hello\n")
+    assert laptop.show("last")["leader"] != laptop.id
