@@ -124,6 +124,10 @@ class Placement(msgspec.Struct, array_like=True, frozen=True):
     shares: tuple[str, ...] = ()
     """The folders that the machine must share with jobs, each as "PATH" or "PATH:rw"."""
     tags: tuple[str, ...] = ()
+    is_preference: bool = False
+    """True if the script should start without a reservation rather than wait, once all connected
+    machines have failed to start it (see `grid.peer.queue.watched`).
+    """
 
 
 class JobOptions(msgspec.Struct, array_like=True, frozen=True):

@@ -168,7 +168,8 @@ class Placer:
     def has_absent_member(self, spec: JobSpec) -> bool:
         """Return True if a member that is off, rests, is leaving or is too old fits the job."""
         rests = any(peer in self.neighbours.states for peer in self.fitting(spec))
-        return rests or bool(self._absent(spec))
+        is_preference = spec.placement and spec.placement.is_preference
+        return rests or bool(not is_preference and self._absent(spec))
 
     def has_failed_before(self, peer: PeerId, spec: JobSpec) -> bool:
         """Return True if a machine has ever failed to start a job like this one."""

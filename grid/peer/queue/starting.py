@@ -358,8 +358,9 @@ def _pauses() -> Callable[[], Awaitable[None]]:
 
 
 def _needs_reservation(spec: JobSpec) -> bool:
-    """Return True for a queued script that has asked for more than a core."""
-    return spec.is_placed_script and bool(in_words(queueing.needs_of(spec)))
+    """Return True for a queued script that has asked for more than a core, and must have it."""
+    is_required = spec.placement is not None and not spec.placement.is_preference
+    return spec.is_script and is_required and bool(in_words(queueing.needs_of(spec)))
 
 
 def _is_over(run: ReplicatedRun) -> bool:

@@ -10,8 +10,9 @@ queues in these cases:
   `--as-is`, which leaves everything outside its pools to the script.
 
 The last case is only a preference, since the script could run here too. It therefore counts only
-the machines that are connected, so that a laptop on a train doesn't wait for its office. A script
-that stays on a machine with `--no-work` gets a line that says why.
+the machines that are connected, so that a laptop on a train doesn't wait for its office. Nor does
+the script wait if all of them fail to start it. A script that stays on a machine with `--no-work`
+gets a line that says why.
 """
 
 from __future__ import annotations
@@ -39,7 +40,10 @@ async def place(placer: Placer, spec: JobSpec, submission: dict[str, Any]) -> Jo
         return await placer.place(spec, "here") if placed.is_unreserved else placed
     if _would_work_here(placer, spec) and not _why_tied(spec, submission):
         placed = await placer.place(spec, choice, may_wait=False)
-        return placed if placed.placement else spec
+        if placement := placed.placement:
+            # Without its GPUs or tags, the job's tasks would have to wait anyway.
+            is_preference = not (spec.gpus or spec.options.tags)
+            return replace(spec, placement=replace(placement, is_preference=is_preference))
     return spec
 
 

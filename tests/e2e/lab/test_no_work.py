@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
+from tests.doubles.packages import wheel
 from tests.e2e.grids import Grid, Peer, runs, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
@@ -134,3 +136,13 @@ def test_script_without_a_sandbox_stays_with_its_files_unless_told_otherwise(gri
     assert STAYS + "other machines may lack files" in laptop.job(HELLO).err
     runs(laptop.job(HELLO, "--script-on", "any"), "hello\n")
     assert laptop.show("last")["leader"] != laptop.id
+
+
+def test_script_that_no_other_machine_can_start_runs_here(grid: Grid, tmp_path: Path) -> None:
+    laptop, station = start_pair(grid)
+    # With a file in place of that folder, the workstation can install no packages.
+    shutil.rmtree(station.home / "envs", ignore_errors=True)
+    (station.home / "envs").touch()
+    done = laptop.job(HELLO, "--with", str(wheel(tmp_path, "gridbase")), "--memory", "100M")
+    runs(done, "hello\n")
+    assert "its script runs on laptop" in done.err
