@@ -455,7 +455,7 @@ def test_view_fits_any_terminal(size: tuple[int, int], machines: int, jobs: int)
         self=f"{0:040x}",
         peers=[*map(machine, range(machines)), gone],
         jobs=[running, *map(job, range(1, jobs))][:jobs],
-        news=[{"at_s": 1e9, "text": "lap is gone; pi.py (81/500) now runs here"}] * 9,
+        news=[{"at_s": 1e9, "text": "lap is gone; ws1 now leads pi.py (81/500)"}] * 9,
     )
     lines = [
         "".join(text for text, _ in line)

@@ -86,7 +86,7 @@ async def test_leader_that_vanishes_is_told_with_who_continues(
     autojump_clock: MockClock, world: World
 ) -> None:
     world.answer, world.leader = {OLD}, ME
-    assert await world.look() == ["lap is gone; pi.py (81/500) now runs here"]
+    assert await world.look() == ["lap is gone; this machine now leads pi.py (81/500)"]
     assert list(world.presence.gone()) == [LAP]
     assert await world.look() == []
     world.answer = {OLD, LAP}
@@ -99,7 +99,7 @@ async def test_job_that_moves_while_its_machine_stays(
     autojump_clock: MockClock, world: World
 ) -> None:
     world.leader = OLD
-    assert await world.look() == ["pi.py (81/500) now runs on old"]
+    assert await world.look() == ["old now leads pi.py (81/500)"]
 
 
 async def test_job_of_a_sweep_is_told_of_with_its_arguments(
@@ -127,7 +127,7 @@ async def test_machines_that_leave_are_not_told_of_as_lost(
     autojump_clock: MockClock, world: World
 ) -> None:
     world.answer, world.leader, world.left = {OLD}, ME, {LAP}
-    assert await world.look() == ["lap has left; pi.py (81/500) now runs here"]
+    assert await world.look() == ["lap has left; this machine now leads pi.py (81/500)"]
     world.answer, world.left = set(), {LAP, OLD}
     assert await world.look() == ["old has left"]
 

@@ -159,7 +159,7 @@ class Presence:
                 are_gone if reachable else f"lost contact with {self.names(vanished)}",
                 bool(reachable),
             )
-        # 5. Give each former leader one line, such as "desk is gone; a.py now runs here".
+        # 5. Give each former leader one line, such as "desk is gone; lap now leads a.py".
         for peer, job_texts in moves_by_old_leader.items():
             verb = "has left" if peer in left_cleanly else "is gone"
             parts = [f"{self.name(peer)} {verb}", *job_texts] if peer in newly_lost else job_texts
@@ -198,10 +198,10 @@ class Presence:
             elif old_leader is None:
                 self.tell(f"{label} was submitted on {self.name(first_leader(entry.spec))}")
             else:
-                where = "here" if new_leader == self._jobs.me else f"on {self.name(new_leader)}"
-                # This may also be a queued job's first start, so the text doesn't say "continues".
+                # A leader keeps the job's log. Its commands may wait, or run on another machine.
+                name = "this machine" if new_leader == self._jobs.me else self.name(new_leader)
                 moves_by_old_leader.setdefault(old_leader, []).append(
-                    f"{label}{self._progress(job)} now runs {where}"
+                    f"{name} now leads {label}{self._progress(job)}"
                 )
         if len(changed) > CHANGES_REPORTED_MAX:
             self.tell(
