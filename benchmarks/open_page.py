@@ -57,7 +57,7 @@ def main(words: list[str]) -> None:
         job = peer.show(peer.detached(SCRIPT.format(seconds=arguments.machines / 5)))["id"]
         ui, peers = Ui(peer), [psutil.Process(each.process.pid) for each in (peer, *others)]
         until(lambda: len(ui("/api/grid").json["loads"]) == arguments.machines, "all report loads")
-        client, reader, opened = Client.open(peer.home), GridReader(10_000), JobReader(job)
+        client, reader, opened = Client.open(peer.home), GridReader(older=True), JobReader(job)
         views: dict[str, Callable[[], object]] = {
             "no view": lambda: None,
             "grid top": lambda: reader.snapshot(client),

@@ -11,9 +11,17 @@ from contextlib import suppress
 
 from msgspec import UNSET
 
-from cli.commands.results import ending_lines, remark_lines
+from cli.commands.results import ending_lines
 from cli.display.console import console, is_terminal, size, stdout_width
-from cli.display.jobs import LIVE_STATES, in_order, job_lines, owner_of, plain_jobs, time_running
+from cli.display.jobs import (
+    LIVE_STATES,
+    in_order,
+    job_lines,
+    owner_of,
+    plain_jobs,
+    remark_lines,
+    time_running,
+)
 from cli.display.text import (
     Lines,
     Row,

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import UNSET, UnsetType
 
 from cli.display.console import console, is_terminal
+from cli.display.jobs import remark_lines
 from cli.display.text import Line, Lines, clean, download_command, files_line, short
 from cli.display.verify import checks_of, name_in
 from cli.errors import DETACHED, TIMED_OUT, Exit, Failure, UsageError, status_of_outcome
@@ -36,7 +37,7 @@ from cli.parameters import Repeated, option
 from cli.records import LogPiece, NamedFile, OfJob, Output
 from grid.ipc import patterns
 from grid.ipc.answers.following import Ending, Logs, Piece, Result
-from grid.ipc.answers.jobs import SNAPSHOT_REMARK, Description, time_taken
+from grid.ipc.answers.jobs import Description, time_taken
 from grid.ipc.control_client import Client, ConnectionLost, ControlError, Stream, typed
 from grid.ipc.phrases import plural
 from grid.ipc.sweeps import folder_name
@@ -432,14 +433,6 @@ def end_line(name: str, outcome: Ending, description: Description) -> Line:
         work_summary += f"; {checks_of(description)}"
     duration = f" in {elapsed}" if elapsed else ""
     return [(f"{name} finished", "green"), (duration + work_summary, "")]
-
-
-def remark_lines(job: Description) -> Lines:
-    """Return a line for each remark about how the job has run, such as its restarts."""
-    return [
-        [(clean(remark.text), "" if remark.code == SNAPSHOT_REMARK else "yellow")]
-        for remark in job.remarks or ()
-    ]
 
 
 def ending_lines(client: Client, job: str, description: Description) -> Lines:

@@ -1,4 +1,4 @@
-"""Sorts jobs and builds their rows for the tables of `grid status`, `grid jobs` and `grid top`.
+"""Sorts jobs and builds their rows for `grid status`, `grid jobs`, `grid top` and `grid ui`.
 
 A terminal gets `job_lines`, which has progress bars and fits the screen:
 
@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -21,6 +22,7 @@ from cli.display.text import (
     BAR_CHARS,
     WIDE,
     Cells,
+    Line,
     Lines,
     clean,
     fit,
@@ -30,7 +32,7 @@ from cli.display.text import (
     table_of,
     without,
 )
-from grid.ipc.answers.jobs import Description, JobRow, running_s
+from grid.ipc.answers.jobs import SNAPSHOT_REMARK, Description, Explanation, JobRow, running_s
 from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.usage import OwnerUsage
 from grid.ipc.phrases import bar, format_duration, plural
@@ -43,6 +45,8 @@ FOLDER_SHARE = 7
 LIVE_STATES = ("running", "pending")
 FIRST_SAVE_S = 300
 """A resumable job has this long to save before a table remarks that it has no snapshot."""
+REASONS_MAX = 6
+"""One screen has room for this many reasons why a job waits."""
 PENDING_WORDS = {
     "queued": "queued",
     "awaiting-dependencies": "waiting",
@@ -169,7 +173,7 @@ def job_cells(job: JobRow, width: int, retries: Mapping[str, JobRow]) -> Cells:
 
     `retries` is the result of `retries_by_job`.
     """
-    state = state_word(job)
+    state = state_and_place(job)
     style = STATE_STYLES.get(state, "cyan")
     done = f"{job.done:,}/{job.total:,}"
     progress = bar(job.done, job.total, BAR_CHARS)
@@ -178,8 +182,6 @@ def job_cells(job: JobRow, width: int, retries: Mapping[str, JobRow]) -> Cells:
         progress = bar(1, 1, BAR_CHARS)
     elif state == "running" and job.left_s:
         state = f"{format_duration(job.left_s)} left"
-    elif state == "queued" and job.place:
-        state = f"queued #{job.place}"
     return {
         "job": _fitted_label(job, width),
         "id": (short(job.id), "dim"),
@@ -256,7 +258,8 @@ def state_word(job: JobRow) -> str:
 
     The words say more than `job.state`, which JSON keeps. A "pending" job is "waiting" for other
     jobs, "queued" or "starting", and a "finished" one is "done". A "stuck" job needs somebody to
-    act. A job is "silent" if its leader has not been heard from for a while.
+    act. A job is "silent" if its leader has not been heard from for a while. A shell that is open
+    on no machine is "waiting" too.
     """
     if not job.reachable:
         return "silent"
@@ -267,9 +270,25 @@ def state_word(job: JobRow) -> str:
     if job.is_stuck or job.phase == "awaiting-machine":
         return "stuck"
     if job.state == "running":
+        # A shell's job also runs before the shell is open, and after its machine is lost.
+        if job.is_shell and job.wait_reason:
+            return "waiting"
         # An interrupted job keeps its state while it waits for another machine.
         return "queued" if job.wait_reason and "restarted" in (job.remarks or ()) else job.state
     return "waiting" if job.waits_for else PENDING_WORDS.get(job.phase or "", "starting")
+
+
+def state_and_place(job: JobRow) -> str:
+    """Return `state_word`, with a queued job's position in its owner's queue, as in "queued #2"."""
+    word = state_word(job)
+    return f"{word} #{job.place}" if word == "queued" and job.place else word
+
+
+def state_counts(jobs: Sequence[JobRow]) -> dict[str, int]:
+    """Count the running, queued, waiting and stuck jobs. A starting job counts as running."""
+    counts = Counter(map(state_word, jobs))
+    counts["running"] += counts["starting"]
+    return {word: counts[word] for word in ("running", "queued", "waiting", "stuck")}
 
 
 def where(job: JobRow, width: int = 0, retry: JobRow | None = None) -> str:
@@ -341,6 +360,23 @@ def _place(job: JobRow, width: int) -> str:
     # A shell's count includes the edits that were sent into it, which a download leaves out.
     count = "files" if job.is_shell else plural(files, "file")
     return f"{count}: grid result {short(job.id)} -o {folder}"
+
+
+def remark_lines(job: Description) -> Lines:
+    """Return a line for each remark about how the job has run, such as its restarts."""
+    return [
+        [(clean(remark.text), "" if remark.code == SNAPSHOT_REMARK else "yellow")]
+        for remark in job.remarks or ()
+    ]
+
+
+def reason_lines(job: Description, explanation: Explanation) -> Iterator[Line]:
+    """Yield the first reasons why a job or its tasks wait, and a count of the others."""
+    # A reason without tasks concerns a machine or the whole job, which is the greater surprise.
+    reasons = sorted(explanation.reasons, key=lambda reason: reason.tasks > 0)
+    yield from ([(reason.text or reason.code, "")] for reason in reasons[:REASONS_MAX])
+    if more := reasons[REASONS_MAX:]:
+        yield [(f"and {plural(len(more), 'more reason')}: grid explain {short(job.id)}", "dim")]
 
 
 def is_quarantined(peer: Machine, jobs: Sequence[JobRow]) -> bool:

@@ -22,7 +22,7 @@ from cli.display.jobs import (
     is_quarantined,
     job_lines,
     owner_of,
-    state_word,
+    state_counts,
 )
 from cli.display.text import (
     BAR_CHARS,
@@ -117,12 +117,11 @@ def headline(peers: Sequence[Machine], jobs: Sequence[JobRow], rate: float | Non
     unreachable = sum(peer.link == "unreachable" for peer in alive)
     alive = [peer for peer in alive if peer.link != "unreachable"]
     busy, total = (sum(_cores(peer)[index] for peer in alive) for index in (0, 1))
-    states = Counter(map(state_word, jobs))
-    running = states["running"] + states["starting"]
+    counts = state_counts(jobs)
     words = [f"{busy} of {plural(total, 'core')} busy"]
-    if running:
+    if running := counts.pop("running"):
         words.append(f"{plural(running, 'job')} running")
-    words += [f"{states[each]:,} {each}" for each in ("queued", "waiting", "stuck") if states[each]]
+    words += [f"{count:,} {word}" for word, count in counts.items() if count]
     if rate:
         words.append(f"{format_rate(rate)} tasks/s")
     line: Line = [(plural(len(alive), "machine"), "bold")]

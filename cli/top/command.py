@@ -27,12 +27,12 @@ def top() -> None:
     from cli.commands.watching.machine_status import wait_for_loads
     from cli.display.offers import device_cells
     from cli.top.history import History
-    from cli.top.job_rows import JOBS_MAX, plain_cells
+    from cli.top.job_rows import plain_cells
     from cli.top.rows import MachineRows
     from cli.ui.readers import GridReader
 
     with connect() as client:
-        reader = GridReader(JOBS_MAX)
+        reader = GridReader(older=True)
         wait_for_loads(reader.snapshot(client))
         snapshot = reader.snapshot(client)
     status = snapshot.status

@@ -14,7 +14,7 @@ from textual.binding import Binding
 
 from cli.commands.watching.job_status import state_lines
 from cli.commands.watching.tasks import read_notable, task_name
-from cli.display.jobs import LIVE_STATES, job_label, owner_of
+from cli.display.jobs import LIVE_STATES, job_label, owner_of, state_and_place
 from cli.display.machine import machine_lines
 from cli.display.text import Line, Lines, short
 from cli.records import NotableTasks, TaskRun
@@ -114,15 +114,16 @@ class JobPage(_Detail):
         if description.state != "pending":
             tasks = read_notable(client, self._reader)
             output = self._reader.output(client)
-        state = state_lines(client, description, client.ask(Explanation, "explain", job=job), tasks)
+        explanation = client.ask(Explanation, "explain", job=job)
+        row = next((row for row in self._latest().status.jobs if row.id == job), self._job)
+        state = state_lines(client, description, explanation, tasks, state_and_place(row))
+        if resources := holds(row):
+            state.insert(1, [(f"it {resources}", "")])
         return state, sorted(tasks.tasks, key=lambda task: (task.state, task.key)), output
 
     def show(self, result: tuple[Lines, list[TaskRun], dict[str, object]]) -> Line:
         state, tasks, output = result
         pane = self.query_one("#state", Pane)
-        for row in self._latest().status.jobs:
-            if row.id == self._job.id and (resources := holds(row)):
-                state = [*state[:1], [(f"it {resources}", "")], *state[1:]]
         pane.show(state)
         pane.set_class(not output, "alone")
         self._tasks.show(tasks, TASKS)

@@ -38,8 +38,6 @@ from cli.top.rows import Columns
 from grid.ipc.answers.jobs import Held, JobRow, running_s
 from grid.ipc.phrases import format_duration, format_limit, plural, series
 
-JOBS_MAX: Final = 10_000
-"""The most jobs that the view lists."""
 LABEL_SHARE: Final = 0.4
 """The share of the screen's width that a job's name and arguments may take."""
 BAR: Final = ""

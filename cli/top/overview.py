@@ -1,4 +1,4 @@
-"""The first screen of `grid top`, with the grid's jobs and machines."""
+"""The first screen of `grid top`, with the grid's machines and jobs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from cli.display.text import Line, Lines, short, table_of, wrap_line
 from cli.selection import UNSUCCESSFUL
 from cli.top.details import JobPage, MachinePage
 from cli.top.history import ALL, History
-from cli.top.job_rows import JOBS_MAX, job_columns, summary
+from cli.top.job_rows import job_columns, summary
 from cli.top.page import HELP_KEY, JOB_KEYS, Page
 from cli.top.rows import MachineRows
 from cli.top.widgets import Graph, Pane, Table, as_text
@@ -32,15 +32,16 @@ FRAME_LINES: Final = 4
 """The headline, the two lines about the row under the cursor, and the footer."""
 TITLE_LINES: Final = 2
 GRAPH_LINES_LEAST: Final = 6
+GRAPH_SHARE: Final = 5
+"""The graph and the events take at most the screen's height divided by this."""
 DEVICES_SHARE: Final = 4
 """The GPUs take at most the screen's height divided by this. A machine's own page has all."""
-TALL: Final = 40
-"""A screen with this many lines shows the graph and the events, however long the tables are."""
 
 
 class Overview(Page):
-    """The tables of jobs and machines, and below them the load and the events if there is room."""
+    """The tables of machines and jobs, and below them the load and the events if there is room."""
 
+    AUTO_FOCUS = "#jobs"
     BINDINGS = [
         # The footer has no room for this key in 80 columns. The help names it.
         Binding("tab", "app.focus_next"),
@@ -55,7 +56,7 @@ class Overview(Page):
 
     def __init__(self) -> None:
         super().__init__()
-        self._reader = GridReader(JOBS_MAX)
+        self._reader = GridReader(older=True)
         self._snapshot = GridView(Status("", ""), {}, paused=False)
         self._history = History()
         self._rate = Rate()
@@ -65,9 +66,9 @@ class Overview(Page):
         self._current = Static(id="current")
 
     def parts(self) -> ComposeResult:
-        yield self._jobs
         yield self._machines
         yield self._devices
+        yield self._jobs
         yield Horizontal(Graph(self._history, ALL), Pane(id="events", can_focus=False))
         yield self._current
 
@@ -108,24 +109,29 @@ class Overview(Page):
         return headline
 
     def on_resize(self) -> None:
-        """Give each table up to half of the lines, and more if the other one needs fewer."""
+        """Hand out the lines: first to machines and unfinished jobs, and then to the graph.
+
+        If both tables are too long, each gets half. Ended jobs fill whatever is left.
+        """
         status = self._snapshot.status
         room = self.size.height - FRAME_LINES
-        devices = device_cells(status.peers)[: max(0, room // DEVICES_SHARE)]
-        device_lines = [[], *table_of(devices)] if devices else []
-        self._devices.display = bool(devices)
+        devices = device_cells(status.peers)
+        shown_devices = devices[: max(0, room // DEVICES_SHARE)]
+        device_lines = [[], *table_of(shown_devices)] if shown_devices else []
+        if shown_devices and (omitted := len(devices) - len(shown_devices)):
+            device_lines.append([(f"and {omitted:,} more: open a machine to see its GPUs", "dim")])
+        self._devices.display = bool(device_lines)
         self._devices.update(as_text(device_lines))
         room -= len(device_lines)
-        job_lines = len(status.jobs) + TITLE_LINES
+        # The newest failures are listed above the unfinished jobs, and need their lines too.
+        unfinished = sum(job.state in LIVE_STATES for job in status.jobs)
+        job_lines = unfinished + overview.FAILED_FIRST_MOST + TITLE_LINES
         machine_lines = len(status.peers) + TITLE_LINES
-        graph_lines = max(
-            room - job_lines - machine_lines, room // 5 if self.size.height >= TALL else 0
-        )
+        self._machines.styles.height = max(min(machine_lines, max(room // 2, room - job_lines)), 0)
+        graph_lines = min(room - job_lines - machine_lines, self.size.height // GRAPH_SHARE)
         bottom_panel = self.query_one(Horizontal)
         bottom_panel.display = graph_lines >= GRAPH_LINES_LEAST
-        bottom_panel.styles.height = graph_lines
-        room -= graph_lines if bottom_panel.display else 0
-        self._machines.styles.height = max(min(machine_lines, max(room // 2, room - job_lines)), 0)
+        bottom_panel.styles.height = max(graph_lines, 0)
 
     def on_table_moved(self) -> None:
         """Describe the row under the cursor in two lines, since its cells may be cut."""

@@ -164,7 +164,8 @@ class Page(Screen[None]):
 
     def _answered(self, words: list[str], is_yes: bool | None) -> None:
         if is_yes:
-            self.query_one(Table).mark(set())
+            for table in self.query(Table):
+                table.mark(set())
             self.run_command(*words)
 
     @work(thread=True)

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from cli.commands.watching.tasks import task_cells, task_summary
 from cli.display import offers, overview
-from cli.display.jobs import drop_common_arguments, job_label, owner_of
+from cli.display.jobs import drop_common_arguments, job_label, owner_of, state_word
 from cli.display.text import WIDE, Cells, fit, short, without
 from cli.records import TaskRun
 from cli.top.history import History
@@ -98,14 +98,16 @@ class MachineRows:
         if overview.is_away(peer):
             return ""
         load = self._snapshot.loads.get(peer.id)
-        running_ids = {job.id for job in self._running}
-        runs = [*load.runs] if load else []
-        only_leads = [job for job in peer.leads if job not in runs]
+        runs = [job.id for job in self._running if load and job.id in load.runs]
+        led = [job for job in self._running if job.id in peer.leads and job.id not in runs]
+        only_leads = [job.id for job in led if state_word(job) == "running"]
         parts = []
         for verb, jobs in ("runs", runs), ("leads", only_leads):
-            if names := {self._job_names[job] for job in jobs if job in running_ids}:
+            if names := {self._job_names[job] for job in jobs}:
                 parts.append(f"{verb} {', '.join(sorted(names))}")
-        return overview.joined(*parts)
+        # A machine that takes no tasks has a remark of its own, which says why.
+        is_available = peer.state == "alive" and peer.slots.total and not peer.idle_because
+        return overview.joined(*parts) or ("idle" if is_available and not peer.slots.busy else "")
 
     def _figures(self, peer: Machine) -> dict[str, float]:
         """Return the figures that a machine has reported, by the titles of their columns.

@@ -72,7 +72,7 @@ class Api:
             Route("/api/grid", self.grid),
             Route("/api/pause", self.pause, methods=["POST"]),
             Route("/api/invite", self.invite, methods=["POST"]),
-            Route("/api/jobs/{job}", functools.partial(self.read_job, JobReader.view)),
+            Route("/api/jobs/{job}", functools.partial(self.read_job, self._job_view)),
             Route("/api/jobs/{job}/output", functools.partial(self.read_job, JobReader.output)),
             Route("/api/jobs/{job}/files", functools.partial(self.read_job, JobReader.files)),
             Route("/api/jobs/{job}/file", self.file),
@@ -97,6 +97,9 @@ class Api:
     ) -> Response:
         reader = self._reader(_job(request))
         return await self._with_peer(request, lambda client: json_response(read(reader, client)))
+
+    def _job_view(self, reader: JobReader, client: Client) -> object:
+        return self._grid.describe(client, reader.trace(client))
 
     async def pause(self, request: Request) -> Response:
         method = "pause" if _field(request, "paused", bool) else "resume"

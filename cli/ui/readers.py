@@ -23,9 +23,10 @@ from msgspec.structs import asdict, replace
 from cli.download import FileList
 from cli.options import job_rows
 from cli.trace.reading import JobTrace, TraceReader
-from cli.ui.job_view import JsonObject, job_view
+from cli.ui.grid_view import JsonObject, job_lists
+from cli.ui.job_view import job_view
 from grid.ipc.answers.following import File
-from grid.ipc.answers.jobs import JobRow
+from grid.ipc.answers.jobs import Explanation, JobRow
 from grid.ipc.answers.machines import Machine, MachineChange
 from grid.ipc.answers.status import Status
 from grid.ipc.answers.watching import MachineLoad, Pulse, Tail
@@ -43,7 +44,8 @@ LIST_S_MAX: Final = 180.0
 """The list of jobs is cached for as long as `status`, plus `LIST_S_PER_JOB` for each job. That
 extra time is at most `LIST_S_MAX`.
 """
-JOBS_LISTED_MAX: Final = 100
+JOBS_MAX: Final = 10_000
+"""The most jobs in a snapshot."""
 FILES_LISTED_MAX: Final = 1_000
 TAIL_BYTES: Final = 64 << 10
 """The amount that is shown of the end of a job's stdout, and of its stderr."""
@@ -61,8 +63,9 @@ class GridView(NamedTuple):
 class GridReader:
     """Reads the grid's machines and jobs: all of them rarely, and their changes always."""
 
-    def __init__(self, jobs_max: int = JOBS_LISTED_MAX) -> None:
-        self._jobs_max = jobs_max
+    def __init__(self, older: bool = False) -> None:
+        """With `older`, the list has all ended jobs, and not only the recent ones."""
+        self._older = older
         self._lock = threading.Lock()
         self._status = Status("", "")
         self._pulse = NO_PULSE
@@ -78,10 +81,21 @@ class GridReader:
 
     def read(self, client: Client) -> JsonObject:
         """Return the answer to GET /api/grid."""
-        snapshot = self.snapshot(client)
-        status = plain(snapshot.status)
-        loads = plain(snapshot.loads)
-        return {"status": status, "jobs": status["jobs"], "loads": loads, "paused": snapshot.paused}
+        status, loads, paused = self.snapshot(client)
+        return {
+            "status": plain(replace(status, jobs=[])),
+            "loads": plain(loads),
+            "paused": paused,
+            **job_lists(status),
+        }
+
+    def describe(self, client: Client, trace: JobTrace) -> JsonObject:
+        """Return a job's page. An unfinished job gets its state from the list of all jobs."""
+        if trace.job.state in FINAL:
+            return job_view(trace)
+        rows = self.snapshot(client).status.jobs
+        row = next((row for row in rows if row.id == trace.job.id), None)
+        return job_view(trace, row, client.ask(Explanation, "explain", job=trace.job.id))
 
     def snapshot(self, client: Client) -> GridView:
         """Return the grid's machines, their loads and its jobs."""
@@ -126,7 +140,7 @@ class GridReader:
             status = replace(
                 self._status,
                 peers=[_updated(each, pulse.peers.get(each.id)) for each in self._status.peers],
-                jobs=rows[: self._jobs_max],
+                jobs=rows[:JOBS_MAX],
                 jobs_known=max(len(rows), self._status.jobs_known),
             )
             return GridView(status, pulse.loads, pulse.paused)
@@ -148,7 +162,7 @@ class GridReader:
     def _read_jobs(self, client: Client) -> None:
         # The reply (`stream.result`) has the usual list. With `older`, the peer first streams its
         # older ended jobs in batches, because they may not fit into one reply.
-        stream = client.stream("jobs", older=self._jobs_max > JOBS_LISTED_MAX)
+        stream = client.stream("jobs", older=self._older)
         older_rows = [row for _, batch, _ in stream for row in batch["jobs"]]
         rows = job_rows(stream.result + older_rows)
         # Only a pulse says what a job holds, and one pulse may not cover all running jobs.
@@ -220,10 +234,6 @@ class JobReader:
         """Return the job's trace as it is now."""
         with self._trace_lock:
             return self._trace.read(client)
-
-    def view(self, client: Client) -> JsonObject:
-        """Return the job's description, advice, lanes and tasks."""
-        return job_view(self.trace(client))
 
     def output(self, client: Client) -> JsonObject:
         """Return the ends of the script's stdout and stderr, and the bytes skipped before them."""

@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from cli.commands.jobs import findings_of
-from cli.commands.results import ending_lines, remark_lines
+from cli.commands.results import ending_lines
 from cli.commands.watching.tasks import task_lines, task_name
-from cli.display.jobs import LIVE_STATES
+from cli.display.jobs import LIVE_STATES, reason_lines, remark_lines
 from cli.display.overview import upgrade_line
 from cli.display.text import (
     Line,
@@ -36,9 +36,8 @@ from grid.peer import notification
 from grid.peer.home import Home
 from grid.protocol.traits import Trait
 
-REASONS_MAX: Final = 6
 TASKS_MAX: Final = 3
-"""One screen has room for this many reasons, and this many runs of tasks plus one failure."""
+"""One screen has room for this many runs of tasks plus one failure."""
 NOTIFY_STATES: Final = {notification.WAITING: "has not run yet", notification.RUNNING: "is running"}
 
 
@@ -75,14 +74,18 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
 
 
 def state_lines(
-    client: Client, description: Description, explanation: Explanation, tasks: NotableTasks
+    client: Client,
+    description: Description,
+    explanation: Explanation,
+    tasks: NotableTasks,
+    word: str = "",
 ) -> Lines:
     """Say how far a job is and why it waits, or else how it has ended.
 
-    `description` is the peer's answer to `grid show`.
+    `description` is the peer's answer to `grid show`. `word` replaces an unfinished job's state.
     """
     if description.state in LIVE_STATES:
-        return [*_live_lines(description, explanation), *_slow_line(tasks)]
+        return [*_live_lines(description, explanation, word), *_slow_line(tasks)]
     return ending_lines(client, description.id, description)
 
 
@@ -102,23 +105,19 @@ def _table_rows(notable: NotableTasks) -> tuple[list[TaskRun], list[TaskRun]]:
     return runs, failed[: TASKS_MAX - max(len(runs) - 1, 0)]
 
 
-def _live_lines(job: Description, explanation: Explanation) -> Iterator[Line]:
+def _live_lines(job: Description, explanation: Explanation, word: str) -> Iterator[Line]:
     """Yield the progress of a job that has not ended, and the reasons why its tasks wait."""
     since = f"started {format_age(job.started_s)}" if job.started_s else ""
     if queued := time_queued(job):
         since += f" after {queued} in the queue"
     yield [
-        (f"{job.name} ({short(job.id)}) is {job.state}", "cyan"),
+        (f"{job.name} ({short(job.id)}) is {word or job.state}", "cyan"),
         (f", {since}" if since else f", submitted {format_age(job.submitted_s)}", ""),
         (f": {job.progress}" if job.progress else "", ""),
         (f", {format_duration(round(job.left_s))} left" if job.left_s else "", ""),
     ]
     yield from remark_lines(job)
-    # A reason without tasks concerns a machine or the whole job, which is the greater surprise.
-    reasons = sorted(explanation.reasons, key=lambda reason: reason.tasks > 0)
-    yield from ([(reason.text or reason.code, "")] for reason in reasons[:REASONS_MAX])
-    if more := reasons[REASONS_MAX:]:
-        yield [(f"and {plural(len(more), 'more reason')}: grid explain {short(job.id)}", "dim")]
+    yield from reason_lines(job, explanation)
 
 
 def _slow_line(tasks: NotableTasks) -> Iterator[Line]:

@@ -29,8 +29,7 @@ def report(
     json: bool = JSON,
 ) -> None:
     """Write a job's timeline, tasks and output into one HTML file."""
-    from cli.ui.job_view import job_view
-    from cli.ui.readers import JobReader
+    from cli.ui.readers import GridReader, JobReader
     from cli.ui.report import report_html
 
     if json and output == "-":
@@ -41,7 +40,8 @@ def report(
     with open_job(job) as (_, client, job_id):
         reader = JobReader(job_id)
         trace = reader.trace(client)
-        page = report_html(job_view(trace), reader.output(client), reader.files(client)).encode()
+        view = GridReader().describe(client, trace)
+        page = report_html(view, reader.output(client), reader.files(client)).encode()
     if output == "-":
         console.raw(page)
         return

@@ -1,7 +1,8 @@
 // Talks to the server of `grid ui`.
 //
 // The page's address comes with a code that works once. The page exchanges it for a token, which
-// it keeps in sessionStorage: unlike a cookie, that is not shared with other ports of this host.
+// it keeps in localStorage. The page's other tabs share that, but other ports of this host don't,
+// as they would a cookie.
 "use strict";
 
 const POLL_MS = 1000;
@@ -19,7 +20,7 @@ class Problem extends Error {
 /** Return the server's answer. With a `body`, the request is a POST. Throws a Problem. */
 async function request(path, body) {
   const options = {
-    headers: { Authorization: `Bearer ${sessionStorage.getItem("token")}` },
+    headers: { Authorization: `Bearer ${localStorage.getItem("token")}` },
     signal: AbortSignal.timeout(TIMEOUT_MS),
   };
   if (body) {
@@ -38,17 +39,17 @@ async function request(path, body) {
   throw new Problem(`${sentence(message)} ${hint ?? ""}`.trim(), response.status === 401);
 }
 
-/** Exchange the code in the address for a token, unless this tab has one. Throws a Problem. */
+/** Exchange the code in the address for a token, if there is a code. Throws a Problem. */
 async function signIn() {
   const fragment = new URLSearchParams(location.hash.slice(1));
   const code = fragment.get("code");
   if (code) {
     fragment.delete("code");
     history.replaceState(null, "", `#${fragment}`);
-    sessionStorage.setItem("token", (await request("session", { code })).token);
+    localStorage.setItem("token", (await request("session", { code })).token);
   }
-  if (!sessionStorage.getItem("token")) {
-    throw new Problem(`This tab has no access to the grid. ${START_AGAIN}`, true);
+  if (!localStorage.getItem("token")) {
+    throw new Problem(`This browser has no access to the grid. ${START_AGAIN}`, true);
   }
 }
 

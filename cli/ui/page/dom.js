@@ -114,13 +114,22 @@ const button = (text, action, more = {}) => h("button", { "data-action": action,
 
 const isLive = (job) => job.state === "running" || job.state === "pending";
 
-function stateBadge(job) {
-  // A row has only the codes of a job's remarks.
-  const codes = (job.remarks ?? []).map((remark) => remark.code ?? remark);
-  const isIdle = job.state === "cancelled" && codes.includes("idle");
-  const state = job.reachable === false ? "silent" : isIdle ? "idle" : job.state;
-  const tones = { running: "busy", finished: "good", failed: "bad", silent: "warn" };
-  return h(`span.badge.${tones[state] ?? "plain"}`, state);
+const TONES = {
+  running: "busy",
+  starting: "busy",
+  done: "good",
+  failed: "bad",
+  stuck: "bad",
+  silent: "warn",
+};
+
+/** Return the badge for a row of cli/ui/grid_view.py. */
+const stateBadge = ({ state }) => h(`span.badge.${TONES[state] ?? "plain"}`, state);
+
+/** Return a line that says that a list is cut and which command has more, or nothing. */
+function cutNote(shown, total, command) {
+  const text = `The list has ${formatCount(shown)} of ${formatCount(total)}. For more, run `;
+  return shown > 0 && total > shown && h("p.faint", text, h("code", command));
 }
 
 /** Return the progress of a job or a stage. A "+" says that more tasks may follow. */

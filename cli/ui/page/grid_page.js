@@ -1,16 +1,15 @@
-// Builds the page of the whole grid: its totals, jobs, machines and recent events.
+// Builds the page of the whole grid: its totals, unfinished jobs, machines, ended jobs and events.
 "use strict";
 
-const JOBS_MAX = 100;
-
 /** Return the page for an answer to /api/grid. */
-function gridPage({ status, jobs, loads }) {
+function gridPage({ status, loads, counts, unfinished, ended }) {
   const events = [...status.news].reverse();
+  const noJobs = h("p.faint", "No job runs or waits. Try ", h("code", "grid submit job.py"));
   return [
     h("h1.unseen", "The grid"),
     status.alone && notice("warn", `This machine reaches no other member: ${status.alone}`),
-    totals(status.peers, jobs, Object.values(loads)),
-    card("Jobs", jobTable(jobs)),
+    totals(status.peers, counts, Object.values(loads)),
+    card("Jobs", unfinished.total ? jobTable(unfinished) : noJobs),
     h(
       "section",
       h("h2", "Machines"),
@@ -19,6 +18,7 @@ function gridPage({ status, jobs, loads }) {
         status.peers.map((peer) => machineCard(peer, loads[peer.id], status.self)),
       ),
     ),
+    card("Ended jobs", jobTable(ended)),
     card(
       "Recent events",
       events.length > 0 &&
@@ -32,40 +32,41 @@ function gridPage({ status, jobs, loads }) {
   ];
 }
 
-function totals(peers, jobs, loads) {
+function totals(peers, { running, ...others }, loads) {
   const present = peers.filter((peer) => peer.state !== "gone");
   const total = (title, value, more) =>
     h("div.card", h("dt", title), h("dd", value, h("small", more)));
   const slots = (key) => formatCount(sum(present, (peer) => peer.slots[key]));
   const gone = peers.length - present.length;
+  const notRunning = Object.entries(others)
+    .filter(([, count]) => count > 0)
+    .map(([word, count]) => `${formatCount(count)} ${word}`)
+    .join(", ");
   return h(
     "dl.totals",
     total("Machines", formatCount(present.length), gone > 0 && ` and ${gone} gone`),
     total("Busy slots", slots("busy"), ` of ${slots("total")}`),
-    total("Running jobs", formatCount(jobs.filter(isLive).length)),
+    total("Running jobs", formatCount(running), notRunning && ` and ${notRunning}`),
     total("Traffic", formatRate(sum(loads, (load) => load.sent_bytes_per_s))),
   );
 }
 
-function jobTable(jobs) {
-  if (!jobs.length)
-    return h("p.faint", "There are no jobs yet. Try ", h("code", "grid submit job.py"));
-  const ordered = [...jobs].sort((a, b) => isLive(b) - isLive(a) || b.submitted_s - a.submitted_s);
+function jobTable({ jobs, total }) {
+  const link = (job) => h("a", { href: `#job=${encodeURIComponent(job.id)}` }, job.name || job.id);
   return [
-    table(ordered.slice(0, JOBS_MAX), (job) => job.id, {
-      Job: (job) => h("a", { href: `#job=${encodeURIComponent(job.id)}` }, job.name || job.id),
+    table(jobs, (job) => job.id, {
+      Job: (job) => h("div", link(job), job.arguments && [" ", h("code", job.arguments)]),
       State: stateBadge,
-      Tasks: progressOf,
-      Time: (job) => job.state !== "removed" && formatDuration(ageOf(job)),
+      Where: (job) => job.where,
+      Tasks: (job) => progressOf(job.tasks),
+      Time: (job) => job.time,
+      Queued: (job) => job.time_queued,
       Submitted: (job) => formatAge(job.submitted_s),
-      By: (job) => job.owner_label,
+      By: (job) => job.by,
     }),
-    jobs.length > JOBS_MAX && h("p.faint", "To list the older jobs, run ", h("code", "grid jobs")),
+    cutNote(jobs.length, total, "grid jobs"),
   ];
 }
-
-/** Return the seconds from a job's submission to its end, or until now. */
-const ageOf = (job) => (job.ended_s ?? Date.now() / 1000) - (job.started_s ?? job.submitted_s);
 
 /** Return a machine's card. `load` is absent if the machine is gone or has not answered. */
 function machineCard(peer, load, self) {

@@ -5,33 +5,38 @@
 const SLOWEST_SHOWN = 10;
 
 /** Return the part above the timeline, for the JSON of cli/ui/job_view.py. */
-function jobHead({ job, advice, missing, lanes }, isReport) {
+function jobHead({ job, row, lines, advice, missing, lanes }, isReport) {
   const facts = [
-    `Submitted ${formatDate(job.submitted_s)} by ${job.owner_label ?? job.owner_name}`,
-    job.ended_s && `took ${formatDuration(ageOf(job))}`,
+    `Submitted ${formatDate(job.submitted_s)} by ${row.by}`,
+    row.time_queued && `${row.time_queued} in the queue`,
+    row.time && (isLive(job) ? `started ${row.time} ago` : `took ${row.time}`),
     job.exit_code && `exit status ${job.exit_code}`,
     `id ${job.id.slice(0, 8)}`,
   ];
+  const line = ({ text, style }) => h(style === "yellow" ? "li.warning" : "li", sentence(text));
+  const jobArguments = row.arguments && h("code", row.arguments);
+  const isUntraced = !missing && !lanes.length && job.state !== "pending";
   return [
     h(
       "div.heading",
       h(
         "div",
-        h("div.title", h("h1", job.name), stateBadge(job)),
+        h("div.title", h("h1", job.name), jobArguments, stateBadge(row)),
         h("p.faint", facts.filter(Boolean).join(" · ")),
       ),
       isLive(job) && !isReport && button("Cancel job", "askToCancel", { class: "danger" }),
     ),
     job.error && notice("bad", sentence(job.error)),
+    lines.length > 0 && h("ul.card.reasons", lines.map(line)),
     advice && notice("warn", h("strong", "Where the time went: "), advice),
     missing && notice("plain", sentence(missing)),
-    !missing && !lanes.length && notice("plain", "No machine has recorded anything for this job."),
+    isUntraced && notice("plain", "No machine has recorded anything for this job."),
   ];
 }
 
 /** Return the part below the timeline. */
 function jobBody({ view, output, files }, isReport) {
-  const { job, tasks } = view;
+  const { job, tasks, task_counts: counts } = view;
   const inState = (...states) => tasks.filter((task) => states.includes(task.state));
   const longestFirst = (some) => some.sort((a, b) => b.seconds - a.seconds);
   const stages = table(job.stages, (stage) => stage.index, {
@@ -39,11 +44,20 @@ function jobBody({ view, output, files }, isReport) {
     Function: (stage) => stage.name,
     Tasks: progressOf,
   });
+  const command = `grid tasks ${job.id.slice(0, 8)}`;
+  const failed = failures(job, inState("failed", "raised", "retried"));
+  // The stages also count the failures for which no machine has kept a record.
+  const finalCount = Math.max(counts.failed ?? 0, sum(job.stages, (stage) => stage.failed));
+  const failedCount = finalCount + (counts.raised ?? 0) + (counts.retried ?? 0);
+  const running = longestFirst(inState("running"));
+  const slowest = inState("done").slice(0, SLOWEST_SHOWN);
+  const doneCount = sum(job.stages, (stage) => stage.done);
+  const slowestNote = cutNote(slowest.length, doneCount, `${command} --slowest`);
   return [
     card("Stages", stages),
-    card("Failed tasks", failures(job, inState("failed", "raised", "retried"))),
-    card("Running tasks", taskTable(longestFirst(inState("running")))),
-    card("Slowest tasks", taskTable(inState("done").slice(0, SLOWEST_SHOWN))),
+    card("Failed tasks", failed, cutNote(failed.length, failedCount, `${command} --failed`)),
+    card("Running tasks", taskTable(running), cutNote(running.length, counts.running, command)),
+    card("Slowest tasks", taskTable(slowest), slowestNote),
     card("Output", stream(output, "stdout"), stream(output, "stderr")),
     card("Files", fileTable(files, job, isReport)),
   ];
@@ -82,15 +96,20 @@ function failures(job, runs) {
         task.state === "retried" && h("span.badge.plain", "ran again"),
         task.arguments && h("code", task.arguments),
       ),
-      h("pre", error),
+      h("pre", asOnTerminal(error)),
     );
   });
 }
 
+/** Return output without its colour codes, and with only the latest state of each progress bar. */
+function asOnTerminal(output) {
+  const lines = output.replace(/\x1b\[[0-?]*[ -/]*[@-~]/g, "").split("\n");
+  return lines.map((line) => line.split("\r").findLast(Boolean) ?? "").join("\n");
+}
+
 function stream(output, name) {
   const skipped = output[`${name}_skipped`];
-  // Terminals show these sequences as colours, but here they would be noise.
-  const text = output[name].replace(/\x1b\[[0-?]*[ -/]*[@-~]/g, "");
+  const text = asOnTerminal(output[name]);
   return (
     text &&
     h(
@@ -108,13 +127,14 @@ function stream(output, name) {
 
 function fileTable({ files, total }, job, isReport) {
   const download = ({ name }) => button(name, "download", { class: "link", "data-name": name });
-  const command = h("code", `grid result ${job.id.slice(0, 8)}`);
+  const command = `grid result ${job.id.slice(0, 8)}`;
+  const which = total > 1 ? `all ${plural(total, "file")}` : "it";
   return [
     table(files, (file) => file.name, {
       File: isReport ? (file) => file.name : download,
       Size: (file) => formatSize(file.size),
     }),
-    total > (isReport ? 0 : files.length) &&
-      h("p.faint", `To get ${total > 1 ? `all ${plural(total, "file")}` : "it"}, run `, command),
+    cutNote(files.length, total, command),
+    isReport && total > 0 && h("p.faint", `To get ${which}, run `, h("code", command)),
   ];
 }

@@ -140,8 +140,7 @@ class Painter {
 
   lead(row, spans) {
     for (const span of spans) {
-      const role = span === row.spans[0] ? "leads" : "takes over as leader";
-      this.label(row, ...this.bar("quiet", row, span), [`${span.machine} ${role}`, span.machine]);
+      this.label(row, ...this.bar("quiet", row, span), [`${span.machine} leads`, span.machine]);
     }
   }
 

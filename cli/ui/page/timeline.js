@@ -30,7 +30,8 @@ class Timeline {
 
   /** Show a job's newest trace. With null, hide the timeline and forget its zoom. */
   show(view) {
-    this.trace = view?.lanes.length ? readTrace(view) : null;
+    // A job that waits has a leader, but nothing of it runs.
+    this.trace = view?.lanes.length && view.job.state !== "pending" ? readTrace(view) : null;
     byId("timeline").hidden = !this.trace;
     if (!this.trace) {
       this.period = this.choice = this.layout = null;

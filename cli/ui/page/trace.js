@@ -42,6 +42,7 @@ function readTrace(view) {
   trace.isLong = (seconds) => seconds >= Math.max(NOTABLE_S, NOTABLE_SHARE * trace.seconds);
   const byName = (a, b) => a.name.localeCompare(b.name, "en", { numeric: true });
   trace.lanes = view.lanes.map(readLane).sort(byName);
+  dropWaitingLeaders(trace);
   trace.functions = sumFunctions(trace.lanes);
   const peakOf = (lane) => largest(ofKind(lane, "memory"), (span) => span.size);
   trace.memoryScale = Math.max(largest(trace.lanes, peakOf), MEMORY_SCALE_MIN);
@@ -53,7 +54,7 @@ function readTrace(view) {
   // The lanes of a running job arrive at different times, so each may lag a little.
   const lag = trace.isLive ? view.stale_s : 0;
   for (const lane of trace.lanes) {
-    lane.isCut = lane.isOpen && lane.until < trace.seconds - lag;
+    lane.isCut = isOpen(lane) && lane.until < trace.seconds - lag;
     lane.sent = transferred(trace, sendsOf(lane, fetched.get(lane.peer) ?? []));
     lane.received = transferred(trace, ofKind(lane, "download", "results"));
     addLongTasks(trace, lane);
@@ -86,9 +87,31 @@ function readLane({ peer, name, offset_s: offset, until_s: until, peers, functio
   });
   const lane = { peer, name, offset, until, spans: groupBy(read, (span) => span.kind) };
   lane.functions = functions.map(([name, tasks, busy]) => ({ name, tasks, busy: busy / 1e6 }));
-  // A record that ends in the middle of an activity was cut off. Others end because all was done.
-  lane.isOpen = lane.spans.has("running") || ofKind(lane, "lead").some((span) => span.end >= until);
   return lane;
+}
+
+/** Return true if a record ends in the middle of an activity. Others end because all was done. */
+const isOpen = (lane) =>
+  lane.spans.has("running") || ofKind(lane, "lead").some((span) => span.end >= lane.until);
+
+/**
+ * Remove the leaders that have passed the job on before it began to run, as its submitter does for
+ * the machine with room. They ran nothing, and their successors took over from no one.
+ */
+function dropWaitingLeaders(trace) {
+  const everywhere = (...kinds) => trace.lanes.flatMap((lane) => ofKind(lane, ...kinds));
+  const begun = everywhere("script", ...WORK).reduce(
+    (first, span) => Math.min(first, span.start),
+    Infinity,
+  );
+  const early = everywhere("lead").filter((span) => span.start <= begun);
+  const since = largest(early, (span) => span.start);
+  for (const lane of trace.lanes) {
+    const leads = ofKind(lane, "lead").filter((span) => span.start >= since);
+    if (leads.length) lane.spans.set("lead", leads);
+    else lane.spans.delete("lead");
+  }
+  trace.lanes = trace.lanes.filter((lane) => lane.spans.size > 0);
 }
 
 /** Return the sums for each function by its name. Those that took longest get a colour each. */

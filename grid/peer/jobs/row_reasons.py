@@ -36,6 +36,7 @@ timeout of whoever has asked for the list, which is at least a second.
 """
 STUCK: Final = "no-machine", "no-room", "too-few-owners"
 """The codes of the reasons that last until somebody acts."""
+NO_SHELL: Final = "no machine runs the shell"
 
 
 @dataclass
@@ -66,11 +67,15 @@ class RowReasons:
         until_s = trio.current_time() + SURVEY_S
         for job, row in rows.items():
             text, is_stuck = await self._reason(job, row, until_s)
+            running_on = self._running_on(job)
+            # A new leader runs the job of a lost shell only in order to end it.
+            if row.is_shell and row.phase == Phase.RUNNING and self.jobs.running(job):
+                text = text or ("" if running_on else NO_SHELL)
             if text:
                 text = text[:NAME_CHARS_MAX]
                 place = queue_positions.get(job, UNSET)
                 rows[job] = replace(row, wait_reason=text, is_stuck=is_stuck, place=place)
-            elif running_on := self._running_on(job):
+            elif running_on:
                 rows[job] = replace(row, running_on=running_on)
 
     def _running_on(self, job: JobId) -> list[str]:

@@ -26,7 +26,9 @@ def command(machines, jobs, failures=0):
 
 
 def snapshot(machines, jobs, failures):
-    """Return a grid in which ws1 has an earlier release, and the urgent jobs are the oldest."""
+    """Return a grid in which ws1 has an earlier release, ws2 is idle, and the urgent jobs are
+    the oldest.
+    """
     rows = []
     for n in range(jobs):
         usual = {"name": "fit.py", "state": "finished", "total": 40, "owner_label": "ada"}
@@ -45,6 +47,8 @@ def snapshot(machines, jobs, failures):
         for peer in peers
     }
     loads[peers[1].id] = MachineLoad(0.75, 1 << 32, 1 << 33, 0, 0)
+    peers[2].slots.busy = 0
+    loads[peers[2].id] = MachineLoad(0, 1 << 30, 1 << 33, 0, 0)
     return GridView(Status("grid", peers[0].id, peers, rows), loads, paused=False)
 
 

@@ -98,3 +98,9 @@ def test_an_interrupted_job_that_waits_for_a_machine_is_not_called_running():
     resumed = job(2, "--lr 2", remarks=["restarted"], machines=["attic"])
     _, first, second = screen(waiting, resumed)
     assert ("queued" in first, "running" in second) == (True, True)
+
+
+def test_a_shell_that_is_open_on_no_machine_is_not_called_running():
+    lost = job(1, "a", is_shell=True, wait_reason="the job is being stopped on lap")
+    _, first, second = screen(lost, job(2, "b", is_shell=True, running_on=["attic"]))
+    assert ("waiting" in first, "running" in second) == (True, True)

@@ -26,6 +26,7 @@ from tests.cli.watching.browser import CHROMIUM, NO_CHROMIUM, chromium
 from tests.cli.watching.made_traces import MadeJob, id_of, us
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Command, Grid, Peer
+from tests.program import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason=NO_CHROMIUM)]
 
@@ -55,6 +56,11 @@ list(grid.map(wait, [0, 1]))
 print("later", flush=True)
 list(grid.map(wait, [2]))
 """
+SAVING_JOB = """
+import time
+open("state", "w").write("saved")
+time.sleep(3600)
+"""
 NARROW_AND_DARK = {"viewport": {"width": 360, "height": 700}, "color_scheme": "dark"}
 Open = Callable[..., Page]
 
@@ -72,7 +78,7 @@ def open_page(browser: Browser) -> Iterator[Open]:
     faults: list[str] = []
 
     def open_(url: str, refused: bool = False, **options: Any) -> Page:
-        page = browser.new_page(**options)
+        page = browser.new_context(**options).new_page()
         page.set_default_timeout(PATIENCE_S * 1000)
         own = url.partition("#")[0]
 
@@ -196,6 +202,81 @@ def test_a_running_job_updates_under_the_reader_and_is_cancelled_by_keyboard(
     expect(page.locator(".title .badge")).to_have_text("cancelled")
 
 
+def test_the_page_shows_the_states_and_reasons_of_grid_status(
+    open_page: Open, tmp_path: Path
+) -> None:
+    with Grid(tmp_path) as grid:
+        desk = grid.home("desk").start(slots=2)
+
+        def submit(name: str, *words: str) -> None:
+            assert desk("submit", "-d", "--name", name, *words).status == 0
+
+        def status() -> dict[str, Any]:
+            return {job["name"]: job for job in desk("status", "--json").json["jobs"]}
+
+        assert desk.job("pass", "--name", "ended").status == 0
+        script = desk.script(SAVING_JOB)
+        submit("running", script, "--seed", "7")
+        submit("resumable", "--resumable", script)
+        until(lambda: "newest snapshot is" in desk("status", "resumable").out, "the program saves")
+        submit("queued", script)
+        submit("stuck", "--tag", "big", "--", "true")
+        submit("dependent", "--after", "running", script)
+        until(lambda: status()["stuck"].get("is_stuck"), "no machine is found to have the tag")
+        jobs = status()
+        expected = {
+            "stuck": ("stuck", jobs["stuck"]["wait_reason"]),
+            "resumable": ("running", *jobs["resumable"]["running_on"]),
+            "running": ("running", *jobs["running"]["machines"]),
+            "queued": (f"queued #{jobs['queued']['place']}", jobs["queued"]["wait_reason"]),
+            "dependent": ("waiting", jobs["dependent"]["wait_reason"]),
+        }
+        phases = [jobs[name]["phase"] for name in expected]
+        assert phases[1:] == ["running", "running", "queued", "awaiting-dependencies"]
+        assert "big" in jobs["stuck"]["wait_reason"]
+
+        page = open_page(serve(desk)[1])
+        listed = section(page, "Jobs")
+        expect(listed.get_by_role("link")).to_have_text([*expected])
+        states, reasons = zip(*expected.values(), strict=True)
+        expect(listed.locator('[data-title="State"]')).to_have_text(states)
+        expect(listed.locator('[data-title="Where"]')).to_have_text(reasons)
+        expect(listed.locator("code")).to_contain_text([jobs["running"]["arguments"]])
+        expect(page.locator(".totals")).to_contain_text("jobs2 and 1 queued, 1 waiting, 1 stuck")
+        expect(page.locator("#top h2")).to_contain_text(["Jobs", "Machines", "Ended jobs"])
+
+        for name, (state, _) in expected.items():
+            page.get_by_role("link", name=name).click()
+            expect(page.locator(".title .badge")).to_have_text(state)
+            job = desk("status", name, "--json").json
+            assert job["reasons"]
+            for each in job["reasons"] + job.get("remarks", []):
+                # The age of a snapshot goes on growing.
+                words = map(re.escape, re.split(r"\d[\d.ms ]*(?= old)", each["text"]))
+                pattern = re.compile(".+".join(words), re.IGNORECASE)
+                expect(page.locator(".reasons")).to_contain_text(pattern)
+            if name == "resumable":
+                expect(page.locator(".reasons")).to_contain_text("newest snapshot is")
+            expect(page.locator("#timeline")).to_be_visible(visible=state == "running")
+            page.go_back()
+
+
+def test_a_job_opens_in_a_second_tab(open_page: Open, peer: Peer, hostile_job: str) -> None:
+    page = open_page(serve(peer)[1])
+    with page.context.expect_page() as opened:
+        page.get_by_role("link", name=HOSTILE).click(button="middle")
+    opened.value.bring_to_front()
+    expect(opened.value.locator("h1")).to_have_text(HOSTILE)
+
+
+def test_a_progress_bar_overwrites_its_line(open_page: Open, peer: Peer) -> None:
+    output = "first\r\n10 %\r\x1b[K50 %\r100 %\nsecond: 1\rsecond: 2\r"
+    assert peer.job(f"print({output!r}, end='')", "--name", "bars").status == 0
+    page = open_page(serve(peer)[1])
+    page.get_by_role("link", name="bars").click()
+    assert page.get_by_label("stdout").text_content() == "first\n100 %\nsecond: 2"
+
+
 def test_buttons_pause_this_machine_and_invite_another(open_page: Open, peer: Peer) -> None:
     page = open_page(serve(peer)[1])
     page.get_by_role("button", name="Pause this machine").press("Enter")
@@ -261,10 +342,10 @@ def test_a_used_link_a_stopped_peer_and_a_stopped_server_each_get_a_sentence(
 
 
 @pytest.fixture
-def job() -> MadeJob:
-    """A job in which three machines have run tasks for 10 s."""
+def job(request: pytest.FixtureRequest) -> MadeJob:
+    """A job in which three machines have run tasks for 10 s. A parameter lists other tasks."""
     made = MadeJob()
-    made.map([0.5] * 60)
+    made.map(getattr(request, "param", [0.5] * 60))
     return made
 
 
@@ -368,6 +449,25 @@ def test_the_timeline_shows_a_takeover_and_what_is_missing(draw: Open, job: Made
     expect(page.locator(".notice.plain")).to_contain_text("no trace of 64000000")
     expect(section(page, "Failed tasks")).to_contain_text("only the log knows this")
     assert_fits_the_window(page)
+
+
+@pytest.mark.parametrize("job", [[]], indirect=True)
+def test_a_hand_over_before_the_start_is_no_change_of_leader(draw: Open, job: MadeJob) -> None:
+    job.now_s = 2
+    job.take_over("b", 0.1)
+    job.map([0.5] * 4, "bc")
+    page = draw()
+    expect(page.locator("#summaries li")).to_contain_text(["The script", "b: 2", "c: 2"])
+    assert page.locator("#summaries li").count() == 3
+    assert "leader" not in page.locator("#timeline").text_content()
+
+
+def test_lists_of_tasks_say_where_they_are_cut(draw: Open, job: MadeJob) -> None:
+    for index in range(150):
+        job.task("abc"[index % 3], (1, index), 10 + index, 1, trace.FAILED, error="no such file")
+    page = draw()
+    expect(section(page, "Failed tasks")).to_contain_text("100 of 150. For more, run grid tasks")
+    expect(section(page, "Slowest tasks")).to_contain_text("10 of 60. For more, run grid tasks")
 
 
 def test_keys_and_the_mouse_choose_zoom_and_pan(draw: Open, job: MadeJob) -> None:

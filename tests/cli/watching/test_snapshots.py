@@ -62,6 +62,16 @@ def test_places_stay_if_the_front_of_the_queue_is_not_listed():
     assert [each.place for each in GridReader().snapshot(client).status.jobs] == [2, 1]
 
 
+def test_the_page_lists_the_front_of_a_long_queue_and_counts_all_jobs():
+    queued = [row(n, phase="queued", place=n) for n in range(1, 151)]
+    ended = [row(n, "finished") for n in range(200, 320)]
+    page = GridReader().read(FakeClient(*queued, *ended))
+    assert page["counts"] == {"running": 0, "queued": 150, "waiting": 0, "stuck": 0}
+    for name, first, total in ("unfinished", "queued #1", 150), ("ended", "done", 120):
+        jobs = page[name]["jobs"]
+        assert (jobs[0]["state"], len(jobs), page[name]["total"]) == (first, 100, total)
+
+
 def test_a_job_keeps_its_resources_until_a_pulse_covers_it_again():
     client, reader = FakeClient(row(1, "running")), GridReader()
     client.changes = [row(1, "running", held=Held(4))]
@@ -103,7 +113,7 @@ def test_another_machine_is_watched_from_its_arrival_until_it_leaves(tmp_path):
         Grid(tmp_path) as grid,
         Client.open((desk := grid.home().start("--no-work")).home) as client,
     ):
-        reader = GridReader(10_000)
+        reader = GridReader(older=True)
 
         def job(id_):
             rows = reader.snapshot(client).status.jobs

@@ -11,6 +11,7 @@ from tests.cli.watching import simulated_top
 from tests.cli.watching.terminal_window import DOWN, END, ENTER, ESCAPE, LEFT, TAB, Window
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid
+from tests.e2e.shells.desks import Shell, desk_in
 from tests.program import PROGRAM
 
 pytestmark = pytest.mark.slow
@@ -31,11 +32,24 @@ def test_urgent_jobs_and_all_machines_fit_a_small_screen(view):
     view.see("enter open .* q quit")
     assert {cell.fg for cell in view.screen.buffer[23].values()} == {"blue", "default"}
     view.resize(160, 50)
-    view.see(r"seed 10 (.*\n)+.*64.0 GiB +2.0 KiB(.*\n)+.*processor load")
+    view.see(r"64.0 GiB +2.0 KiB(.*\n)+.*seed 11 (.*\n)+.*processor load")
     view.resize(12, 3)
     view.press(END)
     view.resize(80, 24)
     view.see("jobs 30/30")
+
+
+@pytest.mark.parametrize(("size", "machines"), [((80, 24), 10), ((120, 36), 22)])
+def test_machines_and_unfinished_jobs_get_the_room_before_ended_jobs(size, machines):
+    with Window(simulated_top.command(machines, 300), size=size) as view:
+        view.see(rf"\A.*\n.* machines (.*\n)+ ws{machines - 1} .*\n.* jobs (.*\n)+.*queued #2")
+        view.see("^ ws2 .* idle$")
+        assert "processor load" not in view.text
+
+
+def test_the_graph_takes_a_fifth_of_the_screen_at_most():
+    with Window(simulated_top.command(3, 6), size=(120, 36)) as view:
+        view.see(r"processor load(.*\n){7}.*--seed 0")
 
 
 def test_many_failures_leave_the_queue_on_the_screen():
@@ -51,14 +65,14 @@ def test_keys_sort_filter_and_open(view):
     view.press(ESCAPE, "jobs 1/30")
     view.press(TAB + "sS", r"sorted by 'machine'.*\n.*\n ws7")
     view.press(ENTER, r"runs +fit.py --data .* --seed 2 \(00000002\)\s+on 4\s+slots")
-    view.press(f"{LEFT}{ENTER}{ENTER}{LEFT}j{TAB}j", r"jobs 2/30(.*\n)+.*machines 2/8")
+    view.press(f"{LEFT}{ENTER}{ENTER}{LEFT}j{TAB}j", r"machines 2/8(.*\n)+.*jobs 2/30")
 
 
 @pytest.mark.smoke
 def test_mouse_sorts_selects_and_scrolls(view):
     view.click("memory", r"sorted by 'memory'.*\n.*\n ws1")
     view.click("queued #2", "jobs 5/30")
-    view.press("\x1b[<65;5;5M", "jobs 8/30")
+    view.press("\x1b[<65;5;15M", "jobs 8/30")
     view.click("c cancel", "Cancel fit.py")
     view.press("n", "enter open")
 
@@ -90,7 +104,7 @@ def test_names_stay_text_without_colours_in_an_ascii_locale():
         view.see(r"\[b]\?\[/x](.*\n)+.*q quit")
         cells = [cell for line in view.screen.buffer.values() for cell in line.values()]
         assert {colour for cell in cells for colour in (cell.fg, cell.bg)} == {"default"}
-        assert view.screen.buffer[3][5].reverse
+        assert view.screen.buffer[13][5].reverse
         assert view.written.isascii()
         assert b"title" not in view.written
 
@@ -147,6 +161,21 @@ def test_a_lab_is_run_from_the_view(tmp_path):
             desk.start()
             view.see(r"\A\d machines? ")
             assert view.quit() == 0
+
+
+@pytest.mark.clocks("failures")
+def test_a_shell_on_a_dead_machine_is_not_running(tmp_path):
+    with Grid(tmp_path) as grid:
+        _, laptop, station = desk_in(grid)
+        with (
+            Shell(laptop, "shell") as shell,
+            Window([*PROGRAM, "top"], laptop.environment()) as view,
+        ):
+            shell.ready()
+            view.see(r"ws .*runs shell(.*\n)+ shell .* running")
+            station.kill()
+            view.see(r"ws +away(.*\n)+ shell .* (silent|waiting|stuck|failed)")
+            assert view.see(" shell .* (running|waiting|stuck|failed)")[1] != "running"
 
 
 @pytest.mark.clocks("failures")

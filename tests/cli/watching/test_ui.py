@@ -165,11 +165,11 @@ def test_the_grid_has_loads_and_follows_a_job_until_it_is_cancelled(ui, peer, tm
     until(lambda: ui(f"/api/jobs/{job}/output").json["stdout"] == "a\n", "the first line")
     gate.open(1)
     until(lambda: ui(f"/api/jobs/{job}/output").json["stdout"] == "a\nb\n", "the second line")
-    assert ui("/api/grid").json["jobs"][0]["id"] == job
+    assert ui("/api/grid").json["unfinished"]["jobs"][0]["id"] == job
     assert ui(f"/api/jobs/{job}/files").json == {"files": [], "total": 0}
     assert ui(f"/api/jobs/{job}/cancel", {}).json == {"state": "cancelled"}
     assert ui(f"/api/jobs/{job}").json["job"]["state"] == "cancelled"
-    assert ui("/api/grid").json["jobs"][0]["state"] == "cancelled"
+    assert ui("/api/grid").json["ended"]["jobs"][0]["state"] == "cancelled"
 
 
 def test_output_is_the_end_of_each_stream(ui, job):
