@@ -237,14 +237,15 @@ class CommandRuns:
 
     def _save_runs(self) -> None:
         """Note the runs in the log if they have changed. Brief ones are left out, unless their
-        machine is stopping them.
+        machine is stopping them, or they are shells, which the next leader must know to end.
         """
         now_s = time.time()
         is_over = self._scheduler.is_over
+        brief_s = 0.0 if self._scheduler.runner.is_shell else limits.HEARTBEAT_S
         runs = [
             run
             for run in self._runs.values()
-            if now_s - run.began_s >= limits.HEARTBEAT_S or run.why in (Cause.LEFT, Cause.RESTED)
+            if now_s - run.began_s >= brief_s or run.why in (Cause.LEFT, Cause.RESTED)
         ]
         rests = self._scheduler.ledger.rests
         rested = [(task, count) for task, count in rests.items() if not is_over(*task)]

@@ -112,6 +112,19 @@ def test_machines_without_slots_end_a_lost_shell_without_its_packages(grid: Grid
         assert shell.finish() == 0
 
 
+def test_a_shell_that_is_lost_at_once_ends_although_no_machine_has_slots(grid: Grid) -> None:
+    laptop = grid.home("lap").start("--no-work")
+    invite = laptop("invite", "--json", "--same-owner", "--uses", "2").json["invite"]
+    station = grid.home("ws").start(invite)
+    grid.home("tablet").start("--no-work", invite)
+    until(lambda: len(laptop.status()["peers"]) == 3, "the peers see each other")
+    with Shell(laptop, "shell") as shell:
+        shell.ready()
+        station.kill()
+        assert shell.finish() == 125, shell.text
+        assert "the shell has ended, because ws was lost" in shell.text
+
+
 @pytest.mark.parametrize(
     "until_it", ["takes over", pytest.param("gives up", marks=pytest.mark.full)]
 )
