@@ -4,6 +4,8 @@
    with keys of its own on a free port of 127.0.0.1.
 2. The speed of a forwarded port, beside that of a file in `grid://` from the same peer.
 3. The growth of every process, while a command wants to print 1 GB to a reader that has stalled.
+4. The throughput of maps in a shell, beside that of `grid.connect()` on the shell's machine. Two
+   more peers help.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import shutil
 import socket
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -131,11 +134,51 @@ def growth_mb(laptop: Peer, station: Peer, job: str) -> dict[str, float]:
     return growth
 
 
+MAPS = """
+import os, time, grid
+
+def nap(seconds):
+    time.sleep(seconds)
+    return grid.context().peer, os.getpid()
+
+grid.connect()
+# Wait until each of the 12 slots has a worker.
+while len(set(grid.map(nap, [0.2] * 60))) < 12:
+    pass
+for function, items in (nap, [1.0] * 60), (nap, [0.1] * 600), (nap, [0.01] * 6000), (abs, range(10**6)):
+    began_s = time.perf_counter()
+    assert len(list(grid.map(function, items))) == len(items)
+    print(f"{len(items):,} calls of {function.__name__}:", len(items) / (time.perf_counter() - began_s))
+"""
+
+
+def compare_maps() -> None:
+    """Print the calls per second in a shell with two cores, and after `grid.connect()`."""
+    with tempfile.TemporaryDirectory() as root, Grid(Path(root)) as grid:
+        _, laptop, station = desk_in(grid, "--tag", "host")
+        for _ in range(2):
+            grid.join(station, slots=4)
+        script = laptop.script(MAPS)
+        in_shell = piped(laptop, "--tag", "host", "--cpus", "2", "--", "python", script).stdout
+        connected = subprocess.check_output(
+            [sys.executable, "-c", MAPS], cwd=station.folder, env=station.environment()
+        )
+    for ours, theirs in zip(in_shell.splitlines(), connected.splitlines(), strict=True):
+        (name, rate), (_, other_rate) = ours.decode().split(":"), theirs.split(b":")
+        ratio = float(rate) / float(other_rate)
+        print(f"{name}: {float(rate):,.1f} a second in a shell, {ratio:.2f} of grid.connect()")
+
+
 def main(words: list[str]) -> None:
-    """Print the three measurements."""
+    """Print the measurements."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks shell", description=__doc__)
     parser.add_argument("--megabytes", type=int, default=500)
-    megabytes = parser.parse_args(words).megabytes
+    parser.add_argument("--only-maps", action="store_true")
+    arguments = parser.parse_args(words)
+    compare_maps()
+    if arguments.only_maps:
+        return
+    megabytes = arguments.megabytes
     with tempfile.TemporaryDirectory() as root, Grid(Path(root)) as grid:
         _, laptop, station = desk_in(grid)
         assert laptop("set", "--storage", "0").status == 0

@@ -20,7 +20,7 @@ from grid.api.module_lookup import top_package
 from grid.api.pickling.module_origin import is_installed
 from grid.api.session import current, task_output
 from grid.api.session.callers import Callers
-from grid.api.session.launch import greet, origin
+from grid.api.session.launch import greet, origin, shell_folder
 from grid.api.session.session import Session
 from grid.api.settings import import_hook, process
 from grid.ipc import wire
@@ -123,6 +123,9 @@ def connect(
         )
     with current.starting:
         session = current.attached()
+        # In a shell job, all calls use the grid anyway, and with the job's own settings.
+        if shell_folder():
+            return Connection(current.current(), home, network, sent)
         # Calls made before `connect` have started an *embedded* grid, which has only this machine.
         # Any other working session belongs to an earlier `connect` or to a submitted job.
         if session is not None and session.error is None and not current.is_embedded():

@@ -40,6 +40,8 @@ release writes the file if the home's path is too long for a socket address.
 """
 INTERRUPTS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """The signals by which a user ends a command."""
+PLACE_VARIABLE = "GRID_SHELL_PLACE"
+"""Under `grid shell`, this variable names the job and its machine."""
 CONNECT_TIMEOUT_S = 5.0
 """The timeout for connecting, which takes only microseconds unless the peer is stopped or hung."""
 ANSWER_TIMEOUT_S = 60.0
@@ -176,6 +178,11 @@ def plain(answer: object) -> Any:
     return msgspec.to_builtins(answer, builtin_types=(bytes,), enc_hook=str.__str__)
 
 
+def in_job_text(place: str) -> tuple[str, str]:
+    """Return the error and the hint for a command that is typed under `grid shell`."""
+    return f"you are in the job {place}", "type grid's commands on your own machine"
+
+
 def socket_address(home: StrPath) -> contextlib.AbstractContextManager[str]:
     """Return a context manager that provides the control socket's address. Raises OSError."""
     return short_address(home, SOCKET_NAME)
@@ -228,6 +235,8 @@ class Client:
             ) from None
         except OSError:
             connection.close()
+            if place := os.environ.get(PLACE_VARIABLE):
+                raise NoPeer(*in_job_text(place)) from None
             # Nothing listens on the socket. The files in the home tell us why.
             has_joined = os.path.exists(os.path.join(os.fspath(home), "membership"))
             if has_joined:

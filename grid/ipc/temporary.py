@@ -44,7 +44,7 @@ class TemporaryFolder:
     """
 
     def __init__(self, place: str = "") -> None:
-        remove_abandoned()
+        remove_abandoned(*filter(None, [place]))
         place = place or _roomy_place()
         os.makedirs(place, mode=0o700, exist_ok=True)
         self.path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=place))
@@ -88,9 +88,9 @@ def local_disk(size: int) -> str:
     return best if free_bytes.get(best, 0) >= size else ""
 
 
-def remove_abandoned() -> None:
+def remove_abandoned(*further_places: str) -> None:
     """Remove each of this user's temporary folders if the process that created it has ended."""
-    for place in _places():
+    for place in (*_places(), *further_places):
         for lock in glob.glob(
             os.path.join(glob.escape(place), f"{PREFIX}*", glob.escape(_lock_name()))
         ):

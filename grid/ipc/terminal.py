@@ -25,6 +25,16 @@ WARN_IDLE: Final = 2
 """Tell the user that the shell ends after this many more idle seconds."""
 END_IDLE: Final = 3
 """End the shell, which has been idle for this many seconds."""
+OFFER_CALLS: Final = 4
+"""Hand the attached socket to the next process that makes calls (see `grid.peer.shell_calls`)."""
+CALLS: Final = "GRID_SHELL_CALLS"
+"""In a shell job, this variable names a folder with the server's socket for such processes."""
+SCHEDULER: Final = "python"
+"""In that folder, the program that starts the embedded grid's Python."""
+SECRETS: Final = "secrets"
+"""In that folder, the secrets that processes have set as variables, with NUL between them."""
+FOLDER: Final = "GRID_SHELL_FOLDER"
+"""The variable by which editable packages find their code (see `grid.packing.editable`)."""
 CONNECTED: Final = b"+"
 REFUSED: Final = b"-"
 """These are the answers to `CONNECT`. A port is refused if nothing listens on it."""

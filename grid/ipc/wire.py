@@ -385,6 +385,14 @@ class Setup(ToChild, tag=1, frozen=True):
     """True in a shell job, whose command runs under `grid.worker.child.shell`."""
     draws: bytes | None = None
     """The body of the job's latest `SaveDraws`, or None if the peer doesn't answer that request."""
+    shell_task: tuple[int, int] = (-1, -1)
+    """For a connection from inside a shell job, the stage and the index of the shell's own task.
+    `slots` is then the number of the shell's cores.
+    """
+    tags: tuple[str, ...] = ()
+    """For such a connection, the tags of the shell's machine."""
+    has_gpus: bool = False
+    """For such a connection, True if the shell may use a GPU."""
 
 
 class Function(ToChild, tag=2, frozen=True):

@@ -27,6 +27,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from grid.ipc.terminal import FOLDER
 from grid.packing import auto_files, editable_hook, repositories, whole_project
 from grid.packing import project as projects
 from grid.packing.inputs import holds_home
@@ -36,7 +37,6 @@ from grid.packing.packages.pinned import Package
 from grid.packing.packages.resolver import Resolver
 from grid.packing.terms import NamedFiles, OwnFiles, top_level
 from grid.packing.unsent import is_private
-from grid.worker.child.shell.variables import FOLDER
 
 IMPORT: Final = re.compile(rb"(?m)^[ \t]*(?:from|import) (?:[^(\n]*\([^)]*|.*)")
 """Matches an import statement, which may continue in parentheses."""

@@ -18,6 +18,7 @@ also answers the user's commands. A *blob* is a stored file that is named by its
 - `kept/` repairs the copies of ended jobs across the grid, and makes their removal known.
 - `takeover/` finds another machine that can continue a job.
 - `queue/` decides when and on which machine a job starts.
+- `shell_calls/` is a part of the embedded grid, and lets the calls from a shell use other machines.
 - `steps/` lets a job wait for earlier jobs, and gives it their files.
 - `wheels/` gets packages from other members for a machine without an index, and supplies them.
 - `rest/` stops the work of a machine that is paused, in use, or about to be taken away.

@@ -13,6 +13,7 @@ The driver then writes a JSON description of itself (the `origin`) to this proce
   also apply here. Tags are ignored, because there is only one machine to choose.
 - Tasks that ask for GPUs share those of this machine. A task that asks for more than the machine
   has gets all of them, even if that is none.
+- In a shell job, it has the shell's cores, and other machines help (see `grid.peer.shell_calls`).
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ import shutil
 import signal
 import socket
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import trio
@@ -62,6 +63,9 @@ from grid.worker.sharing.turns import Party
 from grid.worker.slots import Slots
 from grid.worker.workspace import Workspace
 from grid.worker.workspace_builder import fetch_segment
+
+if TYPE_CHECKING:
+    from grid.peer.shell_calls.shell import Shell
 
 STORE_SHARE = 0.9
 """The fraction of the disk's free space that the script's stored data may occupy."""
@@ -104,10 +108,16 @@ class OnlyRunner(TaskRunner):
 async def run(connection: socket.socket, origin: dict[str, Any]) -> None:
     """Serve the driver until it disconnects. Raises PackError if the script's header is invalid."""
     options = script_header.options_of(origin["script"])
-    with TemporaryFolder() as folder:
+    origin["seed"] = options.get("seed", secrets.randbits(63))
+    shell = None
+    if origin["shell"]:
+        from grid.peer.shell_calls.shell import Shell
+
+        shell = Shell(origin)
+    with TemporaryFolder(shell.setup.spool if shell else "") as folder:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_end_on_signal, nursery.cancel_scope)
-            await _serve(connection, origin, options, folder, nursery)
+            await _serve(connection, origin, options, folder, nursery, shell)
             nursery.cancel_scope.cancel()
 
 
@@ -117,6 +127,7 @@ async def _serve(
     options: dict[str, Any],
     folder: Path,
     nursery: trio.Nursery,
+    shell: Shell | None,
 ) -> None:
     """Build a store, a scheduler and workers in `folder`, and serve the driver's calls."""
     # 1. Set up storage and slots. This process raises its limit on open files, but the workers get
@@ -124,8 +135,9 @@ async def _serve(
     script_open_files_max = descriptors.raise_limit()
     job = JobId(secrets.token_bytes(32))
     store = BlobStore(folder / "blobs", int(shutil.disk_usage(folder).free * STORE_SHARE))
-    slots = await _start_slots(nursery)
-    spool = payloads.Spool(folder / "spool")
+    slots = await _start_slots(nursery, shell.setup.slots if shell else capacity.cpus())
+    # In a shell, the processes pass files to the host too, which takes them only from its spool.
+    spool = payloads.Spool(folder / "spool", folder.parent if shell else None)
     spool.folder.mkdir()
 
     async def count_slots() -> tuple[int, str]:
@@ -147,7 +159,10 @@ async def _serve(
         spool,
         functools.partial(_print, origin["terminal"]),
     )
-    await _offer_gpus_on_demand(scheduler, slots, nursery)
+    # A shell without GPUs sends the calls that ask for one elsewhere, and says so itself.
+    await _offer_gpus_on_demand(scheduler, slots, nursery, (lambda _: None) if shell else _tell)
+    if shell is not None:
+        setup = shell.join(setup, scheduler, data, nursery)
     # 3. Prepare workers that use the script's own Python. The driver is not our child process, but
     # `Child` provides the messaging over its socket.
     driver = Child("driver", connection, None)
@@ -197,12 +212,12 @@ async def _serve(
     await processes.aclose()
 
 
-async def _start_slots(nursery: trio.Nursery) -> Slots:
+async def _start_slots(nursery: trio.Nursery, cpus: int) -> Slots:
     """Start the pool of worker processes, and return its slots."""
     pool = WorkerPool(keeps_spares=False)
     slots = Slots(
         pool,
-        descriptors.fit_slots(int(os.environ.get("GRID_SLOTS") or capacity.cpus()), _tell),
+        descriptors.fit_slots(int(os.environ.get("GRID_SLOTS") or cpus), _tell),
         memory_bytes=resources.machine_bytes()[0],
     )
     slots.tags = EveryTag()
@@ -220,11 +235,11 @@ def _setup(
         job=job.hex(),
         job_name=options.get("name") or Path(origin["script"]).name or "session",
         peer=bytes(20).hex(),
-        seed=options.get("seed", secrets.randbits(63)),
+        seed=origin["seed"],
         script=origin["script"],
         argv=tuple(origin["argv"]),
         workdir=origin["cwd"],
-        spool=str(spool.folder),
+        spool=str(spool.exchange.folder),
         name=socket.gethostname().split(".")[0],
         # The script's process-wide settings, such as its warning filters, for workers to apply.
         inherited=bytes.fromhex(origin["inherited"]),
@@ -248,7 +263,9 @@ def _defaults(options: dict[str, Any]) -> StageOptions:
     )
 
 
-async def _offer_gpus_on_demand(scheduler: Scheduler, slots: Slots, nursery: trio.Nursery) -> None:
+async def _offer_gpus_on_demand(
+    scheduler: Scheduler, slots: Slots, nursery: trio.Nursery, tell: Callable[[str], None]
+) -> None:
     """Offer this machine's GPUs as soon as the script's header or one of its calls asks for one.
 
     A process sends a `wire.Need` before its first such call, and `hooks.need` answers that request.
@@ -256,12 +273,12 @@ async def _offer_gpus_on_demand(scheduler: Scheduler, slots: Slots, nursery: tri
 
     async def answer(request: wire.Need, post: Post) -> None:
         if request.feature == Trait.GPUS:
-            await offer_local_gpus(scheduler, slots, _tell)
+            await offer_local_gpus(scheduler, slots, tell)
         allow_feature(request, post)
 
     scheduler.hooks = HelperHooks(need=lambda *request: nursery.start_soon(answer, *request))
     if scheduler.defaults.gpus:
-        await offer_local_gpus(scheduler, slots, _tell)
+        await offer_local_gpus(scheduler, slots, tell)
 
 
 def _tell(text: str) -> None:

@@ -290,9 +290,10 @@ class Producer(StageOwner):
         function = self._functions[message.fn]._replace(key=message.key)
         # `parent` is the task that opens the stage, or None if the script does.
         parent = (message.parent_stage, message.parent_index) if self._nested else None
-        options = merged(
-            self._scheduler.defaults, message.options, self._nested, self._scheduler.gpus_max
-        )
+        # The options of a shell job describe the shell, and not the calls that are made in it.
+        is_from_shell = self._nested and self._scheduler.runner.is_shell
+        defaults = StageOptions() if is_from_shell else self._scheduler.defaults
+        options = merged(defaults, message.options, self._nested, self._scheduler.gpus_max)
         name = message.name or function.name
         # A task that is retried opens its stages again under new indices. Their *place* stays the
         # same: it is (call, n) for the n-th stage of the task. `call` is -1, unless the task is an
@@ -325,6 +326,7 @@ class Producer(StageOwner):
             queue.limits[stage.index] = self._limits.setdefault(executor, limit)
         stage.place = place
         self._actors.opened(stage)
+        self._scheduler.hooks.opened(stage, message.options)
         self._stages[message.stage] = stage
         self._numbers[stage.index] = message.stage
         # The argument says whether results are sent in task order. `commands` is set only in a

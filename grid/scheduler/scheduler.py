@@ -419,8 +419,9 @@ class Scheduler(Dispatcher):
             return
         producer = self._children.get(key)
         if producer is None:
+            replayer = None if self.runner.is_shell else self.replayer
             producer = self._children[key] = Producer(
-                self, post, nested=True, replayer=self.replayer, actors=self.actors, end=end
+                self, post, nested=True, replayer=replayer, actors=self.actors, end=end
             )
             if isinstance(key, tuple):
                 producer.link.peer = key[0]

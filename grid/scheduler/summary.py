@@ -292,7 +292,9 @@ def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> Descrip
         peer.hex(): Tally(tally.done, tally.executed, tally.stolen)
         for peer, tally in scheduler.tallies.items()
     }
-    return Description(stages=_with_commands(stages, scheduler.commands), peers=peers)
+    # The only batch job with calls is a shell, whose one command needs no correction.
+    counts = None if any(stage.parent for stage in latest) else scheduler.commands
+    return Description(stages=_with_commands(stages, counts), peers=peers)
 
 
 def add_time_left(known: Description, scheduler: Scheduler) -> None:

@@ -1,8 +1,8 @@
 """Ends a shell job that nobody uses, so that a forgotten one frees its machine.
 
-A shell is in use while it gets input, or while its programs use a processor, a GPU or a forwarded
-port. Output doesn't count, because `top` would print for ever. An open notebook polls its server
-all the time, so use is judged by its amount within a short period, and never by its content.
+A shell is in use while it gets input, has unfinished calls, or uses a processor, a GPU or a
+forwarded port. Output doesn't count, because `top` would print for ever. An open notebook polls its
+server all the time, so use is judged by its amount within a short period, and never by its content.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ async def watch(runner: TaskRunner, limit_s: float) -> None:
     began_s = trio.current_time()
     while not runner.closed:
         await trio.sleep(clock.period_s / LOOKS_IN_PERIOD)
-        worker = next((worker for worker in runner.workers if worker.bundles), None)
+        worker = next(filter(None, (runner.worker_of(run[:2]) for run in runner.running())), None)
         if worker is None or (server := worker.child.shell) is None:
             began_s = trio.current_time()
             clock = IdleClock(limit_s, began_s)
@@ -87,7 +87,10 @@ async def watch(runner: TaskRunner, limit_s: float) -> None:
         if not server.input_bytes and trio.current_time() < began_s + terminal.FIRST_READER_S:
             clock = IdleClock(limit_s, trio.current_time())
             continue
-        use = Use(server.input_bytes, server.forwarded_bytes, *_work_of(worker))
+        # A process with unfinished calls keeps sending requests, which count like input.
+        callers = (each.child for each in runner.workers if each.child.role == "caller")
+        input_bytes = server.input_bytes + sum(child.received_bytes for child in callers)
+        use = Use(input_bytes, server.forwarded_bytes, *_work_of(worker))
         if order := clock.look(use, trio.current_time()):
             with contextlib.suppress(OSError, trio.ClosedResourceError):
                 await server.order(order[0], math.ceil(order[1]))

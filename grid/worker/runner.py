@@ -135,6 +135,8 @@ class TaskRunner:
         """
         self.is_shell = False
         """True in a job of `grid shell`, whose command never starts again by itself."""
+        self.on_command: Callable[[WorkerHandle], None] = lambda worker: None
+        """Called when a worker gets a command. In a shell job, it begins to serve the calls."""
         self.shunned: set[Resources] = set()
         """The needs of the queued tasks that this machine must leave to others, as after SIGILL."""
         self._stores_results = stores_results
@@ -294,16 +296,22 @@ class TaskRunner:
         """Return the stage, number and attempt of the task that each busy worker has begun.
 
         The leader uses this to count the attempts that are lost with a machine, and to tell the
-        restarts of commands.
+        restarts of commands. The calls from a shell are left out, since their loss ends no shell.
         """
         runs = []
         for worker in self.workers:
             if (bundle := worker.running) is not None and bundle.at < bundle.hi:
+                if self.is_shell and not self.is_command(bundle.stage):
+                    continue
                 stage, index = worker.child.running()
                 # Results are sent in batches, so the worker may be past its first unreported task.
                 is_ahead = stage == bundle.stage and bundle.at < index < bundle.hi
                 runs.append((bundle.stage, index if is_ahead else bundle.at, bundle.attempt))
         return runs
+
+    def is_command(self, stage: int) -> bool:
+        """Return True if a stage's tasks are commands, and not the calls that a shell has made."""
+        return self.runs_commands and not self.store.stages[stage].options.pure
 
     def worker_of(self, task: tuple[int, int]) -> WorkerHandle | None:
         """Return the worker that is running the task with this stage and number, if any."""
@@ -691,6 +699,8 @@ class TaskRunner:
         worker.run(
             bundle, held_stage, segment, self.spool, cpus, threads, checks_late, stores_results
         )
+        if self.is_command(work.stage):
+            self.on_command(worker)
         if work.hi - work.lo > 1 or len(worker.bundles) > 1:
             # Some task now waits behind another, so `Slots` must start calling `recall_tasks`.
             self.slots.batched.set()
@@ -744,6 +754,9 @@ class TaskRunner:
 
     def _stop_command(self, worker: WorkerHandle, keeps_output: bool) -> None:
         """Begin to stop a worker's command, and kill the worker once that has ended."""
+        if (bundle := worker.running) and not self.is_command(bundle.stage):
+            worker.end("dropped")
+            return
         # It gets no further task, and none is blamed for its exit.
         worker.gone = worker.retired = True
         stop = stopping.OrderlyStop(

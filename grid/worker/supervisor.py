@@ -210,7 +210,7 @@ class WorkerSupervisor:
             worker.sees_gpus = kind.has_gpu_access or not self._runner.separates_gpu_tasks
             if order is not None:
                 worker.post(order)
-            await self._serve_worker(worker, rerun)
+            await self.serve_worker(worker, rerun)
         # If this method is cancelled instead, the process may still be running. The lease then
         # stays until the job's workspace has ended all of its processes.
         if lease is not None:
@@ -218,7 +218,7 @@ class WorkerSupervisor:
             self._runner.slots.gpus.release([lease])
         self._runner.slots.fill()
 
-    async def _serve_worker(self, worker: WorkerHandle, rerun: TaskRange | None) -> None:
+    async def serve_worker(self, worker: WorkerHandle, rerun: TaskRange | None) -> None:
         """Handle a worker's messages until its channel closes, then clean up after it."""
         child = worker.child
         if worker.lease is not None:

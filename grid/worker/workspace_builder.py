@@ -49,6 +49,7 @@ from grid.platform.stubs import Table, can_exist_in
 from grid.protocol.env_encryption import decrypt_env
 from grid.protocol.errors import PeerError, RefusedError, in_one_line
 from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, grace_of, kind_of
+from grid.protocol.job_needs import release_in
 from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.queueing import unshared
 from grid.protocol.reports import trace
@@ -59,7 +60,14 @@ from grid.storage.blobs.blob import StoreFull
 from grid.storage.filling import Filler
 from grid.storage.hard_links import HardLinks
 from grid.storage.job_blobs import JobData, Quota
-from grid.worker import gpu_devices, idle_shell, model_cache, owner_caches, thread_limits
+from grid.worker import (
+    gpu_devices,
+    idle_shell,
+    model_cache,
+    owner_caches,
+    shell_calls,
+    thread_limits,
+)
 from grid.worker.in_place.lease import FolderLease
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.processes.sandbox_spec import SandboxSpec
@@ -340,6 +348,9 @@ class _Builder:
         if Trait.SHELLS in spec.needs:
             # `grid.worker.child.shell.installers` reads these.
             variables["GRID_UV"] = uv_program()
+            # A job that names no release may have a leader or helpers that serve no such calls.
+            if release_in(spec.needs):
+                variables["GRID_SHELL_SCHEDULER"] = json.dumps(shell_calls.scheduler_files())
             if self._sandbox_spec is not None and not spec.options.network:
                 variables["GRID_OFFLINE_SHELL"] = short_id(self._job)
         variables |= dict(spec.env) | decrypted
@@ -485,6 +496,8 @@ class _Builder:
         runner.is_shell = Trait.SHELLS in spec.needs
         if spec.idle_s:
             nursery.start_soon(idle_shell.watch, runner, spec.idle_s)
+        if runner.is_shell:
+            runner.on_command = lambda worker: nursery.start_soon(shell_calls.serve, runner, worker)
         runner.separates_gpu_tasks = not self._all_see_gpus
         processes.relieve = runner.throttle.relieve
         processes.on_exceeded = lambda error: nursery.start_soon(_close_with, error)
@@ -579,7 +592,7 @@ def _stores_results(services: Services, spec: JobSpec) -> bool:
     """Return whether large results may stay on this machine. That can change as the job runs."""
     # The leader must compare verified results, and can't restart a connected process in order to
     # compute a lost one again.
-    if spec.options.verify or kind_of(spec) is JobKind.SESSION:
+    if spec.options.verify or kind_of(spec) is JobKind.SESSION or Trait.SHELLS in spec.needs:
         return False
     return Trait.FUTURES in services.needs(spec)
 
@@ -650,7 +663,9 @@ async def _choose_sandbox(
     if has_cache and sandbox_spec and services.caches:
         sandbox_spec = replace(sandbox_spec, cache=services.caches.path_of(spec.owner))
     if sandbox_spec and Trait.SHELLS in spec.needs:
-        sandbox_spec = replace(sandbox_spec, readable=(*sandbox_spec.readable, uv_program()))
+        python, *packages = shell_calls.scheduler_files()
+        lent = uv_program(), *visible.program(python), *packages
+        sandbox_spec = replace(sandbox_spec, readable=(*sandbox_spec.readable, *lent))
     spares = services.slots.pool.spares
     spare = None if caller else spares.take(Kind(sandbox_spec, _software(spec)))
     return sandbox_spec if spare is None else spare.sandbox_spec, spare

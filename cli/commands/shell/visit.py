@@ -8,6 +8,7 @@ with its connection, as it does under ssh.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import select
 import signal
@@ -33,12 +34,16 @@ from grid.ipc.answers.jobs import IDLE_REMARK, Description, Explanation
 from grid.ipc.answers.watching import Place
 from grid.ipc.channel import Channel, ChannelClosed
 from grid.ipc.control_client import Client, ConnectionLost, ControlError, NoPeer
-from grid.ipc.phrases import format_size
+from grid.ipc.phrases import format_duration, format_size
 from grid.peer.home import Home
 from grid.protocol.traits import Trait
 
 RETRY_S: Final = 0.2
 """The pause between attempts to enter a job that isn't running or can't be reached."""
+UNATTENDED_S: Final = 60.0
+"""Without a terminal, a lost connection is tried again for this long. A laptop can't tell a dead
+host from its own cut cable, and a script can't decide to stop waiting.
+"""
 QUIET_S: Final = 2.0
 """The reason for a wait is looked up at this interval, so that a short wait needs no words."""
 PASSING: Final = "not-running", "unreachable"
@@ -120,7 +125,9 @@ class Visit:
         stage, index = self.task or (None, None)
         self._explain_at_s = time.monotonic() + QUIET_S
         self._has_told_doubt = False
-        while True:
+        is_unattended = self._is_main and not keyboard.has_terminal()
+        give_up_at_s = time.monotonic() + (UNATTENDED_S if is_unattended else math.inf)
+        while time.monotonic() < give_up_at_s:
             try:
                 with Client.open(self.home.path) as client:
                     try:
@@ -134,6 +141,11 @@ class Visit:
                 if not (self._is_main and is_passing):
                     raise
             time.sleep(RETRY_S)
+        raise ControlError(
+            "connection-lost",
+            f"the shell's machine has been out of reach for {format_duration(UNATTENDED_S)}",
+            f"if the shell still runs, return to it with: grid shell {short(self.job)}",
+        )
 
     def _wait_or_raise(self, client: Client, error: ControlError) -> None:
         """Raise JobEnded or `error`, unless a later attempt to enter may succeed."""

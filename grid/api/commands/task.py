@@ -142,7 +142,7 @@ def _run_shell(argv: list[str], attempt: process.Attempt) -> process.Ended:
     # The folder has another path while a resumable program runs.
     receipts = os.path.relpath(f"{setup.code}/{RECEIPTS}", setup.workdir)
     settings = setup.job, setup.job_name, setup.name, receipts, setup.spool, setup.grace_s
-    words = *settings, os.fsdecode(attempt.line), *argv
+    words = *settings, "sandbox" if setup.sandbox else "", os.fsdecode(attempt.line), *argv
     server = [sys.executable, "-E", *sys.orig_argv[1:], *(f"shell={word}" for word in words)]
     return process.execute(server, None, 0, attempt=attempt)
 

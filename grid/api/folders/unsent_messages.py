@@ -37,7 +37,7 @@ error is recognized by this text in its message.
 """
 NO_TERMINAL = (
     "a debugger was started, as by breakpoint(), but the job has no terminal: remove that call. "
-    "To debug, type grid shell -- python SCRIPT, or on your machine GRID_IN_PROCESS=1 python SCRIPT"
+    "To debug, type GRID_IN_PROCESS=1 python SCRIPT, on your machine or in a grid shell"
 )
 _NO_LIBRARY = r"([^\s:]+): cannot open shared object file"
 """A pattern for the dynamic loader's error, which has the library's name or path."""

@@ -12,6 +12,7 @@ processes can access.
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
 import sys
@@ -20,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from grid.ipc import wire
+from grid.ipc import terminal, wire
 from grid.ipc.file_requests import Request
 
 if TYPE_CHECKING:
@@ -72,6 +73,9 @@ def _job() -> Session | None:
     The session's module is taken from `sys.modules` instead of being imported, so that `grid`
     commands don't have to load it.
     """
+    if os.environ.get(terminal.CALLS):
+        # A shell job reaches its peer only through a session.
+        importlib.import_module("grid.api.session.current").current()
     current: Any = sys.modules.get("grid.api.session.current")
     # `current` is None if the module is not loaded, and lacks `is_forked` while it is loading. A
     # forked child must not use its parent's socket.

@@ -28,7 +28,7 @@ import grid
 from grid.api.errors import GridError, tell
 from grid.api.pickling.module_origin import script_path
 from grid.api.settings import process
-from grid.ipc import frames, wire
+from grid.ipc import frames, terminal, wire
 from grid.ipc.channel import Channel, ChannelClosed
 from grid.platform import loader, progress
 
@@ -67,7 +67,9 @@ def start() -> Embedded:
     """Start an embedded grid for this process's script. Raises GridError if it doesn't start."""
     our_socket, child_socket = socket.socketpair()
     # `-X peergrid` makes the child import our modules in preference to the user's.
-    command = [own_python(), "-P", "-X", "peergrid", "-m", "grid.peer.embedded"]
+    shell = shell_folder()
+    python = os.path.join(shell, terminal.SCHEDULER) if shell else own_python()
+    command = [python, "-P", "-X", "peergrid", "-m", "grid.peer.embedded"]
     command += ["--fd", str(child_socket.fileno())]
     # This is `os.environ`, with the original values of the variables that Python needs to start.
     environment = loader.restarting_environment()
@@ -101,10 +103,15 @@ def start() -> Embedded:
             "python": sys.executable,
             "prefix": sys.prefix,
             "started_with": loader.started_with(),
+            "shell": shell,
+            "variables": dict(os.environ) if shell else {},
+            "inherited_elsewhere": process.PROCESS.inherit("environment").hex() if shell else "",
         }
     )
     # The present settings become the baseline against which later changes are detected.
     process.PROCESS.begin()
+    if shell:
+        process.PROCESS.report_secrets(os.path.join(shell, terminal.SECRETS))
     with contextlib.suppress(OSError), child.stdin as pipe:
         pipe.write(description.encode())
     channel = Channel(our_socket, wire.to_child_decoder)
@@ -120,6 +127,11 @@ def start() -> Embedded:
             "The embedded grid is the process that runs this script's tasks"
         )
     return Embedded(child, channel, setup)
+
+
+def shell_folder() -> str:
+    """Return the folder through which a shell job serves this process's calls, or "" elsewhere."""
+    return os.environ.get(terminal.CALLS, "")
 
 
 def own_python() -> str:

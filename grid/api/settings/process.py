@@ -46,6 +46,7 @@ from typing import Any
 from grid.api import patches
 from grid.api.errors import GridError
 from grid.api.pickling.pickler import can_send, cloud_dumps
+from grid.api.settings import withheld
 from grid.api.settings.assignments import Target, assigned
 from grid.api.settings.attributes import ATTRIBUTES
 from grid.api.settings.effects import Effects, Overridden, Values
@@ -54,6 +55,7 @@ from grid.api.settings.standard import (
     PINNED,
     PYTHON_SETTINGS,
     SYSTEM_SETTINGS,
+    Environment,
     Setting,
     getcontext,
     pack_without_secrets,
@@ -223,7 +225,21 @@ class Process:
         """Drop the reference to the script's globals, so that they can be freed when it ends."""
         self._names = {}.keys()
 
-    def inherit(self) -> bytes:
+    def report_secrets(self, path: str) -> None:
+        """Append the secret variables to a file before the environment is sent with a function.
+
+        The embedded grid of a shell sends no function with such a value to another machine.
+        """
+
+        def pack(value: Environment, base: Environment) -> Any:
+            kept = withheld.replace_secrets(value, ())
+            with open(path, "ab") as file:
+                file.writelines(text + b"\0" for name, text in value.items() if name not in kept)
+            return TABLE["environment"].pack(value, base)
+
+        self._table["environment"] = TABLE["environment"]._replace(pack=pack)
+
+    def inherit(self, *omitted: str) -> bytes:
         """Return a pickle of the settings that child processes don't inherit automatically."""
         self._watch()
         values, _ = self._effects.without(self._refresh().values)
@@ -233,7 +249,7 @@ class Process:
                 # the form that is sent.
                 name: self._table[name].pack(value, {})
                 for name, value in values.items()
-                if not self._table[name].inherited
+                if not self._table[name].inherited and name not in omitted
             }
         )
 

@@ -298,7 +298,7 @@ class Helpers:
 
     def _on_retry(self, peer: PeerId, task: Task, failure: wire.Failed) -> None:
         self.retries.failed(peer, task, failure)
-        if self.scheduler.runner.runs_commands:
+        if self.scheduler.runner.is_command(task[0]):
             self._command_runs.retried(peer, task, failure)
 
     # ---- stealing ----

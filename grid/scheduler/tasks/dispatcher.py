@@ -191,6 +191,8 @@ class HelperHooks:
     """Learns how long tasks take, in order to find the late ones."""
     in_transit: Callable[[], list[TaskRange]] = lambda: []
     """Returns the tasks that were sent to a helper without a confirmation, or wait for one."""
+    opened: Callable[[StageState, wire.Options], None] = lambda stage, options: None
+    """Called before a stage gets tasks, with the options as its call has given them."""
     will_read: Callable[[int, tuple[wire.Read, ...]], None] = lambda stage, reads: None
     """Called before a stage's next tasks are queued, with the large blobs that they will read."""
     redeclared: Callable[[int], None] = lambda stage: None
@@ -217,6 +219,9 @@ class HelperHooks:
     """Called when a task on this machine has begun, or a command was stopped."""
     wrote_files: Callable[[Task], None] = lambda task: None
     """Called when a command that has run for long turns out to have written files."""
+
+
+_NO_LOG = Recorder()
 
 
 class Dispatcher:
@@ -297,6 +302,12 @@ class Dispatcher:
             return task in self.ledger.stage(stage).settled
         return self.is_dropped(stage)
 
+    def _recorder_of(self, stage: StageState) -> Recorder:
+        """Return the stage's recorder. The calls from a shell are never replayed, and would only
+        make its log grow for days.
+        """
+        return _NO_LOG if stage.parent is not None and self.runner.is_shell else self.recorder
+
     def changed(self) -> None:
         """Wake the coroutines that watch the job's progress."""
         # We test for waiters first, because this method runs several times per task and
@@ -333,7 +344,7 @@ class Dispatcher:
         size = payloads.size_of(function.body)
         stage = self.ledger.open_stage(name, ordered, options, function.same, size, parent, index)
         if index is None:
-            self.recorder.stage(stage, submitted, function.key)
+            self._recorder_of(stage).stage(stage, submitted, function.key)
         self._owners[stage.index] = owner
         self.runner.store.add_stage(
             stage.index,
@@ -413,6 +424,7 @@ class Dispatcher:
         # 3. Log the segments, or let `declare` do so. A page has no digests if the job has no log,
         # or if it is a single large segment, which the recorder hashes in the background.
         ranges_to_queue = [TaskRange(stage.index, lo, hi)]
+        recorder = self._recorder_of(stage)
         if digests and declare is not None:
             ranges_to_run = declare(stage, lo, _table(pieces, digests), data)
             # During a replay, a helper may have sent results before the script declared their tasks
@@ -425,9 +437,9 @@ class Dispatcher:
                 for part in stage.runnable(work.lo, work.hi)
             ]
         elif digests:
-            self.recorder.segments(stage.index, lo, _table(pieces, digests), data)
-        elif self.recorder.keeps and isinstance(body, FileSlice):
-            self.recorder.large_segment(stage.index, self.runner.store.stages[stage.index].held[lo])
+            recorder.segments(stage.index, lo, _table(pieces, digests), data)
+        elif recorder.keeps and isinstance(body, FileSlice):
+            recorder.large_segment(stage.index, self.runner.store.stages[stage.index].held[lo])
         # 4. Queue the tasks. Those of a nested stage go first, because their parent waits for them.
         if ranges_to_queue:
             self.runner.push(ranges_to_queue, head=stage.parent is not None)
@@ -447,7 +459,7 @@ class Dispatcher:
         previous_total = stage.total
         self.ledger.close_stage(stage.index, total)
         if previous_total is None and not recorded:
-            self.recorder.closed(stage.index, total)
+            self._recorder_of(stage).closed(stage.index, total)
         self.changed()
 
     def take_back(self, work: TaskRange) -> int:
@@ -522,9 +534,10 @@ class Dispatcher:
         if isinstance(body, FileSlice):
             body.file.owners += len(newly_settled) - 1
         # All results are recorded first, because delivery gives a file away to the owner's process.
+        recorder = self._recorder_of(stage)
         for part_lo, part_hi in newly_settled:
             share_us = elapsed_us * (part_hi - part_lo) // (hi - lo)
-            self.recorder.done(stage, part_lo, part_hi, first, body, peer, share_us, stored)
+            recorder.done(stage, part_lo, part_hi, first, body, peer, share_us, stored)
         count = 0
         for part_lo, part_hi in newly_settled:
             self._owners[index].settle(stage, part_lo, part_hi, Item(body, part_lo - first))
@@ -621,7 +634,7 @@ class Dispatcher:
         # The estimate of the time left ignores failures that come this quickly.
         if failure.elapsed_us < limits.HEARTBEAT_S * 1e6:
             stage.failed_at_once += 1
-        self.recorder.failed(index, failure, exception, peer)
+        self._recorder_of(stage).failed(index, failure, exception, peer)
         self._owners[index].settle(
             stage, failure.index, failure.index + 1, Item(None, 0, failure, exception)
         )
@@ -648,7 +661,7 @@ class Dispatcher:
         """
         stage = self.ledger.stage(index)
         if record:
-            self.recorder.cancelled(index, lo, hi)
+            self._recorder_of(stage).cancelled(index, lo, hi)
         for part_lo, part_hi in self.ledger.cancel(index, lo, hi):
             self._owners[index].settle(stage, part_lo, part_hi, Item())
             self._settled(stage, part_lo, part_hi)

@@ -15,7 +15,8 @@ what can be imported:
   job's environment lacks them (`fallback=NAME=FOLDER`).
 
 The argument `control=FD` is the descriptor of the socket to the peer. With arguments of the form
-`shell=WORD`, this file runs a shell job's server instead (see `grid.worker.child.shell`).
+`shell=WORD`, this file runs a shell job's server instead (see `grid.worker.child.shell`), and with
+`calls=WORD` a worker for the calls that are made in such a job.
 
 The -S option stops Python from running the `site` module, so this script does that module's work
 itself. Interpreters that a job starts through multiprocessing get the same imports (see
@@ -202,6 +203,11 @@ def main() -> None:
 
         gc.enable()
         server.run_as_command(words)
+    if words := [each.removeprefix("calls=") for each in sys.argv if each.startswith("calls=")]:
+        from grid.worker.child.shell.calls import inner
+
+        gc.enable()
+        inner.main(words)
     sys.argv[:] = [""]
 
     from grid.worker.child import fork_server

@@ -316,7 +316,7 @@ class JobProcesses:
         self._children_to_close: list[Child] = []
         """The children whose sockets may still be open, including those that have exited."""
         self._pool = pool
-        self._setup = setup
+        self.setup = setup
         self._gpu_variables = gpu_variables
         self.on_exceeded: Callable[[LimitError], None] = lambda error: None
         """Called when the job is killed for exceeding a limit. No process starts after that.
@@ -445,7 +445,7 @@ class JobProcesses:
             if why := executables.why_foreign(programs[0]):
                 raise WorkerStartError(why)
             return
-        path = self._setup.env.get("PATH", os.defpath)
+        path = self.setup.env.get("PATH", os.defpath)
         if missing := await (await self._ready_server()).missing(programs, path):
             raise WorkerStartError(await trio.to_thread.run_sync(_why_missing, missing[0], path))
 
@@ -457,9 +457,7 @@ class JobProcesses:
         the worker's tasks see only those GPUs.
         """
         async with self._worker_starts:
-            return await self._start(
-                "worker", self._setup, {}, self._memory_bytes_max, gpu, devices
-            )
+            return await self._start("worker", self.setup, {}, self._memory_bytes_max, gpu, devices)
 
     async def start_driver(
         self,
@@ -607,7 +605,7 @@ class JobProcesses:
             if role == "worker":
                 await overlay.mount(server.pid, setup)
             if role != "shell":
-                child.stack_file = StackFile(setup, self._setup.code)
+                child.stack_file = StackFile(setup, self.setup.code)
                 child_fds["stack"] = child.stack_file.fd
             number, pid = await server.fork(
                 role,
@@ -618,7 +616,7 @@ class JobProcesses:
             # The job was closed during the fork. The new child is killed with its fork server.
             if self._closing.is_set():
                 raise WorkerStartError("the job's processes are closed")
-            # `setup.code` is the child's own folder by now, and `self._setup.code` is the original.
+            # `setup.code` is the child's own folder by now, and `self.setup.code` is the original.
             child.root = setup.code
             child.machine = setup.name
             child.cuda_devices = [*filter(None, setup.pinned.get(nvidia.VISIBLE, "").split(","))]

@@ -16,5 +16,6 @@ Nothing that a terminal shows goes to the server's own stdout or stderr, which a
 - `file_calls.py` works on files for `sftp` and `scp`.
 - `variables.py` gives commands the job's Python, and lets them import grid.
 - `layer.py` gives a shell job packages of its own, and `installers.py` runs pip and uv for those.
+- `calls/` lets the calls that are made in a shell job run on other machines.
 - `transfers.py` connects a port, and receives files.
 """

@@ -32,6 +32,7 @@ from grid.ipc.phrases import first_few, format_duration
 from grid.platform import background, holding, open_filter, processes, shutdown, termination
 from grid.worker.child import import_path
 from grid.worker.child.shell import file_calls, transfers, variables
+from grid.worker.child.shell.calls.entrance import Entrance
 from grid.worker.child.shell.layer import Layer
 from grid.worker.child.shell.session import LOOK_S, Session
 
@@ -68,14 +69,27 @@ def run_beside(sock: socket.socket) -> NoReturn:
     import_path.enter(setup)
     sys.path[:] = own_path
     channel.send(wire.Ready(os.getpid(), platform.python_version()))
-    Server(setup.job_name, setup.name, variables.for_commands(dict(os.environb), setup.spool)).run()
+    # A script here makes its calls in its own process, so that breakpoints work in them too.
+    env = {**os.environb, b"GRID_IN_PROCESS": b"1"}
+    place = f"{setup.job_name} on {setup.name}"
+    env = variables.for_commands(env, setup.spool, place, has_sandbox=bool(setup.sandbox))
+    Server(setup.job_name, setup.name, env).run()
 
 
 def run_as_command(arguments: Sequence[str]) -> NoReturn:
     """Serve as a shell job's command. `grid.api.commands.task` gives the `arguments`."""
-    job, job_name, machine, receipts_path, scratch_folder, grace_s, opening, *command = arguments
+    job, job_name, machine, receipts_path, scratch_folder, grace_s, *rest = arguments
+    sandbox, opening, *command = rest
     # Python may have changed its own locale, which the user's programs must not inherit.
-    env = variables.for_commands(processes.initial_environment(), scratch_folder)
+    env = processes.initial_environment()
+    place = f"{job_name} on {machine}"
+    env = variables.for_commands(env, scratch_folder, place, has_sandbox=bool(sandbox))
+    entrance = None
+    if scheduler := env.pop(b"GRID_SHELL_SCHEDULER", None):
+        entrance = Entrance(scratch_folder, os.fsdecode(scheduler))
+        env[terminal.CALLS.encode()] = os.fsencode(entrance.folder)
+    else:
+        env[b"GRID_IN_PROCESS"] = b"1"
     layer = None
     with contextlib.suppress(CalledProcessError):
         layer = Layer(scratch_folder)
@@ -84,7 +98,8 @@ def run_as_command(arguments: Sequence[str]) -> NoReturn:
             command[0] = layer.python
     uploads = transfers.Uploads(job, os.path.abspath(receipts_path))
     argv = [*map(os.fsencode, command)]
-    Server(job_name, machine, env, argv, float(grace_s), uploads, layer, os.fsencode(opening)).run()
+    first_line = os.fsencode(opening)
+    Server(job_name, machine, env, argv, float(grace_s), uploads, layer, first_line, entrance).run()
 
 
 class Server:
@@ -105,10 +120,12 @@ class Server:
         uploads: transfers.Uploads | None = None,
         layer: Layer | None = None,
         opening: bytes = b"",
+        entrance: Entrance | None = None,
     ) -> None:
         # A shell would expand other characters in its prompt.
         self._place = re.sub(r"[^\w .+@-]", "_", f"{job_name}@{machine}")
         self._env = env
+        self._entrance = entrance
         # Commands are looked up on this process's own PATH.
         os.environb[b"PATH"] = env[b"PATH"]
         self._uploads = uploads
@@ -164,6 +181,11 @@ class Server:
                 # The job may be at its limit of threads, and then the connection just closes.
                 with contextlib.suppress(RuntimeError):
                     _in_thread(self._serve, socket.socket(fileno=fd), number)
+        elif kind == terminal.OFFER_CALLS:
+            for fd in fds:
+                os.set_inheritable(fd, False)
+                if self._entrance is not None:
+                    _in_thread(self._entrance.hand_over, fd)
         elif kind == terminal.WARN_IDLE:
             self._announce(
                 f"this shell is idle, and ends in {format_duration(number)} unless it is used. "

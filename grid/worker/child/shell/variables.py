@@ -4,34 +4,48 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import shlex
 import shutil
 import sys
 import tempfile
 from importlib.machinery import PathFinder
 from itertools import product
+from pathlib import Path
 from typing import Final
 
-FOLDER: Final = "GRID_SHELL_FOLDER"
-"""The variable by which editable packages find their code (see `grid.packing.editable`)."""
-LENT_PACKAGES: Final = "grid", "cloudpickle", "msgspec"
+from grid.ipc import terminal
+from grid.ipc.control_client import PLACE_VARIABLE, in_job_text
+
+LENT_PACKAGES: Final = "grid", "cloudpickle", "msgspec", "fsspec", "sqlglot"
 """A job's own processes get these from the peer (see `grid.worker.child.bootstrap`)."""
 TERMINFO_FOLDERS: Final = "/etc/terminfo", "/lib/terminfo", "/usr/share/terminfo"
 COMMON_TERMS: Final = "xterm-256color", "xterm", "vt100"
 """Nearly every terminal understands what these descriptions say, the best of which is first."""
 
 
-def for_commands(env: dict[bytes, bytes], scratch_folder: str) -> dict[bytes, bytes]:
+def for_commands(
+    env: dict[bytes, bytes], scratch_folder: str, place: str, *, has_sandbox: bool
+) -> dict[bytes, bytes]:
     """Return `env` with the job's Python as `python`, in which a script can import grid.
 
-    Such a script makes its calls in its own process, so that breakpoints work in them too.
+    `place` names the job and the machine. Commands of `grid` that find no peer say it.
     """
+    folder = tempfile.mkdtemp(prefix="shell-", dir=scratch_folder)
+    path = _path()
+    # A sandbox hides the machine's own `grid`, or some of what that needs.
+    if has_sandbox and not Path(sys.executable).with_name("grid").exists():
+        program = Path(folder, "grid")
+        text = "error: {}: {}".format(*in_job_text(place))
+        program.write_text(f"#!/bin/sh\necho {shlex.quote(text)} >&2\nexit 1\n")
+        program.chmod(0o755)
+        path = f"{folder}{os.pathsep}{path}"
     changes = {
-        "PATH": _path(),
+        "PATH": path,
         "PYTHONPATH": os.pathsep.join(
-            filter(None, [os.environ.get("PYTHONPATH"), _lend_packages(scratch_folder)])
+            filter(None, [os.environ.get("PYTHONPATH"), _lend_packages(folder)])
         ),
-        "GRID_IN_PROCESS": "1",
-        FOLDER: os.getcwd(),
+        PLACE_VARIABLE: place,
+        terminal.FOLDER: os.getcwd(),
         # Without a sandbox, bash would save keystrokes in the machine owner's own file.
         "HISTFILE": "",
     }
@@ -59,10 +73,10 @@ def _path() -> str:
     return os.pathsep.join(folders)
 
 
-def _lend_packages(scratch_folder: str) -> str:
+def _lend_packages(parent: str) -> str:
     """Return a new folder with links to those of `LENT_PACKAGES` that the job lacks."""
     # Under any other name, the packages would be taken for modules of the user's own.
-    folder = os.path.join(tempfile.mkdtemp(prefix="shell-", dir=scratch_folder), "site-packages")
+    folder = os.path.join(parent, "site-packages")
     os.mkdir(folder)
     for name in LENT_PACKAGES:
         spec = importlib.util.find_spec(name)

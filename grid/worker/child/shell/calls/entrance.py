@@ -1,0 +1,51 @@
+"""The folder through which the processes of a shell job start their embedded grids.
+
+The peer takes no descriptor from a job. It therefore makes each connection itself, one in advance,
+and the shell server hands that to the next process that connects to the socket in this folder.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shlex
+import socket
+import tempfile
+from pathlib import Path
+
+from grid.ipc import terminal
+from grid.ipc.control_client import socket_address
+
+
+class Entrance:
+    """The folder, which is created in `scratch_folder`.
+
+    `scheduler` is a JSON list of the peer's own Python and the packages that the embedded grid
+    imports. The job's Python may have other versions of those, or may be unable to load them.
+    """
+
+    def __init__(self, scratch_folder: str, scheduler: str) -> None:
+        self.folder = Path(tempfile.mkdtemp(prefix="shell-", dir=scratch_folder))
+        python, *packages = json.loads(scheduler)
+        site = self.folder / "site-packages"
+        site.mkdir()
+        for path in packages:
+            (site / os.path.basename(path)).symlink_to(path)
+        program = self.folder / terminal.SCHEDULER
+        command = shlex.join(["env", "-u", "PYTHONHOME", f"PYTHONPATH={site}", python, "-S"])
+        program.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+        program.chmod(0o755)
+        self._listener = socket.socket(socket.AF_UNIX)
+        with socket_address(self.folder) as address:
+            self._listener.bind(address)
+        self._listener.listen()
+
+    def hand_over(self, fd: int) -> None:
+        """Wait for the next process, and pass it this connection to the peer."""
+        with socket.socket(fileno=fd), contextlib.suppress(OSError):
+            caller, _ = self._listener.accept()
+            with caller:
+                socket.send_fds(caller, [terminal.CONNECTED], [fd])
+                # macOS may flush a socket in transit that no process has open.
+                caller.recv(1)
