@@ -30,6 +30,7 @@ the submitted calls of one function. A *blob* is a file that is named by the has
 - `checkpoints.py` carries tasks' checkpoints to the job's leader, and fetches them back.
 - `result_hashes.py` hashes each task's result for jobs that run with `--verify`.
 - `tracing.py` records in the job's trace what the workers do.
+- `shell_calls.py` serves the calls from a shell, and `idle_shell.py` ends an unused shell.
 - `stealing/` gets tasks from other peers and sends the results back.
 - `processes/` installs packages, and starts and monitors processes.
 - `sandbox/` isolates those processes from the rest of the machine.

@@ -61,7 +61,7 @@ RECOUNT_S: Final = 2.0
 EXTRA_FAILURES_MAX: Final = 8
 """A stage is not sent while this many more of its tasks have failed elsewhere than in the shell."""
 BLOBS_ASKED_MAX: Final = 64
-"""A task that fetches a blob which was not sent runs again, so a stage may do that only so often."""
+"""A task that fetches a blob which was not sent runs again. A stage may do that this often."""
 ELSEWHERE: Final = PeerId(b"\x01" * 20)
 """Stands for all other machines in the embedded grid's counts."""
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 import os
-import shlex
 import shutil
 import sys
 import tempfile
@@ -15,6 +14,7 @@ from typing import Final
 
 from grid.ipc import terminal
 from grid.ipc.control_client import PLACE_VARIABLE, in_job_text
+from grid.ipc.phrases import command
 
 LENT_PACKAGES: Final = "grid", "cloudpickle", "msgspec", "fsspec", "sqlglot"
 """A job's own processes get these from the peer (see `grid.worker.child.bootstrap`)."""
@@ -36,7 +36,7 @@ def for_commands(
     if has_sandbox and not Path(sys.executable).with_name("grid").exists():
         program = Path(folder, "grid")
         text = "error: {}: {}".format(*in_job_text(place))
-        program.write_text(f"#!/bin/sh\necho {shlex.quote(text)} >&2\nexit 1\n")
+        program.write_text(f"#!/bin/sh\n{command('echo', text)} >&2\nexit 1\n")
         program.chmod(0o755)
         path = f"{folder}{os.pathsep}{path}"
     changes = {

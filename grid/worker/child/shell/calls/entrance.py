@@ -9,13 +9,13 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shlex
 import socket
 import tempfile
 from pathlib import Path
 
 from grid.ipc import terminal
 from grid.ipc.control_client import socket_address
+from grid.ipc.phrases import command
 
 
 class Entrance:
@@ -33,8 +33,8 @@ class Entrance:
         for path in packages:
             (site / os.path.basename(path)).symlink_to(path)
         program = self.folder / terminal.SCHEDULER
-        command = shlex.join(["env", "-u", "PYTHONHOME", f"PYTHONPATH={site}", python, "-S"])
-        program.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+        line = command("env", "-u", "PYTHONHOME", f"PYTHONPATH={site}", python, "-S")
+        program.write_text(f'#!/bin/sh\nexec {line} "$@"\n')
         program.chmod(0o755)
         self._listener = socket.socket(socket.AF_UNIX)
         with socket_address(self.folder) as address:
