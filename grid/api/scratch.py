@@ -45,9 +45,8 @@ def scratch(name: str = "scratch") -> Path:
     session = current()
     # A job may have two sandboxes on one machine, and a process id is meaningful only within its
     # sandbox, so each sandbox has its own folder.
-    root = Path(
-        session.setup.spool, "scratch", session.setup.sandbox.id if session.setup.sandbox else ""
-    )
+    setup = session.setup
+    root = Path(setup.scratch or setup.spool, "scratch", setup.sandbox.id if setup.sandbox else "")
     # The script's scratch folder is not named after the script's process id. Sandboxed workers
     # might be unable to see that process, and would then remove the folder as if it belonged to a
     # dead worker.

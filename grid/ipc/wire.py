@@ -393,6 +393,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """For such a connection, the tags of the shell's machine."""
     has_gpus: bool = False
     """For such a connection, True if the shell may use a GPU."""
+    scratch: str = ""
+    """The parent of the folders for `grid.scratch`, if the spool has other users too."""
 
 
 class Function(ToChild, tag=2, frozen=True):

@@ -129,14 +129,11 @@ def environments(project: Project | None) -> list[PythonEnvironment]:
     )
     prefixes = []
     active_prefix = os.environ.get("VIRTUAL_ENV") or os.environ.get("CONDA_PREFIX")
-    if active_prefix:
-        # If the activated environment has its own `grid`, then either we are that program, or the
-        # user has passed it over on purpose by typing the path of another.
-        prefixes.append(
-            running_environment.prefix
-            if os.path.exists(f"{active_prefix}/bin/grid")
-            else Path(active_prefix)
-        )
+    # If the activated environment has its own `grid`, and we are not that program, then the user
+    # has passed it over on purpose by typing the path of another.
+    is_passed_over = active_prefix != sys.prefix and os.path.exists(f"{active_prefix}/bin/grid")
+    if active_prefix and not is_passed_over:
+        prefixes.append(Path(active_prefix))
     owners = project.owners if project else {0, os.getuid()}
     venv_folders = (
         folder / ".venv" for folder in _upwards(project.root if project else Path.cwd())

@@ -240,6 +240,7 @@ def _setup(
         argv=tuple(origin["argv"]),
         workdir=origin["cwd"],
         spool=str(spool.exchange.folder),
+        scratch=str(spool.folder),
         name=socket.gethostname().split(".")[0],
         # The script's process-wide settings, such as its warning filters, for workers to apply.
         inherited=bytes.fromhex(origin["inherited"]),

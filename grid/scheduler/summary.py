@@ -276,11 +276,16 @@ def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> Descrip
     # The ledger is the scheduler's table of stages. Its `dropped` is (first, done, failed). Unlike
     # in the log, a stage's `declared` is a plain count here.
     latest = [*islice(reversed(scheduler.ledger.stages), stages_max)]
+    # The only batch job with calls is a shell, whose one command needs no correction.
+    has_shell_calls = scheduler.commands and any(stage.parent for stage in latest)
     stages = _removed_stages(*scheduler.ledger.dropped, scheduler.ledger.has_retired) + [
         Stage(
             index=stage.index,
             name=stage.name,
-            total=max(stage.total or 0, stage.declared),
+            # A shell cancels the calls that it has meanwhile run by itself.
+            total=stage.done + stage.failed + stage.unsettled
+            if has_shell_calls
+            else max(stage.total or 0, stage.declared),
             open=stage.total is None,
             done=stage.done,
             failed=stage.failed,
@@ -292,8 +297,7 @@ def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> Descrip
         peer.hex(): Tally(tally.done, tally.executed, tally.stolen)
         for peer, tally in scheduler.tallies.items()
     }
-    # The only batch job with calls is a shell, whose one command needs no correction.
-    counts = None if any(stage.parent for stage in latest) else scheduler.commands
+    counts = None if has_shell_calls else scheduler.commands
     return Description(stages=_with_commands(stages, counts), peers=peers)
 
 

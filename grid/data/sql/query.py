@@ -239,10 +239,13 @@ def _check_installed() -> None:
             if sys.argv[0].endswith(".py")
             else ""
         )
+        install = "pip install"
+        if os.environ.get("GRID_SHELL_CALLS"):
+            run_advice, install = "", "on your own machine, grid shell JOB --with"
         installed_text = f"this Python has {version or 'no DataFusion installed'}"
         raise grid.GridError(
             f"grid.sql needs DataFusion {' or '.join(map(str, DATAFUSION))}; {installed_text}. "
-            f"Try: {run_advice}pip install '{REQUIREMENTS[0]}'"
+            f"Try: {run_advice}{install} '{REQUIREMENTS[0]}'"
         )
 
 

@@ -6,7 +6,7 @@ the names, sizes and times. Each method that finds a reason for tasks to stay ra
 
 from __future__ import annotations
 
-import io
+import mmap
 import os
 import re
 import stat
@@ -15,20 +15,20 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-import grid
-from grid.api.refs import Ref
+from grid.api.channel.requests import Requests
 from grid.api.settings import withheld
 from grid.api.settings.standard import PER_MACHINE_VARIABLES
 from grid.ipc import terminal, wire
 from grid.ipc.masking import SECRET_CHARS_MIN, forms_of, secret_forms
 from grid.ipc.phrases import format_size
-from grid.worker.child.shell.calls.orders import Entry, Listing, Process, StaysError
+from grid.worker.child.shell.calls.orders import Entry, Listing, Process, Scan, StaysError
 from grid.worker.child.shell.layer import SITES
 
 ENTRIES_MAX: Final = 50_000
 """The most files and folders that are listed. Each worker needs about a second to create them."""
-CODE_BYTES_MAX: Final = 256 << 20
-"""The limit on the modules, and again on the added packages, which are packed in memory."""
+CODE_BYTES_MAX: Final = 2 << 30
+"""The limit on the modules, and again on the added packages, which every helper downloads."""
+WITH_HINT: Final = "Name large packages with --with when you open a shell"
 MODULE_SUFFIXES: Final = ".py", ".so", ".dylib"
 UNLISTED: Final = "__pycache__", ".venv"
 """No task on another machine could use these folders, and they are large or change all the time."""
@@ -55,7 +55,7 @@ class Export:
             *secret_forms(self._variables, self._variables),
         ]
         self._later_secrets = Path(origin["shell"], terminal.SECRETS)
-        self._archives: dict[str, tuple[Listing, Ref[bytes]]] = {}
+        self._archives: dict[str, tuple[Listing, wire.Fetch]] = {}
         """The latest archive of each folder, with the entries that it holds."""
         self.process = Process(
             key=os.urandom(8).hex(),
@@ -87,12 +87,12 @@ class Export:
                 changed[withheld.MARK + name] = b""
         return changed
 
-    def _has_secret(self, data: bytes) -> bool:
+    def _has_secret(self, data: bytes | mmap.mmap) -> bool:
         secrets = [*map(os.fsencode, self._secrets)]
         if self._later_secrets.exists():
             later = set(self._later_secrets.read_bytes().split(b"\0"))
             secrets += (text for text in later if len(text) >= SECRET_CHARS_MIN)
-        return any(secret in data for secret in secrets)
+        return any(data.find(secret) >= 0 for secret in secrets)
 
     def check_secrets(self, data: bytes) -> None:
         """Make sure that a pickle or a blob holds no secret."""
@@ -109,18 +109,19 @@ class Export:
                 if not is_code:
                     raise StaysError(f"name {path}")
 
-    def check_lookups(self, paths: list[str]) -> None:
-        """Make sure that the shell has no files at the paths that a task has sought elsewhere."""
-        for path in paths:
+    def check_lookups(self, sizes: dict[str, int]) -> None:
+        """Make sure that tasks elsewhere have found what they would find outside the folder here.
+
+        A file of the same size counts as the same, since it then belongs to installed software.
+        """
+        for path, size in sizes.items():
             here = path.format(home=self._home, temporary=self._temporary)
-            if os.path.isfile(here) or any(files for _, _, files in os.walk(here)):
+            is_different = os.path.isfile(here) and os.path.getsize(here) != size
+            if is_different or any(files for _, _, files in os.walk(here)):
                 raise StaysError(f"use {here}")
 
-    def scan(self) -> tuple[Listing, Ref[bytes], Ref[bytes]]:
-        """Return the folder's listing, and the archives of its modules and of the added packages.
-
-        This blocks, and may raise GridError or OSError too.
-        """
+    def scan(self, requests: Requests) -> Scan:
+        """Store the shell's present code in the job. This may raise GridError or OSError too."""
         if self._has_own_python:
             raise StaysError(f"need the packages in {self._origin['prefix']}")
         self.check_secrets(self.process.setup.inherited)
@@ -130,23 +131,27 @@ class Export:
             for name, entry in listing.items()
             if name.endswith(MODULE_SUFFIXES) and stat.S_ISREG(entry.mode)
         }
-        packages = _list(self._site)
-        return listing, self._archive(self._root, modules), self._archive(self._site, packages)
+        packages = self._archive(requests, self._site, _list(self._site))
+        return Scan(listing, self._archive(requests, self._root, modules), packages)
 
-    def _archive(self, folder: str, entries: Listing) -> Ref[bytes]:
+    def _archive(self, requests: Requests, folder: str, entries: Listing) -> wire.Fetch:
         """Store these entries of a folder as a tar file, unless they are unchanged."""
         files = {name: entry for name, entry in entries.items() if not stat.S_ISDIR(entry.mode)}
         if folder not in self._archives or self._archives[folder][0] != files:
             if sum(entry.size for entry in files.values()) > CODE_BYTES_MAX:
                 limit = format_size(CODE_BYTES_MAX)
-                raise StaysError(f"may need over {limit} of modules or added packages")
-            data = io.BytesIO()
-            with tarfile.open(fileobj=data, mode="w", dereference=True) as archive:
+                raise StaysError(f"may need over {limit} of modules or added packages. {WITH_HINT}")
+            path = requests.spool_path()
+            with tarfile.open(path, "w", dereference=True) as archive:
                 for name in files:
                     archive.add(os.path.join(folder, name), name, recursive=False)
-            if self._has_secret(data.getvalue()):
-                raise StaysError("may need a module that holds a secret")
-            self._archives[folder] = files, grid.put(data.getvalue())
+            with open(path, "r+b") as file, mmap.mmap(file.fileno(), 0) as data:
+                size = len(data)
+                if self._has_secret(data):
+                    os.unlink(path)
+                    raise StaysError("may need a module that holds a secret")
+            name = requests.ask(lambda number: wire.Put(number, path)).text
+            self._archives[folder] = files, wire.Fetch(0, name, size, (self.process.host,))
         return self._archives[folder][1]
 
 

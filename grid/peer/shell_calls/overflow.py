@@ -27,7 +27,6 @@ from dht.core.identity import PeerId
 from grid.api.calls import Options
 from grid.api.errors import GridError
 from grid.api.pickling.functions import unwrap
-from grid.api.refs import Ref
 from grid.api.session.function_table import STORED
 from grid.ipc import gpu_memory, wire
 from grid.ipc.phrases import plural
@@ -41,8 +40,9 @@ from grid.scheduler.scheduler import Scheduler
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BlobId
 from grid.storage.blobs.store import BlobStore
-from grid.worker.child.shell.calls.orders import Bundle, Listing, Outcome, StaysError
+from grid.worker.child.shell.calls.orders import Bundle, Outcome, Scan, StaysError
 from grid.worker.child.shell.calls.runner import BundleRunner
+from grid.worker.pace import Pace
 from grid.worker.segment_store import HeldSegment
 
 TICK_S: Final = 0.02
@@ -54,8 +54,11 @@ BUNDLES_PER_SLOT: Final = 2
 """Each slot elsewhere has one bundle to run and one in waiting."""
 LEAD_BUNDLES: Final = BUNDLES_PER_SLOT + 1
 """Each of the shell's slots keeps this many bundles, which last until a sent one is back."""
-LINGER_S: Final = 2.0
-"""A bundle that is not needed any more may run for this long, since cancelling kills its worker."""
+LONG_S: Final = 5.0
+LINGER_S: Final = 60.0
+"""Cancelling a bundle kills its worker, which on a slow machine might then never finish its start.
+A needless bundle therefore gets `LINGER_S`, unless a task of its stage takes over `LONG_S`.
+"""
 RECOUNT_S: Final = 2.0
 """The interval at which the grid's slots are counted. That also tells the host of activity."""
 EXTRA_FAILURES_MAX: Final = 8
@@ -71,6 +74,7 @@ class _Stage:
     """A stage whose tasks may run elsewhere."""
 
     state: StageState
+    pace: Pace
     options: wire.Options
     is_foreign: bool
     """True if the tasks need what the shell lacks."""
@@ -109,7 +113,7 @@ class Overflow:
         self._shared_blobs: set[str] = set()
         """The names of the embedded grid's blobs that are stored in the job too."""
         self._sending = trio.Lock()
-        self._scan: tuple[Listing, Ref[bytes], Ref[bytes]] | None = None
+        self._scan: Scan | None = None
         self._scanned_s = -math.inf
         self._other_slots = 0
         self._told: set[str] = set()
@@ -129,8 +133,9 @@ class Overflow:
             advice = "to use other machines too, say grid.options(gpus=0) or grid.options(gpus=1)"
             self._tell_staying(stage, f"may use the shell's GPU ({advice})")
             return
+        pace = runner.store.stages[stage.index].pace
         limit = runner.queue.limits.get(stage.index)
-        self._stages[stage.index] = _Stage(stage, options, is_foreign, limit=limit)
+        self._stages[stage.index] = _Stage(stage, pace, options, is_foreign, limit=limit)
         if is_foreign:
             runner.queue.limits[stage.index] = lambda _: 0
             self._tell(
@@ -167,7 +172,8 @@ class Overflow:
     def _cancel_needless(self) -> None:
         for sent in self._sent:
             is_settled = sent.stage.state.settled.covers(sent.work.lo, sent.work.hi)
-            if is_settled and time.monotonic() > sent.at_s + LINGER_S:
+            is_long = (sent.stage.pace.per_task_s or math.inf) > LONG_S
+            if is_settled and (is_long or time.monotonic() > sent.at_s + LINGER_S):
                 sent.scope.cancel()
         self._stages = {
             index: stage for index, stage in self._stages.items() if not stage.state.complete
@@ -179,17 +185,16 @@ class Overflow:
         """Return the next tasks of a stage to send, or None if none should be sent now."""
         runner = self._scheduler.runner
         index = stage.state.index
-        held = runner.store.stages[index]
         if not self._has_room_for(stage) or not (stage.is_foreign or self._is_worth_it(stage)):
             return None
         unsent = [gap for queued in runner.queue.of(index) for gap in stage.sent.gaps(*queued)]
         if not (count := sum(hi - lo for lo, hi in unsent)):
             return None
         size = 1
-        if held.pace.per_task_s and not stage.state.options.task_timeout_s:
+        if stage.pace.per_task_s and not stage.state.options.task_timeout_s:
             slots = self._setup.slots + max(1, self._other_slots)
             share = count / (BUNDLES_PER_SLOT * slots)
-            size = math.ceil(min(BUNDLE_S / held.pace.per_task_s, share))
+            size = math.ceil(min(BUNDLE_S / stage.pace.per_task_s, share))
         lead = 0 if stage.is_foreign else LEAD_BUNDLES * self._setup.slots * size
         skipped = min(lead, count - size)
         for lo, hi in unsent:
@@ -285,7 +290,9 @@ class Overflow:
         # A task must see the folder no older than its call.
         if segment.arrived_s > self._scanned_s:
             began_s = time.monotonic()
-            self._scan = await trio.to_thread.run_sync(self._export.scan)
+            self._scan = await trio.to_thread.run_sync(
+                lambda: self._export.scan(self._link.session().requests)
+            )
             self._scanned_s = began_s
         assert self._scan is not None
         if stage.runner is None or stage.runner.scan != self._scan:
@@ -305,7 +312,8 @@ class Overflow:
             tags=stage.options.tags,
             gpus=stage.options.gpus,
         )
-        return partial(Options(options).submit, stage.runner, Bundle(run, arguments, blobs))
+        bundle = Bundle(range(work.lo, work.hi), run, arguments, blobs)
+        return partial(Options(options).submit, stage.runner, bundle)
 
     async def _checked_function(self, function: bytes) -> bytes:
         """Return a function's pickle, which a large one has in a blob. Raises StaysError."""
@@ -344,12 +352,11 @@ class Overflow:
         scheduler, state = self._scheduler, stage.state
         if state.settled.covers(work.lo, work.hi):
             return
-        pace = scheduler.runner.store.stages[state.index].pace
         has_failed = any(isinstance(message, wire.Failed) for message, _ in outcome.reports)
         for message, body in outcome.reports:
             if isinstance(message, wire.Done):
                 lo, hi, elapsed_us = message.lo, message.hi, message.elapsed_us
-                pace.record(hi - lo, elapsed_us / 1e6)
+                stage.pace.record(hi - lo, elapsed_us / 1e6)
                 scheduler.complete(ELSEWHERE, state.index, state.function, lo, hi, lo, body)
             elif isinstance(message, wire.Print):
                 # A task that runs again in the shell prints its text again.

@@ -67,6 +67,12 @@ def test_every_kind_of_call_runs_outside_the_shell(desk: Desk) -> None:
     out, err = run(
         desk.laptop,
         """
+        import zoneinfo
+
+        def store_scratch():
+            (path := grid.scratch()).write_text("rows")
+            return grid.store(path, move=True)
+
         def square(n):
             print("task", n)
             return n * n, is_in_shell()
@@ -89,6 +95,10 @@ def test_every_kind_of_call_runs_outside_the_shell(desk: Desk) -> None:
             large = os.urandom(3 << 20)
             assert grid.submit(bytes.upper, large).result() == large.upper()
             assert grid.slots() >= 4
+            assert grid.submit(store_scratch).result().read_bytes() == b"rows"
+            # A library reads files that belong to Python's installation.
+            assert grid.submit(lambda: str(zoneinfo.ZoneInfo("UTC"))).result() == "UTC"
+        assert grid.options(pure=False).submit(store_scratch).result().read_bytes() == b"rows"
         """,
     )
     assert out.splitlines() == [f"task {n}" for n in range(5)]
@@ -365,7 +375,7 @@ def test_a_jupyter_kernel_commands_the_grid_while_its_laptop_is_off(grid: Grid) 
     (laptop.folder / "model.py").write_text("def predict(n):\n    return n + 1\n")
     (laptop.folder / "rows.csv").write_text("n\n" + "".join(f"{n}\n" for n in range(1000)))
     port = free_port()
-    packages = "jupyter-server", "ipykernel", "joblib", "dask", "datafusion"
+    packages = "jupyter-server", "ipykernel", "joblib", "dask", "datafusion", "pandas"
     options = [word for name in packages for word in ("--with", name)]
     server = (
         "jupyter",
@@ -397,11 +407,13 @@ def test_a_jupyter_kernel_commands_the_grid_while_its_laptop_is_off(grid: Grid) 
                 with joblib.parallel_config(backend="grid"):
                     print("joblib", joblib.Parallel(-1)(joblib.delayed(abs)(-n) for n in range(3)))
                 print("dask", dask.delayed(sum)([dask.delayed(abs)(-4)]).compute(scheduler="grid"))
+                import pandas
+                print("pandas", grid.submit(lambda: int(pandas.Series([1, 2]).sum())).result())
             for table in "rows.csv", "grid://rows.csv":
                 print(table, grid.sql(f"select sum(n) as s from '{table}'").to_arrow().to_pylist())
             """
         )
-        assert said.splitlines()[:2] == ["joblib [0, 1, 2]", "dask 4"], said
+        assert said.splitlines()[:3] == ["joblib [0, 1, 2]", "dask 4", "pandas 3"], said
         assert said.count("[{'s': 499500}]") == 2, said
         cell(
             """

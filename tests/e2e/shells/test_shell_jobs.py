@@ -57,10 +57,11 @@ def test_breakpoint_works(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("options", [(), ("--with", "six")])
-def test_breakpoint_works_in_a_call_of_a_script_that_imports_grid(desk: Desk, options) -> None:
+def test_breakpoint_works_in_a_call_that_stays_in_its_process(desk: Desk, options) -> None:
     text = "import grid\ndef square(x):\n    if x == 7:\n        breakpoint()\n    return x * x\n"
     desk.laptop.script(text + "print('sum', sum(grid.map(square, range(10))))")
-    with Shell(desk.laptop, "shell", *options, "--", "python", "job.py") as shell:
+    command = "env", "GRID_IN_PROCESS=1", "python", "job.py"
+    with Shell(desk.laptop, "shell", *options, "--", *command) as shell:
         shell.see(r"^\(Pdb\)$")
         shell.press("p x\r", "^7$")
         shell.press("c\r", "^sum 285$")

@@ -1,19 +1,21 @@
 """The start of an inner worker, and its watch on the paths outside the mirror.
 
 The shell's own /tmp, home folder and other absolute paths have no mirror. A write there ends this
-process before it happens. A lookup is noted, so that the shell can tell whether it has a file at
-that path. Both are sent as a `wire.Print` with a descriptor that no output uses.
+process before it happens. A lookup is noted, so that the shell can tell whether it has another
+file at that path. Both are sent as a `wire.Print` with a descriptor that no output uses.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import socket
 import stat
 import sys
 from collections.abc import Sequence
-from os import lstat, readlink  # These names bypass the hooks below.
+from os import readlink
+from os import stat as unpatched_stat
 from typing import Final, NoReturn
 
 import grid
@@ -63,7 +65,7 @@ class _Watch:
             observer.subscribe(action, self._before_open, self._after_lookup)
         for action in WRITES:
             observer.subscribe(action, self._before_write)
-        observer.subscribe(Action.LIST, after=lambda event: self._note(self._real(event.path)))
+        observer.subscribe(Action.LIST, after=lambda event: self._note(self._real(event.path), -1))
         observer.subscribe(Action.START, self._before_start)
 
     def _real(self, path: str) -> str:
@@ -96,11 +98,15 @@ class _Watch:
 
     def _after_lookup(self, event: Event) -> None:
         path = self._real(event.path)
-        # The folders above the mirror exist everywhere, and whatever is found in it is the task's.
-        if event.call.error is not None or (self._is_outside(path) and not _is_folder(path)):
-            self._note(path)
+        if event.call.error is not None:
+            self._note(path, -1)
+        elif self._is_outside(path):
+            # The folders above the mirror exist everywhere, and prove nothing.
+            with contextlib.suppress(OSError):
+                if stat.S_ISREG((status := unpatched_stat(path)).st_mode):
+                    self._note(path, status.st_size)
 
-    def _note(self, path: str) -> None:
+    def _note(self, path: str, size: int) -> None:
         if path in self._noted or _is_in(path, [f"{home}/.cache" for home in self._stand_ins]):
             return
         template = path.replace("{", "{{").replace("}", "}}")
@@ -112,21 +118,14 @@ class _Watch:
             if not self._is_outside(path):
                 return
         self._noted.add(path)
-        self._report(LOOKUP_FD, template)
+        self._report(LOOKUP_FD, template, size)
 
-    def _report(self, fd: int, path: str) -> bool:
+    def _report(self, fd: int, path: str, size: int = 0) -> bool:
         """Send a path to the runner, and return True, unless this process is still starting."""
         if (session := current.attached()) is not None:
-            session.channel.send(wire.Print(0, 0, fd), os.fsencode(path))
+            session.channel.send(wire.Print(0, size, fd), os.fsencode(path))
         return session is not None
 
 
 def _is_in(path: str, folders: Sequence[str]) -> bool:
     return f"{path}/".startswith(tuple(f"{folder}/" for folder in folders))
-
-
-def _is_folder(path: str) -> bool:
-    try:
-        return stat.S_ISDIR(lstat(path).st_mode)
-    except (OSError, ValueError):
-        return False

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import contextlib
-import io
+import fcntl
 import os
 import stat
 import tarfile
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
+from grid.api.channel import requests
 from grid.api.folders import changes
-from grid.api.refs import Ref
+from grid.ipc import wire
 from grid.ipc.temporary import TemporaryFolder
 from grid.platform import notifications
 from grid.platform.notifications import ATTRIB, CREATE, DELETE, IS_FOLDER, MODIFY, MOVED, OPEN
-from grid.worker.child.shell.calls.orders import Entry, Listing, Process, StaysError
+from grid.worker.child.shell.calls.orders import Entry, Listing, Process, Scan, StaysError
 
 CHANGES: Final = MODIFY | ATTRIB | MOVED | CREATE | DELETE | notifications.OVERFLOW
 
@@ -23,26 +26,33 @@ CHANGES: Final = MODIFY | ATTRIB | MOVED | CREATE | DELETE | notifications.OVERF
 class Mirror:
     """The folders of one inner worker, in a new folder below `place`. Methods raise OSError."""
 
-    def __init__(self, place: str, process: Process, modules: Ref[bytes], packages: Ref[bytes]):
+    def __init__(self, place: str, process: Process, scan: Scan) -> None:
         self._folder = TemporaryFolder(place)
         self.top = self._folder.path.resolve()
         self.root, self.home, self.temporary = (self.top / name for name in ("job", "home", "tmp"))
-        self.site = self.top / "site-packages"
-        for folder in self.root, self.home, self.temporary, self.site:
+        for folder in self.root, self.home, self.temporary:
             folder.mkdir()
+        # Packages may be large, so all workers of this machine share one copy.
+        self.site = Path(place, f"packages-{scan.packages.ref}", "site-packages")
+        self.site.mkdir(parents=True, exist_ok=True)
+        with self.site.with_name("unpacked").open("ab") as marker:
+            fcntl.flock(marker, fcntl.LOCK_EX)
+            if not os.fstat(marker.fileno()).st_size:
+                _unpack(scan.packages, self.site)
+                marker.write(b"yes")
         # Libraries keep what they have downloaded or compiled there, which no result depends on.
         self.cache = Path.home() / ".cache"
         with contextlib.suppress(OSError):
             self.cache.mkdir(exist_ok=True)
         (self.home / ".cache").symlink_to(self.cache)
         self._process = process
-        _unpack(packages, self.site)
-        self._modules = _unpack(modules, self.root)
+        self._modules = _unpack(scan.modules, self.root)
         self._listing: Listing = {}
         self._notifications = notifications.Notifications()
         self._watched: dict[int, str] = {}
         """The name of the folder that each watch stands for."""
         self._watch("")
+        self.update(scan.listing)
 
     def translated(self, text: str) -> str:
         """Replace the shell's folders in a path or a variable with their stand-ins."""
@@ -103,9 +113,10 @@ class Mirror:
         self._folder.remove()
 
 
-def _unpack(archive: Ref[bytes], folder: Path) -> set[str]:
+def _unpack(archive: wire.Fetch, folder: Path) -> set[str]:
     """Extract a tar file into a folder, and return the names of its files."""
-    with tarfile.open(fileobj=io.BytesIO(archive.get())) as tar:
+    reply = requests.current().ask(lambda number: replace(archive, id=number))
+    with tarfile.open(reply.path) as tar:
         # The job's own process has made the archive, and could write anywhere that we can.
         tar.extraction_filter = lambda member, _: member
         tar.extractall(folder)

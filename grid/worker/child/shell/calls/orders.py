@@ -45,12 +45,23 @@ class Process(NamedTuple):
     """The id of the shell's machine, in hex."""
 
 
-class Bundle(NamedTuple):
-    """Consecutive tasks of one stage."""
+class Scan(NamedTuple):
+    """The shell's files at one moment. Each archive is a request for the blob of a tar file."""
 
-    run: wire.Run
-    arguments: bytes
-    blobs: frozenset[str]
+    listing: Listing
+    modules: wire.Fetch
+    packages: wire.Fetch
+    """The packages that were added in the shell."""
+
+
+@dataclass
+class Bundle:
+    """Consecutive tasks of one stage. `grid tasks` shows only their numbers."""
+
+    calls: range
+    run: wire.Run = field(repr=False)
+    arguments: bytes = field(repr=False)
+    blobs: frozenset[str] = field(repr=False)
     """The names of the embedded grid's blobs that the shell's machine offers to these tasks."""
 
 
@@ -62,8 +73,10 @@ class Outcome:
     """The inner worker's messages, each with its body."""
     blobs: dict[str, wire.Fetch] = field(default_factory=dict)
     """The request that fetches each blob that the tasks have stored, by the blob's name."""
-    lookups: list[str] = field(default_factory=list)
-    """The paths outside the mirror at which the shell may have files, as templates for `format`."""
+    lookups: dict[str, int] = field(default_factory=dict)
+    """The size of the file that tasks have found at each path outside the mirror, or -1 if there
+    was none. The paths are templates for `format`.
+    """
     missing_blob: str = ""
     """The name of a blob that a task has asked for, and that was not sent."""
     stays_because: str = ""

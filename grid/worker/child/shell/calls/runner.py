@@ -12,6 +12,7 @@ import os
 import socket
 import subprocess
 import sys
+from collections.abc import Hashable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -19,7 +20,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from grid.api.errors import GridError
-from grid.api.refs import Ref
 from grid.api.session.current import current
 from grid.api.settings import withheld
 from grid.ipc import terminal, wire
@@ -28,7 +28,7 @@ from grid.ipc.masking import forms_of
 from grid.platform.memory import anonymous_file
 from grid.worker.child.shell.calls import inner
 from grid.worker.child.shell.calls.mirror import Mirror
-from grid.worker.child.shell.calls.orders import Bundle, Listing, Outcome, Process, StaysError
+from grid.worker.child.shell.calls.orders import Bundle, Listing, Outcome, Process, Scan, StaysError
 
 LOOKUPS_MAX: Final = 1_000
 """The most paths outside the mirror that the shell checks for each bundle."""
@@ -43,8 +43,7 @@ class BundleRunner:
 
     name: str
     process: Process
-    scan: tuple[Listing, Ref[bytes], Ref[bytes]]
-    """The folder's listing, and the archives of its modules and of the added packages."""
+    scan: Scan
     function: bytes
 
     def __post_init__(self) -> None:
@@ -53,8 +52,7 @@ class BundleRunner:
     def __call__(self, bundle: Bundle) -> Outcome:
         """Run the bundle. Raises GridError or OSError if this machine can't."""
         global _inner
-        listing, modules, packages = self.scan
-        key = self.process.key, modules, packages
+        key = self.process.key, self.scan.modules, self.scan.packages
         worker, _inner = _inner, None
         if worker is not None and worker.key != key:
             worker.close()
@@ -62,13 +60,13 @@ class BundleRunner:
             # Earlier tasks may have left the process unfit for this function.
             with contextlib.suppress(_EndedError):
                 return self._run_in(worker, bundle)
-        return self._run_in(_InnerWorker(key, self.process, listing), bundle)
+        return self._run_in(_InnerWorker(key, self.process, self.scan), bundle)
 
     def _run_in(self, worker: _InnerWorker, bundle: Bundle) -> Outcome:
         """Run the bundle, and keep the worker if that has come to its end."""
         global _inner
         try:
-            outcome = worker.run(self.function, self.scan[0], bundle)
+            outcome = worker.run(self.function, self.scan.listing, bundle)
             _inner = None if outcome.missing_blob else worker
         except StaysError as error:
             outcome = Outcome(stays_because=str(error))
@@ -83,16 +81,13 @@ class _EndedError(GridError):
 
 
 class _InnerWorker:
-    def __init__(
-        self, key: tuple[str, Ref[bytes], Ref[bytes]], process: Process, listing: Listing
-    ) -> None:
+    def __init__(self, key: Hashable, process: Process, scan: Scan) -> None:
         self.key = key
         own_setup = current().setup
-        mirror = self._mirror = Mirror(own_setup.spool, process, *key[1:])
-        mirror.update(listing)
+        mirror = self._mirror = Mirror(own_setup.spool, process, scan)
         self._function = b""
         self._function_number = 0
-        self._lookups: list[str] = []
+        self._lookups: dict[str, int] = {}
         """All paths that this process has sought. A module may keep what its import has found."""
         self._host = process.host
         self._stderr = (mirror.top / "stderr").open("a+b")
@@ -134,6 +129,7 @@ class _InnerWorker:
             script=mirror.translated(process.setup.script),
             workdir=mirror.translated(process.setup.workdir),
             spool=own_setup.spool,
+            scratch=str(mirror.top),
             env=env,
             pinned=own_setup.pinned,
         )
@@ -203,8 +199,8 @@ class _InnerWorker:
                 return message.final
             case wire.Print(fd=inner.WRITE_FD):
                 raise StaysError(f"write {os.fsdecode(body)}")
-            case wire.Print(fd=inner.LOOKUP_FD):
-                self._lookups.append(os.fsdecode(body))
+            case wire.Print(index=size, fd=inner.LOOKUP_FD):
+                self._lookups[os.fsdecode(body)] = size
                 if len(self._lookups) > LOOKUPS_MAX:
                     raise StaysError("use many files outside the job's folder")
             case wire.Print():
