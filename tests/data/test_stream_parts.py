@@ -7,6 +7,7 @@ import math
 import operator
 import os
 import pickle
+import random
 import shutil
 import socket
 from collections import Counter
@@ -17,6 +18,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from grid.api.session import current
 from grid.data.streams import files, kafka, stream, tcp, windows
 from grid.data.streams.windowing import OpenWindows, Rules, aggregate
 
@@ -109,6 +111,37 @@ def test_state_and_results_without_a_lag_still_work(capsys: pytest.CaptureFixtur
     opened, partial = pickle.loads(pickle.dumps(saved))
     opened.add(how, "only", partial)
     assert report_of(opened, capsys) == "grid: 1 event came too late for a window\n"
+
+
+@pytest.mark.parametrize(("size", "slide"), [(60, 60), (60, 20), (70, 30)])
+def test_finished_logs_lose_no_event_unless_a_lateness_is_given(
+    size: int, slide: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("GRID_IN_PROCESS", "1")
+    monkeypatch.setattr(files, "BATCH_BYTES", 500)
+    monkeypatch.setattr(stream, "CHUNK_RECORDS", 20)
+    draw = random.Random(slide)
+    times = [draw.randrange(2000) for _ in range(900)]
+
+    def counts(**options: Any) -> list[tuple[float, int]]:
+        for part in range(3):
+            (tmp_path / f"{part}.log").write_text("".join(f"{at}\n" for at in times[part::3]))
+        options |= {"size": size, "slide": slide, "follow": False, "state": {}}
+        found = windows(tmp_path, lambda line: (int(line), "all", 1), **options)
+        return [(window.start, window.count) for window in found]
+
+    def serial() -> list[tuple[float, int]]:
+        starts = (start for at in times for start in range(at - size + 1, at + 1))
+        return sorted(Counter(start for start in starts if start % slide == 0).items())
+
+    try:
+        assert counts(lateness=0) != serial()
+        times[5], times[700] = 1_700_000_100_000, -(10**9)
+        assert counts() == serial()
+        assert counts(until=600) == [each for each in serial() if each[0] + size <= 600]
+    finally:
+        if (session := current.attached()) is not None:
+            current.leave(session)
 
 
 def test_record_that_cannot_be_parsed_is_named() -> None:

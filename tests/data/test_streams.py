@@ -112,7 +112,7 @@ def test_socket_keeps_its_open_windows_and_tells_of_the_gap(three: ThreePeers) -
         job = start(
             three,
             f"tcp://127.0.0.1:{server.getsockname()[1]}",
-            "state=seen, follow=False",
+            "lateness=0, state=seen, follow=False",
             "--network",
         )
         with server.accept()[0] as connection:

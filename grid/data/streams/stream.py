@@ -72,7 +72,7 @@ def windows(
     *,
     size: float | timedelta,
     slide: float | timedelta | None = None,
-    lateness: float | timedelta = 0,
+    lateness: float | timedelta | None = None,
     reduce: Callable[[Any, Any], Any] = operator.add,
     state: dict[Any, Any] | None = None,
     follow: bool = True,
@@ -97,7 +97,8 @@ def windows(
     - `slide` is the time from the start of one window to the start of the next. It defaults to
       `size`, and a smaller value makes windows overlap.
     - `lateness` is the time by which events may be out of order. An event that arrives too late for
-      a window is left out of it, and stderr reports the number of such events.
+      a window is left out of it, and stderr reports the number of such events. The default is 0.
+      With `follow=False` it is unlimited, so every event counts and all windows come at the end.
     - `reduce` combines two values into a new one, and must be associative. The default adds them.
     - `state` is a dict that holds everything your loop keeps from one window to the next. Pass `{}`
       if it keeps nothing. With `state`, the stream saves checkpoints, and the dict is restored in
@@ -114,6 +115,8 @@ def windows(
     The call raises ValueError for invalid arguments. Iterating raises OSError if the source can't
     be read, and any exception that `parse` or `reduce` raises.
     """
+    if lateness is None:
+        lateness = 0 if follow else math.inf
     rules = Rules(
         _duration(size),
         _duration(size if slide is None else slide),
