@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import ssl
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,7 +11,9 @@ from typing import Any
 import pytest
 
 import grid
-from grid.data.sql.sources.remote import failures, s3
+from grid.data.sql.sources import places
+from grid.data.sql.sources.remote import failures, s3, tables
+from grid.ipc.patterns import matcher
 from tests.data.sources.conftest import rows
 from tests.data.sources.remote.conftest import (
     KEY_ID,
@@ -60,6 +63,38 @@ def test_listing_of_several_pages(minio: Minio, gateway: Server) -> None:
     minio.put({f"many/{number:04}.txt": b"x" for number in range(1001)} | {"many/z.csv": CSV})
     assert everything("s3://lake/many/*.csv") == CITIES
     assert any("continuation-token" in path for path, _ in gateway.requests)
+
+
+def test_pattern_lists_only_the_keys_with_its_prefix(
+    minio: Minio, gateway: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    others = {f"days/{year}-{number}.csv": b"x" for year in (2023, 2025) for number in range(1001)}
+    minio.put(others | {"days/2024-1.csv": CSV})
+    monkeypatch.setattr(tables, "OBJECTS_MAX", 10)
+    for pattern in ("2024*", "2024-?.csv", "2024-[12].csv"):
+        gateway.requests.clear()
+        assert everything(f"s3://lake/days/{pattern}") == CITIES
+        assert not any("continuation-token" in path for path, _ in gateway.requests)
+    with pytest.raises(grid.SqlError, match=r"over 10 objects begin with s3://lake/days/202\. "):
+        everything("s3://lake/days/202*")
+
+
+def test_drawn_patterns_find_what_a_whole_listing_has(minio: Minio, gateway: Server) -> None:
+    draw = random.Random(1)
+    letters = "01a {ö-!"
+
+    def word() -> str:
+        return "".join(draw.choices(letters, k=draw.randint(1, 3)))
+
+    keys = {f"{word()}/{word()}" for _ in range(80)} | {word() + "0z" for _ in range(40)}
+    minio.put({f"drawn/{key}": b"x" for key in keys})
+    place = places.parse("s3://lake/drawn")
+    for key in sorted(keys):
+        cut = draw.randint(0, len(key))
+        pattern = key[:cut] + draw.choice(["*", "?*", "[!a]*", "*/**", "**"])
+        files = tables.Folder(place, place.path)
+        tables._add_matches(files, place.path, pattern)
+        assert files.keys() == set(filter(matcher(pattern), keys)), pattern
 
 
 def test_one_column_costs_a_small_share_and_failures_are_retried(

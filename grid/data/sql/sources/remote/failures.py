@@ -43,6 +43,14 @@ def changed(url: str) -> SqlError:
     return SqlError(f"{url} was changed or removed while the query read it. Run the query again")
 
 
+def other_bytes(url: str) -> SqlError:
+    """Return the error for a response that has another part of the file than was requested."""
+    return SqlError(
+        f"can't read {url}: the server sent other bytes than were asked for. "
+        "Download the file, and store it with grid put"
+    )
+
+
 def of_connection(error_text: str) -> str:
     """Explain a failure without an HTTP status, given a library's text.
 

@@ -13,7 +13,9 @@ import contextlib
 import datetime
 import functools
 import os
+import posixpath
 import re
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any
@@ -60,12 +62,36 @@ def _is_listable(client: Any, key: str) -> bool:
     return False
 
 
-def below(place: Place, url: str) -> Iterator[tuple[str, int, str]]:
-    """Yield the URL, size and ETag of each object below the folder `url`."""
-    with _client(place, url) as (client, key):
-        for page in client.list(key or None, chunk_size=PAGE_KEYS):
+def below(place: Place, url: str, prefix: str = "") -> Iterator[tuple[str, int, str]]:
+    """Yield the URL, size and ETag of each object below the folder `url` whose path there begins
+    with `prefix`.
+
+    The library can list only whole folders. S3 sorts its keys, so we start the listing just before
+    the prefix, and end it with the page that passes the prefix.
+    """
+    with _client(place, url) as (client, folder):
+        start = posixpath.join(folder, prefix)
+        before = _just_before(prefix)
+        offset = posixpath.join(folder, before) if before else None
+        for page in client.list(folder or None, offset=offset, chunk_size=PAGE_KEYS):
             for each in page:
-                yield f"s3://{_bucket(url)}/{each['path']}", each["size"], each["e_tag"] or ""
+                if each["path"].startswith(start):
+                    yield f"s3://{_bucket(url)}/{each['path']}", each["size"], each["e_tag"] or ""
+            # A server that doesn't sort its keys may have further matches on any page.
+            keys = [each["path"] for each in page]
+            if keys[-1][: len(start)] > start and keys == sorted(keys):
+                return
+
+
+def _just_before(name: str) -> str:
+    """Return a name that sorts before `name`, and after nearly all others that do, or else ""."""
+    if not name:
+        return ""
+    # The library rejects a key with an empty part or a control character, and "/" precedes "0".
+    previous = "." if name[-1] == "0" else chr(ord(name[-1]) - 1)
+    if not previous.isprintable():
+        return _just_before(name[:-1])
+    return name[:-1] + previous + chr(sys.maxunicode)
 
 
 def download(place: Place, url: str, version: str, start: int, end: int, out: IO[bytes]) -> None:
@@ -83,6 +109,7 @@ def download(place: Place, url: str, version: str, start: int, end: int, out: IO
             return response
 
         response = get(end)
+        position = out.tell()
         try:
             out.writelines(response.stream(failures.CHUNK_BYTES))
         except BaseError:
@@ -90,6 +117,8 @@ def download(place: Place, url: str, version: str, start: int, end: int, out: IO
             # doesn't name that cause. Request one byte, so that `get` reports a changed ETag.
             get(start + 1)
             raise
+        if out.tell() - position != end - start:
+            raise failures.other_bytes(url)
 
 
 def _bucket(url: str) -> str:

@@ -151,7 +151,7 @@ def _list_bucket(place: Place) -> tuple[str, Folder]:
             return "iceberg", files
         if any(path.startswith(_LOG) for path in files):
             return "delta", files
-    # 3. Try a pattern, by listing the folder before its first wildcard.
+    # 3. Try a pattern, by listing the keys that begin with the text before its first wildcard.
     if not files and has_magic(url):
         files.pattern = url
         _add_matches(files, *split_pattern(url))
@@ -163,9 +163,13 @@ def _list_bucket(place: Place) -> tuple[str, Folder]:
 def _add_matches(files: Folder, folder: str, pattern: str) -> None:
     """Add the objects below `folder` that match `pattern`, unless they are empty or hidden."""
     matches = matcher(pattern)
-    for count, (url, size, version) in enumerate(s3.below(files.place, folder), 1):
+    prefix = re.split(r"[*?[]", pattern)[0]
+    for count, (url, size, version) in enumerate(s3.below(files.place, folder, prefix), 1):
         if count > OBJECTS_MAX:
-            raise SqlError(f"{folder} has over {OBJECTS_MAX:,} objects. Name a folder within it")
+            raise SqlError(
+                f"over {OBJECTS_MAX:,} objects begin with {folder}/{prefix}. Name a folder, or a "
+                "pattern with more text before its first wildcard"
+            )
         path = url[len(folder) + 1 :]
         if size and matches(path) and "/." not in f"/{path}":
             files[path] = Object(files.place, url, version, files.tags).file(size)
