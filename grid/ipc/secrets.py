@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import os
 import re
 from pathlib import Path
@@ -60,21 +61,37 @@ def aws_keys() -> str:
 
 
 def machine() -> str:
-    """Return a unique name for this machine. The name starts with the host name."""
+    """Return a unique name for this machine, which stays the same if its host name changes."""
+    from grid.ipc.control_client import home_folder
+
+    return machine_names(home_folder())[0]
+
+
+def machine_names(home: str | os.PathLike[str]) -> list[str]:
+    """Return the names by which queries and views refer to this machine. New ones use the first.
+
+    A name includes a host name, because clones of a disk image share their machine id. A Mac takes
+    its host name from each network, so the first name has the one with which the home was created.
+    The last has the current one, which is what views of releases up to 0.14.0 have stored.
+    """
     from grid.platform.host import machine_id
 
-    # The name is sent in messages. Some tests simulate a whole grid, and the sizes of their
-    # messages should not depend on which machine runs the tests. The name's length is therefore
-    # fixed.
-    host = os.uname().nodename
-    return f"{host[:15]}-{hashlib.sha256(os.fsencode(host + machine_id())).hexdigest()}"[:24]
+    hosts = [os.uname().nodename]
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        hosts.insert(0, str(json.loads(Path(home, "machine.json").read_bytes())["host"]))
+    # A name is sent in messages. Some tests simulate a whole grid, and the sizes of their messages
+    # should not depend on which machine runs the tests. The name's length is therefore fixed.
+    return [
+        f"{host[:15]}-{hashlib.sha256(os.fsencode(host + machine_id())).hexdigest()}"[:24]
+        for host in hosts
+    ]
 
 
 def tags(home: str | os.PathLike[str], peer: str) -> frozenset[str]:
     """Return the tags that a peer has automatically. `peer` is its id in hex."""
-    return frozenset(
-        {f"peer:{peer[:16]}", f"machine:{machine()}", *(f"secret:{name}" for name in names(home))}
-    )
+    machine_tags = (f"machine:{name}" for name in machine_names(home))
+    secret_tags = (f"secret:{name}" for name in names(home))
+    return frozenset({f"peer:{peer[:16]}", *machine_tags, *secret_tags})
 
 
 def how_to_set(name: str) -> str:

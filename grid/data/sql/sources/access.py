@@ -20,6 +20,16 @@ def machine_tag(machine: str | None) -> str:
     return f"machine:{machine}" if machine else f"peer:{current().setup.origin[:16]}"
 
 
+def check_machine(machine: str | None, table: str) -> None:
+    """Raise SqlError if this process is not on `machine`, whose `localhost` has `table`."""
+    # On a grid, `machine_tag` has brought the task to that machine, and a sandbox would hide the
+    # home that has its name. A script without a grid runs its tasks wherever it was started.
+    if machine and not current().setup.home and machine not in secrets.machine_names(home_folder()):
+        raise SqlError(
+            f"{table} is on the machine {machine}. Run this with grid submit or grid sql"
+        )
+
+
 def check_package(kind: str, table: str) -> None:
     """Raise SqlError if the package that reads this `kind` of place is not installed."""
     module, requirement = places.PACKAGES[kind]

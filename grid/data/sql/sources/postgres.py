@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
-from grid.api.extension import current, how_to_share, objection, secrets
+from grid.api.extension import current, how_to_share, objection
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import access, libpq, postgres_types
 from grid.data.sql.sources.databases import Statement, TableDescription, warn
@@ -102,10 +102,8 @@ class Postgres:
         if options.pop("numeric", "float") != "float":
             raise SqlError(f"the only value of ?numeric= is float. Correct the URL of {self}")
         machine = options.pop("machine", "")
-        if machine not in ("", secrets.machine()) and self.place.is_local:
-            raise SqlError(
-                f"{self} is on the machine {machine}. Run this with grid submit or grid sql"
-            )
+        if self.place.is_local:
+            access.check_machine(machine, str(self))
         query = urllib.parse.urlencode(options, quote_via=urllib.parse.quote)
         hidden_files = _hidden_files(options)
         sandbox_hint = "".join(

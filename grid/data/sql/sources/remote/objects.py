@@ -10,8 +10,7 @@ from dataclasses import dataclass
 from typing import IO
 
 import grid
-from grid.api.extension import External, StoredFile, secrets
-from grid.data.sql.errors import SqlError
+from grid.api.extension import External, StoredFile
 from grid.data.sql.sources import access, urls
 from grid.data.sql.sources.places import Place
 from grid.data.sql.sources.remote import s3, web
@@ -60,8 +59,5 @@ def tags(*places: Place) -> tuple[str, ...]:
 def check_machine(place: Place) -> None:
     """Raise SqlError if this process can't reach the server that `place` means."""
     access.check_network(place.path)
-    machine = place.options.get(urls.MACHINE, secrets.machine())
-    if place.is_local and machine != secrets.machine():
-        raise SqlError(
-            f"{place.path} is on the machine {machine}. Run this with grid submit or grid sql"
-        )
+    if place.is_local:
+        access.check_machine(place.options.get(urls.MACHINE), place.path)
