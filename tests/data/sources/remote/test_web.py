@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import gzip
+import os
 import ssl
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,8 +16,10 @@ import pytest
 import grid
 from grid.data.sql.sources import places, urls
 from grid.data.sql.sources.remote import failures, web
+from grid.ipc import secrets
 from grid.ipc.errors import PackError
 from grid.packing import implied
+from grid.peer.home import Home
 from tests.data.sources.conftest import rows
 from tests.data.sources.remote.conftest import Answer, Server, parquet, wide_parquet
 from tests.data.sources.test_lakes import append, write_delta
@@ -148,6 +151,69 @@ def test_redirects_and_refusals(server: Server) -> None:
     }.items():
         with pytest.raises(grid.SqlError, match=message):
             everything(f"{server.url}/{name}")
+
+
+PAGE = b"<!DOCTYPE html>\n<title>Log in</title>\n"
+NOT_THE_FILE: dict[str, tuple[Answer, str]] = {
+    "202": ((202, {"Content-Length": "0"}, b""), "202 Accepted instead"),
+    "202 with a note": ((202, {}, b"id,city\n"), "202 Accepted instead"),
+    "203": ((203, {}, CSV), "203 Non-Authoritative"),
+    "204": ((204, {}, b""), "204 No Content instead"),
+    "206 without a range": ((206, {}, CSV[:15]), "other bytes"),
+    "206 of the start": ((206, {"Content-Range": "bytes 0-14/22"}, CSV[:15]), "other bytes"),
+    "200 of the end": ((200, {"Content-Range": "bytes 8-21/22"}, CSV[8:]), "other bytes"),
+    "302 without a target": ((302, {}, b""), "lead to no file"),
+    "304": ((304, {}, b""), "304 Not Modified"),
+    "page": ((200, {"Content-Type": "text/html"}, b"\xef\xbb\xbf<!-- -->" + PAGE), "web page"),
+    "page as text": ((200, {"Content-Type": "text/plain"}, PAGE), "HTML page"),
+    "compressed page": ((200, {"Content-Encoding": "gzip"}, gzip.compress(PAGE)), "HTML page"),
+    "brotli": ((200, {"Content-Encoding": "br"}, b"\x0b\x02"), "compressed it with br"),
+    "short": ((200, {"Content-Length": "22"}, CSV[:15]), "connection was lost"),
+}
+
+
+@pytest.mark.parametrize("is_first", [True, False], ids=["at once", "after the first byte"])
+@pytest.mark.parametrize("case", NOT_THE_FILE)
+def test_answer_that_is_not_the_file_is_an_error(server: Server, case: str, is_first: bool) -> None:
+    wrong_answer, message = NOT_THE_FILE[case]
+    Path("a.csv").write_bytes(CSV)
+
+    def alter(path: str, answer: Answer) -> Answer:
+        if path == "/a.csv":
+            return answer
+        if not is_first and "Range" in server.requests[-1][1]:
+            return 206, {"Content-Range": f"bytes 0-0/{len(CSV)}"}, CSV[:1]
+        return wrong_answer
+
+    server.alter = alter
+    with pytest.raises(grid.SqlError, match=rf"b\.csv.*{message}"):
+        rows("SELECT sum(id) FROM t", t=[f"{server.url}/a.csv", f"{server.url}/b.csv"])
+
+
+def test_body_without_a_length_must_have_the_announced_size(server: Server) -> None:
+    Path("a.csv").write_bytes(CSV)
+    server.alter = lambda path, got: (
+        (206, {"Content-Range": "bytes 0-0/22"}, b"i") if got[0] == 206 else (200, {}, CSV[:15])
+    )
+    with pytest.raises(grid.SqlError, match="connection was lost"):
+        everything(f"{server.url}/a.csv")
+
+
+def test_url_stays_on_its_machine_when_the_host_name_changes(
+    server: Server, here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Path("a.csv").write_bytes(CSV)
+    Home.open(create=True)
+    name = secrets.machine()
+    system, _, *rest = os.uname()
+    monkeypatch.setattr(os, "uname", lambda: os.uname_result((system, "dhcp-17", *rest)))
+    assert secrets.machine() == name
+    assert f"machine:{name}" in secrets.tags(here / "home", "00")
+    assert everything(f"{server.url}/a.csv?on_machine={name}") == CITIES
+    # This stands for a clone of the machine, which has a home of its own.
+    monkeypatch.setenv("GRID_HOME", str(here / "other"))
+    with pytest.raises(grid.SqlError, match=f"is on the machine {name}"):
+        everything(f"{server.url}/a.csv?on_machine={name}")
 
 
 def test_private_authority(

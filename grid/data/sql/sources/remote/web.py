@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import base64
 import calendar
+import codecs
 import email.utils
 import functools
 import http.client
@@ -39,6 +40,8 @@ DOWNLOAD_BYTES_MAX = 16 << 30
 """The size of the largest file that is read without ranges. A response may never end."""
 _PASSING = (408, 429, 500, 502, 503, 504)
 """The statuses after which a request is repeated."""
+_UNKNOWN_CODINGS = ("br", "compress", "deflate")
+"""The values of `Content-Encoding` that no reader can recognise by a file's first bytes."""
 
 
 class Unavailable(SqlError):
@@ -53,25 +56,34 @@ def look_up(place: Place, url: str) -> tuple[int, str] | grid.File:
     """Return the size and version of the file at `url`, or a stored copy if it can't be read in
     ranges. Raises SqlError.
     """
+    size = 0
 
     def examine(response: Any) -> tuple[int, str] | grid.File | None:
         """Interpret the response to a request for the first byte.
 
         Return None if ranges are not reliable, so that the whole file must be requested.
         """
-        is_html = response.headers.get_content_type() == "text/html"
-        if is_html and response.peek(1).lstrip()[:1] in b"<":
-            raise Unavailable(f"{url} is a web page, not a table. Use the link to the raw file")
-        # Without 206 (Partial Content), the server has ignored the range and sends everything.
-        if response.status != 206:
+        nonlocal size
+        # A server may ignore the range and send everything.
+        if _is_whole(response):
             return _stored(url, response)
-        size = re.fullmatch(r"bytes 0-0/(\d+)", response.headers.get("Content-Range", ""))
+        _refuse_page(url, response)
+        if match := re.fullmatch(r"bytes 0-0/(\d+)", response.headers.get("Content-Range", "")):
+            size = int(match[1])
         if size and _version(response) and not _is_gzipped(response):
-            return int(size[1]), _version(response)
+            return size, _version(response)
         return None
 
+    def store(response: Any) -> grid.File:
+        # A body without a stated length ends with its connection, so it may have been cut short.
+        is_delimited = response.length is not None or response.chunked
+        file = _stored(url, response)
+        if not is_delimited and file.size < size:
+            raise ConnectionError
+        return file
+
     result = _get(place, url, "0-0", examine)
-    return _get(place, url, "", functools.partial(_stored, url)) if result is None else result
+    return _get(place, url, "", store) if result is None else result
 
 
 def download(place: Place, url: str, version: str, start: int, end: int, out: IO[bytes]) -> None:
@@ -86,11 +98,9 @@ def download(place: Place, url: str, version: str, start: int, end: int, out: IO
             f"bytes {start}-{end - 1}/"
         )
         # A server may answer a request for all bytes without a range.
-        if not is_requested_range and (start, end) != (0, response.length):
-            raise SqlError(
-                f"can't read {url}: the server sent other bytes than were asked for. "
-                "Download the file, and store it with grid put"
-            )
+        is_whole_file = _is_whole(response) and (start, end) == (0, response.length)
+        if not (is_requested_range or is_whole_file):
+            raise failures.other_bytes(url)
         if _copy(url, response, out) != end - start:
             raise ConnectionError
 
@@ -110,8 +120,27 @@ def _is_gzipped(response: Any) -> bool:
     return bool(response.headers.get("Content-Encoding") == "gzip")
 
 
+def _is_whole(response: Any) -> bool:
+    """Return whether the response claims to hold all of the file."""
+    if "Content-Range" not in response.headers:
+        return bool(response.status == 200)
+    span = re.fullmatch(r"bytes 0-(\d+)/(\d+)", response.headers["Content-Range"])
+    return span is not None and int(span[1]) + 1 == int(span[2]) == response.length
+
+
+def _refuse_page(url: str, response: Any) -> None:
+    """Raise Unavailable if the response is a web page, such as a form for logging in."""
+    # Scripts often send CSV under their default type, which is HTML, so the type is not enough.
+    is_html = "html" in response.headers.get_content_subtype()
+    if is_html and response.peek(1).removeprefix(codecs.BOM_UTF8).lstrip()[:1] in b"<":
+        raise Unavailable(f"{url} is a web page, not a table. Use the link to the raw file")
+
+
 def _stored(url: str, response: Any) -> grid.File:
-    """Store a response's whole body on the grid."""
+    """Store a response's body on the grid. Raises SqlError unless it is the whole file."""
+    _refuse_page(url, response)
+    if not _is_whole(response):
+        raise failures.other_bytes(url)
     name = posixpath.basename(urllib.parse.urlsplit(url).path).strip(".")[-100:] or "download"
     # Object stores send a file compressed if it was uploaded that way, whatever we ask for.
     if _is_gzipped(response) and not formats.codec_of(name):
@@ -152,6 +181,7 @@ def _get(place: Place, url: str, span: str, use: Callable[[Any], T]) -> T:
         retry_after_s, waited_s = 0.0, waited_s + retry_after_s
         try:
             with _opener().open(_request(place, url, span), timeout=failures.SILENCE_S) as response:
+                _check_answer(url, response)
                 return use(response)
         except urllib.error.HTTPError as error:
             error.close()
@@ -183,6 +213,21 @@ def _get(place: Place, url: str, span: str, use: Callable[[Any], T]) -> T:
             if isinstance(getattr(error, "reason", None), ssl.SSLCertVerificationError):
                 break
     raise SqlError(f"can't read {url}: {why}")
+
+
+def _check_answer(url: str, response: Any) -> None:
+    """Raise Unavailable if a response that reports success has something else than the file."""
+    if response.status not in (200, 206):
+        name = http.client.responses.get(response.status, "")
+        raise Unavailable(
+            f"can't read {url}: the server answered {response.status} {name} instead of sending "
+            "the file. Run the query again when the file is ready, or use the direct link to it"
+        )
+    if (coding := response.headers.get("Content-Encoding")) in _UNKNOWN_CODINGS:
+        raise Unavailable(
+            f"can't read {url}: the server has compressed it with {coding}. "
+            "Download the file, and store it with grid put"
+        )
 
 
 def _retry_after_s(headers: Any) -> float:
