@@ -31,6 +31,7 @@ from cli.parameters import Repeated, argument, option
 from grid.api.remote_files import fs
 from grid.data.sql import PARTITIONS_VARIABLE, formats, text
 from grid.data.sql.errors import SqlError
+from grid.data.sql.sources import view_copies, views
 from grid.data.sql.writing import targets
 from grid.ipc.answers.following import Result
 from grid.ipc.control_client import Client, ControlError, NoPeer
@@ -167,6 +168,8 @@ def run(
     `result_format` is a value of `Format`, "preview" for a shortened table, or "explain" for the
     query plan. With a `layout`, `output` is a table.
     """
+    with _failing():
+        view_copies.check(views.Views().closure(views.named(query, tables.places)))
     # The script chooses compression and warnings by the name of its result file, so that name gets
     # the suffixes of `output`. For `-o sales.csv.gz`, it is `result.csv.gz`.
     suffix = f".{result_format}" if output and formats.of_path(output, "") == result_format else ""

@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-from dataclasses import replace
 
 from cli.commands import sql
-from cli.commands.sql_tables import Tables, table_files
+from cli.commands.sql_tables import Tables
 from cli.display.console import console
 from cli.errors import FAILED, Exit, Failure, UsageError
 from cli.interrupts import termination_raises
@@ -22,7 +21,7 @@ from cli.records import DroppedView, NamedView, ViewList
 from grid.api.remote_files import fs
 from grid.data.sql import text
 from grid.data.sql.errors import SqlError
-from grid.data.sql.sources import views
+from grid.data.sql.sources import places, view_copies, views
 from grid.data.sql.sources.views import View, Views
 from grid.ipc.phrases import command
 from grid.peer.home import Home
@@ -119,6 +118,9 @@ def _define(store: Views, name: str, query: str, table_options: list[str]) -> No
     home = Home.open(create=True)
     with termination_raises(), contextlib.ExitStack() as stack:
         tables = Tables(query, table_options, stack, is_view=True)
+        # `folder` is None on a grid, whose other machines can't see this one's files.
+        if store.folder is None and tables.files:
+            raise _local_files_refusal(name, tables, table_options)
         # This raises SqlError if the new view would use itself, however indirectly.
         store.closure(views.named(query, tables.places), within=(name,))
         # Check the query by planning it, and discard the plan.
@@ -127,8 +129,6 @@ def _define(store: Views, name: str, query: str, table_options: list[str]) -> No
         old_view = None
         with contextlib.suppress(SqlError):
             old_view = store.get(name)
-        # `folder` is None on a grid, where other machines need copies of the local files.
-        copies_folder = _copy(name, tables) if tables.files and store.folder is None else ""
         # A local definition that exists but can't be read is kept under another name.
         if old_view is None and store.folder is not None and name in store.names():
             aside.move(
@@ -136,7 +136,7 @@ def _define(store: Views, name: str, query: str, table_options: list[str]) -> No
                 store.folder / f"{name}.json",
                 "the view's file was damaged, and a new definition replaced it",
             )
-        store.put(name, new_view := View(query.strip(), tables.texts, copies_folder))
+        store.put(name, new_view := View(query.strip(), tables.texts))
     # `old_view.copies` is the folder with the old definition's copies. Remove it, unless a location
     # of the new definition lies within it.
     if old_view is not None and not any(
@@ -153,25 +153,22 @@ def _define(store: Views, name: str, query: str, table_options: list[str]) -> No
     )
 
 
-def _copy(name: str, tables: Tables) -> str:
-    """Copy the view's local files to a new folder in grid://, and return that folder.
-
-    `tables` is changed to refer to the copies, which all machines can read.
-    """
-    folder = f"{views.FOLDER}/{name}.{os.urandom(4).hex()}"
-    paths = dict.fromkeys(path for pattern in tables.files for path in table_files(pattern, []))
-    console.busy("Copying the view's files to the grid")
-    fs.put((path, folder + path) for path in paths)
-    for table_places in tables.places.values():
-        table_places[:] = [
-            replace(place, path=folder + place.path) if place.path in tables.files else place
-            for place in table_places
-        ]
-    console.say(
-        "The view reads copies of this machine's files, so it won't see later changes. "
-        "If the files will change, put them in grid:// and use those paths."
+def _local_files_refusal(name: str, tables: Tables, table_options: list[str]) -> Failure:
+    """Return the error for a view of local files, with the `grid put` for each of them."""
+    options = [option.partition("=") for option in table_options]
+    steps = []
+    for table in tables.places:
+        # `tables` has absolute paths and temporary copies, so use what the user has typed.
+        for location in [value for key, _, value in options if key == table] or [table]:
+            place = places.parse(os.path.expanduser(location))
+            if not (place.is_remote or place.kind == "postgresql" or fs.is_url(place.path)):
+                steps.append(view_copies.how_to_share(name, place))
+    return Failure(
+        "view",
+        "a view on a grid can't read local files, because other machines would miss their changes",
+        "type: " + "; and ".join(dict.fromkeys(steps)),
+        status=FAILED,
     )
-    return folder
 
 
 def _drop(store: Views, name: str) -> None:
@@ -195,7 +192,7 @@ def _drop(store: Views, name: str) -> None:
 
 
 def _remove_copies(definition: View) -> None:
-    """Remove the folder of grid:// into which `_copy` has put the files of this view."""
+    """Remove the folder of grid:// that has the copies of this view's local files, if any."""
     if definition.copies:
         with contextlib.suppress(FileNotFoundError):
             fs.remove(definition.copies, recursive=True)

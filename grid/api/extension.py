@@ -49,6 +49,7 @@ _HOMES = {
     "has_magic": "grid.ipc.patterns",
     "matcher": "grid.ipc.patterns",
     "split": "grid.ipc.patterns",
+    "walk": "grid.ipc.patterns",
     # The peer's home holds the secrets for databases and buckets. It also holds SQL's views if no
     # peer runs.
     "home_folder": "grid.ipc.control_client",
@@ -156,6 +157,7 @@ if TYPE_CHECKING:
     from grid.ipc.patterns import has_magic as has_magic
     from grid.ipc.patterns import matcher as matcher
     from grid.ipc.patterns import split as split
+    from grid.ipc.patterns import walk as walk
     from grid.ipc.phrases import command as command
     from grid.ipc.phrases import plural as plural
     from grid.ipc.phrases import series as series

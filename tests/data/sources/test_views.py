@@ -7,6 +7,7 @@ machine that stores it.
 from __future__ import annotations
 
 import contextlib
+import json
 import sqlite3
 from pathlib import Path
 
@@ -102,6 +103,43 @@ def test_password_stays_on_its_machine_and_rows_outlive_it(
     runs(second("view", "drop", "total"), "")
 
 
+def test_stored_view_with_copies_fails_where_its_files_have_changed(
+    three_peers: ThreePeers,
+) -> None:
+    first = three_peers.whole()[0]
+    (folder := first.folder / "days").mkdir()
+    one, two, other = folder / "1.csv", folder / "2.csv", folder / "3.csv"
+    for path in (one, two):
+        path.write_text("n\n10\n")
+    copies = "grid://views/old.0123abcd"
+    view = {"query": "FROM t", "tables": {"t": [f"{copies}{folder}/*.csv"]}, "copies": copies}
+    assert first("put", str(folder), f"{copies}{folder}").status == 0
+    assert first("put", "-", "grid://views/old.json", stdin=json.dumps(view)).status == 0
+
+    def check(changed: Path | None) -> None:
+        done = first("sql", "SELECT sum(n) AS n FROM old", within_s=INSTALL_S)
+        if changed is None:
+            runs(done, "n\n20\n")
+        else:
+            assert done.status == 1
+            assert f"{changed} has changed" in " ".join(done.err.split())
+
+    one.write_text("n\n11\n")
+    check(one)
+    one.write_text("n\n10\n")
+    (folder / "notes.txt").touch()
+    check(None)
+    other.write_text("n\n1\n")
+    check(other)
+    other.unlink()
+    two.unlink()
+    check(two)
+    one.unlink()
+    check(None)
+    runs(first("view", "old", "--drop"), "")
+    assert "views" not in first("ls").out
+
+
 @pytest.mark.clocks("failures")
 def test_view_outlives_the_machine_that_had_its_files(three_peers: ThreePeers) -> None:
     first, second, _ = three_peers.whole()
@@ -112,7 +150,14 @@ def test_view_outlives_the_machine_that_had_its_files(three_peers: ThreePeers) -
             "PRAGMA journal_mode=WAL; CREATE TABLE c AS SELECT 2 AS id, 'Ada' AS name"
         )
         query = "SELECT name, cents * rate AS paid FROM 'sales' JOIN c USING (id), 'rates.csv'"
-        runs(first("view", "payments", query, "--table", "c=crm.db/c", within_s=INSTALL_S), "")
+        refusal = first("view", "payments", query, "--table", "c=crm.db/c")
+        assert refusal.status == 1
+        for sources in ("sales", "crm.db crm.db-wal", "rates.csv"):
+            assert f"grid put {sources} grid://payments/" in " ".join(refusal.err.split())
+            assert first("put", *sources.split(), "grid://payments/").status == 0
+        query = query.replace(" '", " 'grid://payments/")
+        database = "c=grid://payments/crm.db/c"
+        runs(first("view", "payments", query, "--table", database, within_s=INSTALL_S), "")
         runs(
             first.job(
                 "import grid\nprint(len(grid.sql('SELECT * FROM s, c', s='sales?version=0', c='crm.db/c')))"

@@ -13,8 +13,8 @@ task's result is recorded, and the restarted script gets that recorded result.
 - `delta.py` and `iceberg.py` read lake tables, with shared helpers in `lakes.py`.
 - `remote/` reads tables in S3 and on web servers, whose URLs `urls.py` takes apart.
 - `access.py` reads a table's secret, on a machine that has it.
-- `views.py` stores and looks up views.
+- `views.py` stores and looks up views, and `view_copies.py` checks their copies of local files.
 
-The command line imports `places.py`, `libpq.py` and `views.py`, so these must work without
-DataFusion or pyarrow.
+The command line imports `places.py`, `libpq.py` and the modules for views, so these must work
+without DataFusion or pyarrow.
 """

@@ -44,6 +44,7 @@ from grid.data.sql.sources import (
     places,
     pushdown,
     urls,
+    view_copies,
     views,
 )
 from grid.data.sql.sources.places import Place
@@ -70,6 +71,8 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
     # A name in the query that the user has not given as a table may be a view.
     direct_names = views.named(query, given)
     used_views = _call(read_views, direct_names) if direct_names else {}
+    if used_views and _sees_users_files():
+        view_copies.check(used_views)
     # These are the columns that the queries treat as text, whatever their values look like.
     as_text = text_uses.find([query, *(view.query for view in used_views.values())])
 
@@ -152,6 +155,12 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
                 tables[key], files=files or tables[key].files, asked=statement.text
             )
     return tables
+
+
+def _sees_users_files() -> bool:
+    """Return whether this script runs on the user's machine and outside a sandbox."""
+    setup = current().setup
+    return is_session(setup) or not (setup.sandbox or setup.is_remote)
 
 
 def _named(query: str, given: Mapping[str, Any]) -> dict[str, tuple[str, Any, Reader]]:

@@ -32,7 +32,9 @@ class View(msgspec.Struct, frozen=True):
     query: str
     tables: dict[str, list[str]] = {}
     copies: str = ""
-    """The `grid://` folder with copies of the view's local files. It is removed with the view."""
+    """The `grid://` folder with copies of the view's local files, which only releases up to 0.14.0
+    made. It is removed with the view.
+    """
 
     @property
     def uses(self) -> list[str]:
