@@ -232,6 +232,25 @@ def test_secrets_reach_the_tasks_but_no_machines_disk(desk: Desk) -> None:
                 assert later.encode() not in path.read_bytes(), path
 
 
+def test_a_secret_of_the_job_is_read_elsewhere_but_not_returned_from_there(grid: Grid) -> None:
+    _, laptop, station = desk_in(grid)
+    assert station("trust", laptop.id).status == 0
+    out, _ = run(
+        laptop,
+        """
+        def whole(n):
+            return os.environ["API_TOKEN"]
+
+        with core_taken():
+            print(grid.submit(lambda: len(os.environ["API_TOKEN"])).result())
+        print(*set(offered_first(whole, range(4))))
+        """,
+        "--env",
+        "API_TOKEN=sealed-4c1d9e7a",
+    )
+    assert out == "15\nsealed-4c1d9e7a\n"
+
+
 def test_calls_use_the_shells_cores_while_the_grid_is_full(grid: Grid) -> None:
     laptop = desk_in(grid, slots=2).laptop
     out, _ = run(
@@ -365,6 +384,21 @@ def test_calls_go_on_elsewhere_without_the_laptop_a_helper_and_the_leader(grid: 
     next((each for each in helpers if each.id.startswith(leader)), helpers[0]).kill()
     until(lambda: not piped(tablet, job, "--", "touch", "killed").returncode, "the shell answers")
     until_file(tablet, job, "exact")
+
+
+@pytest.mark.clocks("failures")
+def test_calls_go_on_while_the_shells_own_machine_takes_the_job_over(grid: Grid) -> None:
+    _, laptop, station = desk_in(grid, slots=3)
+    ending = "with core_taken():\n    open(str(survive({'ws'})), 'w').close()\ntime.sleep(1000)\n"
+    (laptop.folder / "main.py").write_text(PRELUDE + SURVIVES + ending)
+    with Shell(laptop, "shell", "--", "python", "main.py") as shell:
+        job = shell.job
+        until_file(laptop, job, "ready")
+        laptop.stop()
+    until(lambda: station.show(job)["leader"] == station.id, "the host leads")
+    laptop.start()
+    until(lambda: not piped(laptop, job, "--", "touch", "killed").returncode, "the shell answers")
+    until_file(laptop, job, "True")
 
 
 @pytest.mark.full

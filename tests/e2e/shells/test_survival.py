@@ -172,3 +172,14 @@ def test_a_shell_has_its_card_until_the_cards_owner_needs_it(grid: Grid) -> None
         assert shell.finish() == 125
         assert "desk stops a command, because GPU 0 is in use" in shell.text
         assert "the shell has ended, because" in shell.text
+
+
+@pytest.mark.full
+def test_without_a_terminal_a_lost_shell_is_not_awaited_for_ever(grid: Grid) -> None:
+    _, laptop, station = desk_in(grid)
+    shell = laptop.begin("shell", "--", "sh", "-c", "touch begun; sleep 1000")
+    until(lambda: not piped(laptop, "shell", "--", "test", "-e", "begun").returncode, "it runs")
+    station.kill()
+    done = shell.finish()
+    assert done.status == 125
+    assert "out of reach" in done.err
