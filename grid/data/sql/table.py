@@ -57,6 +57,7 @@ class Remark(NamedTuple):
     - "matched": those that test it for equality or group by it.
     - "unparsed": those that do more with it than to select it or to parse it.
     - "identified": those that may use it as an identifier, and not only as an amount.
+    - "refused": only DESCRIBE. For a query that uses `column`, it is an error (`files/drift.py`).
     """
     column: str = ""
 

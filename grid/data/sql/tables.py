@@ -20,7 +20,7 @@ from grid.data.sql import convert, formats
 from grid.data.sql.arrow import pa, pq
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
-from grid.data.sql.files import listing, partitions, signatures
+from grid.data.sql.files import drift, listing, partitions, signatures
 from grid.data.sql.reading import copies, findings
 from grid.data.sql.result import Result
 from grid.data.sql.table import Reader, Remark, Table, plain_schema
@@ -120,6 +120,8 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
     union_by_name = flags.get("union_by_name", False)
     if remarks and file_format == "parquet":
         remarks = _without_declared_partitions(remarks, files[0])
+    if not union_by_name:
+        remarks += tuple(drift.of_folders(file_format, found, partition_texts))
     # Warn if one file seems to be a backup of another.
     remarks += copies.remarks(file_format, files, paths, constant_columns)
     if file_format != "parquet":
@@ -133,7 +135,10 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
             reader.as_text,
             union_by_name,
         )
-        return replace(table, remarks=(*remarks, *table.remarks))
+        remarks += (
+            table.remarks if file_format == "json" else (*map(drift.as_refusal, table.remarks),)
+        )
+        return replace(table, remarks=remarks)
     if options:
         raise SqlError(
             f"read_parquet has no option {next(iter(options))}. Its options are {', '.join(FLAGS)}"

@@ -46,7 +46,6 @@ def duckdbs(items: str) -> list:
     ("doubtful", "as_ours", "as_duckdbs"),
     [
         ("i / 2", "i // 2", "i::DOUBLE / 2"),
-        ("i ^ 2", "(i | 2) - (i & 2)", "i ** 2"),
         ("i >> 1 & 1", "i >> (1 & 1)", "(i >> 1) & 1"),
         ("f::INT", "trunc(f)::INT", "round(f)::INT"),
         ("round(i * 0.35, 1)", "round(i * 0.35e0, 1)", "round(i * 0.35::DECIMAL(3, 2), 1)"),
@@ -260,8 +259,12 @@ def test_length_needs_no_known_type() -> None:
     assert [*session.sql(query).to_pydict().values()] == [[2, 1], [4, 2], [None, None]]
 
 
+def test_spellings_for_the_caret_work() -> None:
+    assert ours("i ** 2, (i | 6) - (i & 6), '^'") == duckdbs("i ^ 2, xor(i, 6), '^'")
+
+
 def test_query_gets_one_warning_for_all_its_findings(capsys) -> None:
-    ours("sum(i) / count(*), sum(i ^ 2) / 3, avg(p), first(i)")
+    ours("sum(i) / count(*), sum(f::INT) / 3, avg(p), first(i)")
     head, *findings = capsys.readouterr().err.splitlines()
     assert ("warning" in head, len(findings)) == (True, 4)
 
@@ -316,6 +319,8 @@ def test_date_plus_whole_days_stays_a_date(span) -> None:
         ("date_diff('minute', TIME '09:00', TIME '10:00')", "epoch"),
         ("string_agg(s, ',' ORDER BY i) OVER ()", "UNBOUNDED FOLLOWING"),
         ("f ^ 2", "a power"),
+        ("i ^ 2", "a power"),
+        ("sum(2^3)", "exclusive or"),
     ],
 )
 def test_refusal_shows_the_form_that_works(items, advice) -> None:

@@ -197,7 +197,6 @@ BUGS_OF_55 = [
         "SELECT d FROM t WHERE d >= DATE '2024-01-01' AND DATE '2024-01-01' < d",
         [date(2024, 1, 2)],
     ),
-    Bug(24246, NULLS, "SELECT i ^ i FROM t", [None, 0]),
     Bug(24246, NULLS, "SELECT array_has([i, 1], 2) FROM t", [False, False]),
     Bug(24379, NULLS, "SELECT s ~ '.*' FROM t", [None, True]),
     Bug(

@@ -5,7 +5,9 @@ from __future__ import annotations
 import random
 
 import pytest
+from pyarrow import csv
 
+import grid
 from grid.data.sql import convert, tables
 from grid.data.sql.arrow import pa, pq
 from tests.data.sql.test_csv import read
@@ -135,7 +137,7 @@ def test_similar_files_are_no_backups() -> None:
 
 
 @pytest.mark.parametrize("task_bytes", [1, convert.TASK_BYTES])
-def test_renamed_column_is_named_if_the_query_uses_it(
+def test_renamed_column_is_refused_if_the_query_uses_it(
     task_bytes: int, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(convert, "TASK_BYTES", task_bytes)
@@ -144,8 +146,8 @@ def test_renamed_column_is_named_if_the_query_uses_it(
     assert rows("SELECT sum(id) FROM 'd'") == [(4,)]
     assert rows("""SELECT sum("unit price") FROM read_csv('d', union_by_name = true)""") == [(10,)]
     assert capsys.readouterr().err == ""
-    assert rows("""SELECT sum("unit price") FROM 'd'""") == [(10,)]
-    assert "2.csv lacks the column unit price of 1.csv" in capsys.readouterr().err
+    with pytest.raises(grid.SqlError, match=r"2\.csv lacks the column unit price of 1\.csv"):
+        rows("""SELECT sum("unit price") FROM 'd'""")
 
 
 def test_key_of_json_may_be_optional_but_not_renamed() -> None:
@@ -156,14 +158,75 @@ def test_key_of_json_may_be_optional_but_not_renamed() -> None:
     assert "3.json lacks the column cost" in said_of("d")
 
 
-def test_column_of_some_parquet_files_is_named(capsys: pytest.CaptureFixture[str]) -> None:
-    write("d/_SUCCESS", "")
-    pq.write_table(pa.table({"id": [1], "cost": [5]}), "d/a.parquet")
-    pq.write_table(pa.table({"ID": [2]}), "d/b.parquet")
-    assert rows("SELECT sum(id) FROM 'd'") == [(3,)]
+def write_table(path: str, **columns: list[int]) -> None:
+    write(path, "")
+    (csv.write_csv if path.endswith(".csv") else pq.write_table)(pa.table(columns), path)
+
+
+USES = [
+    "SELECT sum(COST) FROM {t}",
+    "SELECT * FROM {t}",
+    "SELECT * FROM {t} LIMIT 1",
+    "SELECT count(*) FROM {t} WHERE cost = 5",
+    "SELECT count(*) FROM {t} WHERE cost IS NULL",
+    "SELECT id FROM {t} ORDER BY cost",
+    "SELECT count(*) FROM {t} JOIN (SELECT 5 AS cost) USING (cost)",
+    "SELECT count(*) FROM {t} NATURAL JOIN (SELECT 5 AS cost)",
+    "SELECT count(*) FROM (SELECT DISTINCT * FROM {t})",
+    "SELECT (SELECT max(cost) FROM {t})",
+]
+OTHER_QUERIES = [
+    "SELECT sum(id) AS cost FROM {t}",
+    "SELECT sum(id) FROM (SELECT * FROM {t})",
+    "SELECT * EXCLUDE (cost) FROM {t} ORDER BY id DESC LIMIT 1",
+    "SELECT sum(id * o.cost) FROM {t}, (SELECT 1 AS cost) o",
+]
+
+
+@pytest.mark.parametrize("kind", ["csv", "parquet"])
+@pytest.mark.parametrize("place", ["first", "last", "folder"])
+@pytest.mark.parametrize("task_bytes", [1, convert.TASK_BYTES])
+def test_column_of_some_files_is_refused_only_if_it_is_used(
+    kind: str,
+    place: str,
+    task_bytes: int,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(convert, "TASK_BYTES", task_bytes)
+    write_table(f"d/b.{kind}", ID=[3])
+    if place == "folder":
+        write_table(f"d/cost=5/a.{kind}", id=[0])
+    else:
+        write_table(f"d/{'a' if place == 'first' else 'c'}.{kind}", id=[0], cost=[5])
+    for query in USES:
+        with pytest.raises(grid.SqlError, match=rf"b\.{kind} lacks the column cost.*read_{kind}"):
+            rows(query.format(t="'d'"))
+    for query in OTHER_QUERIES:
+        assert rows(query.format(t="'d'")) == [(3,)]
+    assert rows(f"SELECT sum(cost) FROM read_{kind}('d', union_by_name = true)") == [(5,)]
     assert capsys.readouterr().err == ""
+    assert "cost" in str(rows("DESCRIBE SELECT * FROM 'd'"))
+
+
+@pytest.mark.parametrize("kind", ["csv", "parquet"])
+def test_null_partition_and_stored_partition_are_not_missing(kind: str) -> None:
+    write_table(f"d/year=2024/a.{kind}", n=[1], year=[2024])
+    write_table(f"d/year=__HIVE_DEFAULT_PARTITION__/a.{kind}", n=[2])
+    assert rows("SELECT sum(n), sum(year) FROM 'd'") == [(3, 2024)]
+
+
+def test_parquet_file_without_rows_may_lack_a_column() -> None:
+    write_table("d/a.parquet", id=[1], cost=[5])
+    write_table("d/b.parquet", id=[])
     assert rows("SELECT sum(cost) FROM 'd'") == [(5,)]
-    assert capsys.readouterr().err.count("d/b.parquet lacks the column cost of d/a.parquet") == 1
+
+
+def test_space_makes_another_column_in_parquet() -> None:
+    write_table("d/a.parquet", cost=[5])
+    write_table("d/b.parquet", **{"cost ": [7]})
+    with pytest.raises(grid.SqlError, match="lacks the column cost"):
+        rows("SELECT sum(cost) FROM 'd'")
 
 
 def write_items(*items: object, kinds: tuple[object, ...] = (None, None)) -> None:
@@ -186,7 +249,7 @@ MAPS = tuple(pa.map_(pa.string(), pa.scalar(each).type) for each in (OLD, NEW))
         (([("k", OLD)], [("k", NEW)]), MAPS, "item['k'].price", "item"),
     ],
 )
-def test_nested_field_of_some_parquet_files_is_named(
+def test_nested_field_of_some_parquet_files_is_refused(
     items: tuple[object, ...],
     kinds: tuple[object, ...],
     value: str,
@@ -194,14 +257,12 @@ def test_nested_field_of_some_parquet_files_is_named(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     write_items(*items, kinds=kinds)
-    warning = f"d/b.parquet lacks the column {path}.price of d/a.parquet"
-    assert rows(f"SELECT sum({value}) FROM 'd'") == [(2,)]
-    assert capsys.readouterr().err.count(warning) == 1
-    for whole in ("item", "*"):
-        rows(f"SELECT {whole} FROM 'd'")
-        assert warning in capsys.readouterr().err
+    error = f"d/b.parquet lacks the column {path}.price of d/a.parquet"
+    for item in (f"sum({value})", "item", "*"):
+        with pytest.raises(grid.SqlError, match=error):
+            rows(f"SELECT {item} FROM 'd'")
     rows(f"SELECT sum({value.replace('price', 'n')}), sum(id) FROM 'd'")
-    rows(f"SELECT sum({value}) FROM read_parquet('d', union_by_name = true)")
+    assert rows(f"SELECT sum({value}) FROM read_parquet('d', union_by_name = true)") == [(2,)]
     assert capsys.readouterr().err == ""
 
 

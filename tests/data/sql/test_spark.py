@@ -1,5 +1,6 @@
-"""Tests that a Spark query gets Spark's answer, a warning or a refusal (see `spark/`)."""
+"""Tests that a Spark query gets Spark's answer or a refusal (see `spark/`)."""
 
+import contextlib
 import json
 from pathlib import Path
 
@@ -32,21 +33,14 @@ def test_kept_answers_are_those_of_pyspark(here: Path) -> None:
     assert json.loads((here / "answers.json").read_text()) == ANSWERS
 
 
-def test_no_query_differs_from_spark_silently(capsys) -> None:
-    silent = []
-    answered = 0
+def test_no_query_differs_from_spark() -> None:
+    answers = {}
     for query in reference.queries():
-        try:
-            answer = ours(query)
-        except grid.SqlError:
-            capsys.readouterr()
-            continue
-        answered += 1
-        if "engines disagree" not in capsys.readouterr().err and answer != ANSWERS[query]:
-            silent.append((query, answer, ANSWERS[query]))
-    assert silent == []
+        with contextlib.suppress(grid.SqlError):
+            answers[query] = ours(query)
+    assert answers == {query: ANSWERS[query] for query in answers}
     # Refusing is no way to pass.
-    assert answered > 0.85 * len(ANSWERS)
+    assert len(answers) > 0.3 * len(ANSWERS)
 
 
 @pytest.mark.parametrize(
@@ -57,10 +51,26 @@ def test_no_query_differs_from_spark_silently(capsys) -> None:
         ("concat(shop, '-', n)", "shop || '-' || n"),
         ("regexp_replace(s, '[0-9]', '#')", "regexp_replace(s, '[0-9]', '#', 'g')"),
         ("split(s, '[,|]')", "string_split(regexp_replace(s, '[,|]', chr(1), 'g'), chr(1))"),
-        ("substr(s, 0, 3)", "left(substr(s, 0), 3)"),
+        ("substr(s, 0, 3)", "substr(substr(s, 0), 1, 3)"),
+        ("left(s, -2)", "substr(s, 1, if(-2 < 0, 0, -2))"),
+        ("right(s, n)", "reverse(substr(reverse(s), 1, if(n < 0, 0, n)))"),
+        ("char(65), chr(321)", "char(65), chr(321 % 256)"),
+        ("n / 2", "n::DOUBLE / 2"),
+        ("ln(n)", "ln(nullif(greatest(n, 0), 0))"),
+        ("log(id)", "ln(nullif(greatest(id, 0), 0))"),
+        ("array_append(nums, 1)", "if(nums IS NULL, NULL, list_append(nums, 1))"),
+        ("array_sort(nums)", "list_sort(nums, 'ASC', 'NULLS LAST')"),
+        (
+            "array_position(tags, 'b')",
+            "if(tags IS NULL, NULL, coalesce(list_position(tags, 'b'), 0))",
+        ),
+        (
+            "datediff(DAY, ts, TIMESTAMP '2024-04-01 00:00:00')",
+            "date_sub('day', ts, TIMESTAMP '2024-04-01 00:00:00')",
+        ),
         ("ltrim('O', shop)", "trim(LEADING 'O' FROM shop)"),
         ("trim('O', shop)", "trim(BOTH 'O' FROM shop)"),
-        ("to_char(n, '000')", "substr(to_char(abs(n), '000'), 2)"),
+        ("to_char(n, '000')", "lpad(abs(n)::TEXT, 3, '0')"),
         ("isnan(x)", "x IS NOT DISTINCT FROM 'NaN'::DOUBLE"),
         ("round(CAST(1.005 AS DOUBLE), 2)", "round(1.005::DOUBLE::DECIMAL(38, 10), 2)"),
         ("CAST(ts AS LONG)", "unix_timestamp(ts)"),
@@ -77,9 +87,39 @@ def test_no_query_differs_from_spark_silently(capsys) -> None:
     ],
 )
 def test_advice_gives_sparks_answer(capsys, sparks: str, advised: str) -> None:
-    assert ours(f"SELECT id, {advised} FROM `t`") == ANSWERS[f"SELECT id, {sparks} FROM `t`"]
-    # The advice for a number's pattern still has that call.
-    assert capsys.readouterr().err == "" or "to_char" in advised
+    query = f"SELECT id, {sparks} FROM `t`"
+    with pytest.raises(grid.SqlError, match="Spark's backticks"):
+        ours(query)
+    assert ours(f"SELECT id, {advised} FROM `t`") == ANSWERS[query]
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize(
+    ("refused", "advised"),
+    [
+        (r"s RLIKE E'\\w'", "s RLIKE '[a-zA-Z0-9_]'"),
+        ("initcap(s)", "upper(left(s, 1)) || lower(substr(s, 2))"),
+        ("typeof(n)", "arrow_typeof(n)"),
+        ("to_char(price, '999.99')", "lpad(abs(price)::DECIMAL(38, 2)::TEXT, 6, ' ')"),
+        ("timestampdiff(MONTH, day, day)", "date_sub('month', day, day)"),
+        ("arrays_overlap(nums, nums)", "list_has_any(nums, nums)"),
+        ("flatten([nums])", "flatten(array_compact([nums]))"),
+        ("min_by(shop, n)", "first(shop ORDER BY n ASC NULLS LAST)"),
+        ("avg(price)", "round(avg(price), 2)"),
+        ("CAST(ts AS STRING)", "strftime(ts, '%Y-%m-%d %H:%M:%S')"),
+        ("substr(s, n, id)", "substr(substr(s, n), 1, id)"),
+    ],
+)
+def test_advice_is_not_refused_again(refused: str, advised: str) -> None:
+    with pytest.raises(grid.SqlError, match="Spark's"):
+        ours(f"SELECT {refused} FROM `t`")
+    assert ours(f"SELECT {advised} FROM `t`")
+
+
+def test_form_that_differs_only_in_duckdb_is_answered(capsys) -> None:
+    query = "SELECT id, CAST(x AS LONG) FROM `t`"
+    assert ours(query) == ANSWERS[query]
+    assert "drops the fraction" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -97,9 +137,10 @@ def test_advice_gives_sparks_answer(capsys, sparks: str, advised: str) -> None:
         "to_date(stamp, 'yyyy-MM-dd')",
     ],
 )
-def test_each_difference_is_told_beside_a_spelling_of_spark(capsys, spelling: str) -> None:
-    ours(f"SELECT {spelling}, dayofweek(day), tags[1] FROM t")
-    said = capsys.readouterr().err
+def test_each_difference_is_told_beside_a_spelling_of_spark(spelling: str) -> None:
+    with pytest.raises(grid.SqlError) as error:
+        ours(f"SELECT {spelling}, dayofweek(day), tags[1] FROM t")
+    said = str(error.value)
     assert "dayofweek is 0 for Sunday" in said
     assert "the first item of a list" in said
 
@@ -121,6 +162,6 @@ def test_other_queries_hear_nothing_of_spark(capsys, items: str) -> None:
 @pytest.mark.parametrize(
     ("inner", "outer"), [("size(tags)", "dayofweek(a.day)"), ("dayofweek(day)", "size(a.tags)")]
 )
-def test_spelling_counts_across_a_query_that_runs_by_itself(capsys, inner: str, outer: str) -> None:
-    ours(f"WITH w AS (SELECT *, {inner} AS v FROM t LIMIT 2) SELECT {outer} FROM w a, w b;")
-    assert "dayofweek is 0 for Sunday" in capsys.readouterr().err
+def test_spelling_counts_across_a_query_that_runs_by_itself(inner: str, outer: str) -> None:
+    with pytest.raises(grid.SqlError, match="dayofweek is 0 for Sunday"):
+        ours(f"WITH w AS (SELECT *, {inner} AS v FROM t LIMIT 2) SELECT {outer} FROM w a, w b;")

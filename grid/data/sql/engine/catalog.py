@@ -7,11 +7,11 @@ for each file, becomes a level of Hive-style folders: `table0/year=2024/00000007
 A table's files may disagree about their columns. `layout.py` merges their schemas into a
 `TableLayout`, which also lists the columns that DataFusion can't scan as they are stored. A column
 is *unfit* if some files must be rewritten first (`refit.py`), and *conflicting* if its types in
-different files have no common type.
+different files have no common type. A *gap* is a column that some files lack (`files/drift.py`).
 
-Neither matters unless the query reads that column. To find out, we scan the column under a made-up
-name, called its *mark*, and search the optimized plan for that name. If the mark is there,
-`register` asks for the rewrite or reports the conflict.
+None of this matters unless the query reads that column. To find out, we scan the column under a
+made-up name, called its *mark*, and search the optimized plan for that name. If the mark is there,
+`register` asks for the rewrite or refuses the query.
 
 For example, the column `id` holds UUIDs and is scanned as `grid_unfit_0_3_` (table 0, column 3).
 The optimizer removes unused columns, so that name is in the plan of `SELECT id FROM t`, but not in
@@ -40,7 +40,7 @@ from grid.data.sql.engine.session import configure, frame_of, register_views
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files import drift, partitions, signatures
 from grid.data.sql.parquet import types
-from grid.data.sql.table import NULL_PARTITION, Table, Tables, queries_of
+from grid.data.sql.table import NULL_PARTITION, Partitions, Table, Tables, queries_of
 
 NAME_BYTES_MAX = 255
 """The longest name that file systems allow for a folder."""
@@ -90,8 +90,8 @@ def register(
     query still sees ordinary strings. `frugal` asks for views that need less memory.
 
     Raises SqlError if a file is not valid Parquet, a view is invalid, or `query` uses a column
-    whose types in different files are incompatible. Raises `refit.Needed` if `query` can't read
-    some files as they are.
+    that some files lack or whose types are incompatible. Raises `refit.Needed` if `query` can't
+    read some files as they are.
     """
     from grid.data.sql.language.checker import Checker
 
@@ -119,13 +119,19 @@ def register(
         root.mkdir()
         table = _as_declared(table, paths[first_file:])
         first_file += len(table.files)
+        # A partition column that is a gap gets no folders, because it is scanned under a mark.
+        folder_gaps = drift.recorded_gaps(table, table.partitions)
         levels_by_partition = {
-            key: _folder_levels(key, values) for key, values in table.partitions.items()
+            key: _folder_levels(key, values)
+            for key, values in table.partitions.items()
+            if key not in folder_gaps
         }
         links: list[Path] = []
         # This groups the files by their `position` within the table. In contrast, `path_index`
         # counts through the files of all tables.
         files_by_schema: dict[Any, list[int]] = {}
+        # This has the name of one file for each schema. A file without rows can't spoil a result.
+        example_by_schema: dict[Any, str] = {}
         # Each entry is (Parquet schema, Arrow schema, stored schema). `_stored_schema` fills it.
         schema_cache: list[tuple[Any, Any, Any]] = []
         for position, (path_index, path) in enumerate(
@@ -147,17 +153,25 @@ def register(
             sum_bounds.update(footers.sum_bounds(footer, summed_columns))
             has_bad_stats = has_bad_stats or footers.has_constant_floats(footer, read_columns)
             has_bad_stats = has_bad_stats or footers.has_partial_statistics(footer, read_columns)
-            files_by_schema.setdefault(_stored_schema(footer, schema_cache), []).append(position)
+            schema = _stored_schema(footer, schema_cache)
+            files_by_schema.setdefault(schema, []).append(position)
+            if footer.num_rows:
+                example_by_schema.setdefault(schema, table.path(position))
         # 2. Merge the files' schemas into one, and mark the columns that can't be scanned.
         table_layout = layouts[name] = layout.of_table(
             table, list(files_by_schema.items()), functools.partial(_footer, table, links)
         )
-        # Warn if some files lack a column that the query reads.
-        drift.warn_of_parquet(table, files_by_schema, read_columns, queries)
+        columns = table_layout.schema.names
+        examples = [(file, schema) for schema, file in example_by_schema.items()]
+        gaps = drift.parquet_gaps(table, examples, read_columns, queries)
+        table_layout.gaps = drift.recorded_gaps(table, columns) | {
+            column: gaps[column.lower()] for column in columns if column.lower() in gaps
+        }
+        marked_columns = {*table_layout.unfit, *table_layout.conflicts, *table_layout.gaps}
         mark_by_column = {
             column: f"grid_unfit_{table_index}_{position}_"
-            for position, column in enumerate(table_layout.schema.names)
-            if column in table_layout.unfit or column in table_layout.conflicts
+            for position, column in enumerate(columns)
+            if column in marked_columns
         }
         marks |= {mark: (name, column) for column, mark in mark_by_column.items()}
         # 3. Register the scan. DataFusion can infer the schema by itself if all files have exactly
@@ -260,10 +274,10 @@ def _add_views_and_check_marks(
     marks: dict[str, _Column],
     frugal: bool,
 ) -> None:
-    """Register the SQL views, and check that `query` reads no unfit or conflicting column.
+    """Register the SQL views, and check that `query` reads no marked column.
 
     `marks` maps the made-up name of each such column to its table and its real name. Raises
-    SqlError for a conflict, and `refit.Needed` for an unfit column.
+    SqlError for a conflict or a gap, and `refit.Needed` for an unfit column.
     """
     try:
         register_views(session, tables, facts.huge, facts.check, frugal)
@@ -278,6 +292,9 @@ def _add_views_and_check_marks(
         raise
     if used_columns := [each for mark, each in marks.items() if mark in plan_text]:
         _refuse_conflicts(layouts, used_columns)
+        for name, column in used_columns:
+            if column in layouts[name].gaps:
+                raise SqlError(layouts[name].gaps[column])
         raise _rewrite_request(tables, layouts, used_columns, queries_of(query, tables))
 
 
@@ -350,8 +367,8 @@ def _scan(
         FROM 'table0/'
 
     - `levels_by_partition` maps each partition column to the keys of its folder levels.
-    - `mark_by_column` maps each unfit or conflicting column to its mark. No file has a column with
-      the mark's name, so DataFusion doesn't touch the real column.
+    - `mark_by_column` maps each unfit, conflicting or missing column to its mark. No file has a
+      column with the mark's name, so DataFusion doesn't touch the real column.
     - `can_infer_schema` says that DataFusion would infer `schema` by itself.
     - With `uses_string_views`, text is read in Arrow's type `string_view`, which is unrelated to
       SQL views.
@@ -362,9 +379,15 @@ def _scan(
         each.name for each in schema if uses_string_views and each.type == pa.string()
     } - {*mark_by_column}
 
+    def type_of(name: str) -> Any:
+        """Return the schema's type, or else that of a partition's values, or else text."""
+        kinds = [each.type for each in schema if each.name == name]
+        kinds += [pa.array(table.partitions.get(name, [])).type, pa.string()]
+        return next(each for each in kinds if not pa.types.is_null(each))
+
     def as_scanned(field: Any) -> Any:
         if field.name in mark_by_column:
-            return pa.field(mark_by_column[field.name], field.type)
+            return pa.field(mark_by_column[field.name], type_of(field.name))
         return field.with_type(pa.string_view()) if field.name in string_view_columns else field
 
     # First read the raw columns. Each folder level is one column of text.
@@ -394,10 +417,7 @@ def _scan(
         if name not in levels_by_partition:
             stored = column(text.quoted(mark_by_column.get(name, name)))
             return stored.cast(pa.string()) if name in string_view_columns else stored
-        # Prefer the schema's type, then that of the values, and use text if both are the null type.
-        kinds = [each.type for each in schema if each.name == name]
-        kinds += [pa.array(table.partitions[name]).type, pa.string()]
-        kind = next(each for each in kinds if not pa.types.is_null(each))
+        kind = type_of(name)
         if name in nulls:
             return literal(pa.scalar(None, pa.string())).cast(kind)
         # `nullif` hides the column's statistics from the optimizer. They are in text order, where
@@ -406,7 +426,8 @@ def _scan(
 
     # Then give the columns their real names and types. The result is a union with one scan for each
     # set of partition columns that are null together (`_null_patterns` says why).
-    null_text, patterns = literal(pa.scalar(NULL_PARTITION)), _null_patterns(table)
+    null_text = literal(pa.scalar(NULL_PARTITION))
+    patterns = _null_patterns({name: table.partitions[name] for name in levels_by_partition})
     names = dict.fromkeys([*schema.names, *levels_by_partition])
     scans = []
     for nulls in sorted(patterns) or [()]:
@@ -422,7 +443,7 @@ def _scan(
     return functools.reduce(lambda one, other: one.union(other), scans)
 
 
-def _null_patterns(table: Table) -> set[tuple[str, ...]]:
+def _null_patterns(columns: Partitions) -> set[tuple[str, ...]]:
     """Return each combination of partition columns that are null together in one of the files.
 
     If a filter on a partition is null, DataFusion may take it for true. So each combination gets a
@@ -430,8 +451,8 @@ def _null_patterns(table: Table) -> set[tuple[str, ...]]:
     none has more combinations than files.
     """
     patterns = set()
-    for row in zip(*table.partitions.values(), strict=True):
-        values = zip(table.partitions, row, strict=True)
+    for row in zip(*columns.values(), strict=True):
+        values = zip(columns, row, strict=True)
         patterns.add(tuple(name for name, each in values if each in (None, NULL_PARTITION)))
     return patterns
 

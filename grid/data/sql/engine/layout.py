@@ -48,6 +48,8 @@ class TableLayout:
     """The columns that can't be read at all, because their types have no common type."""
     differences: dict[str, str] = field(default_factory=dict)
     """A sentence that names two files and their types, for each column whose types differ."""
+    gaps: dict[str, str] = field(default_factory=dict)
+    """The error for each column that some files lack. `catalog.py` fills it in."""
 
 
 @dataclass(frozen=True)

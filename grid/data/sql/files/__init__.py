@@ -3,5 +3,5 @@
 - `listing.py` finds the files that a path, folder or pattern names.
 - `partitions.py` derives columns from folder names such as `year=2024`.
 - `signatures.py` recognises a file's format by its first bytes.
-- `drift.py` warns of columns that only some of the files have.
+- `drift.py` finds the columns that only some of the files have.
 """

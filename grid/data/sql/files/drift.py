@@ -1,8 +1,10 @@
 """Finds the columns that only some files of a table have, as happens when an export renames one.
 
 For example, `jan.csv` has the column `price`, and `feb.csv` calls it `cost`. The table then has
-both columns, and `sum(price)` leaves out February. This is known as schema drift. The query still
-runs, but the user gets a warning, unless `union_by_name = true` says that the files may differ.
+both columns, and `sum(price)` would leave out February. This is known as schema drift, and we call
+such a column a *gap*. `engine/catalog.py` refuses a query that uses one, unless
+`union_by_name = true` says that the files may differ. JSON only gets a warning, because its writers
+omit keys.
 
 The fields of a struct are compared in the same way, also within lists and the values of maps.
 """
@@ -13,13 +15,15 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
-from grid.api.extension import tell
+from grid.data.sql.files.listing import Found
 from grid.data.sql.parquet import nested
 from grid.data.sql.readers import Note
-from grid.data.sql.table import Table
+from grid.data.sql.table import NULL_PARTITION, Remark, Table
 
 KIND = "column "
 """The `kind` of this module's notes is this prefix, followed by the column's name."""
+_ADVICE = "union_by_name = true) to read it as null there"
+"""The end of each sentence about a gap."""
 _READERS = {"tsv": "csv", "arrow": "csv"}
 """The `read_*` function to suggest for each format that has none of its own name."""
 _QUOTED_FIELD = re.compile(r"[\[,]\s*'([^']*)'\s*[\])]")
@@ -27,7 +31,7 @@ _QUOTED_FIELD = re.compile(r"[\[,]\s*'([^']*)'\s*[\])]")
 
 
 def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Note]:
-    """Yield one warning for each column that some file lacks.
+    """Yield one note for each column that some file lacks.
 
     `kind` is the files' format, and `files` pairs each file's name with the names of its columns.
     JSON writers often omit keys that have no value. A JSON file is therefore reported only if it
@@ -35,12 +39,9 @@ def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Not
     """
     # One file stands for all that have the same columns. `reversed` makes it the first of them.
     file_by_columns = {tuple(names): file for file, names in reversed([*files])}
-    # A column's key is its name in lower case. Except in Parquet, spaces are removed too, so that
-    # `Unit Price` matches `unitprice`.
-    gap = " " if kind == "parquet" else ""
     # Each layout is (a file, a dict from the key of each of its columns to its spelling).
     layouts = [
-        (file, {gap.join(n.lower().split()): n for n in names})
+        (file, {_key(kind, name): name for name in names})
         for names, file in file_by_columns.items()
         if names
     ]
@@ -55,36 +56,70 @@ def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Not
                 yield Note(
                     KIND + names[key],
                     file,
-                    f"lacks the column {names[key]} of {owner}, so that is null in its rows"
-                    f"{instead}. Make the columns agree, or write "
-                    f"read_{_READERS.get(kind, kind)}(…, union_by_name = true) "
-                    "if they are meant to differ",
+                    f"lacks the column {names[key]} of {owner}{instead}. "
+                    f"Make the columns agree, or {_advice(kind)}",
                 )
                 break
 
 
-def warn_of_parquet(
-    table: Table, schemas: Mapping[Any, list[int]], read: set[str], queries: list[str]
-) -> None:
-    """Print the `notes` about a Parquet table, in the task that has read its footers.
+def _key(kind: str, name: str) -> str:
+    """Return what the spellings of one column share. Except in Parquet, spaces don't count."""
+    return name.lower() if kind == "parquet" else "".join(name.lower().split())
 
-    `schemas` has the indexes of the files with each schema. `read` has the words of `queries` in
-    lower case, or is empty if they may read any column.
+
+def _advice(kind: str) -> str:
+    return f"write read_{_READERS.get(kind, kind)}(PATH, {_ADVICE}"
+
+
+def of_folders(kind: str, files: list[Found], texts: Mapping[str, list[str]]) -> Iterator[Remark]:
+    """Yield a remark for each partition column whose folder is missing in the path of some file."""
+    for key, values in texts.items():
+        for file, value in zip(files, values, strict=True):
+            if value == NULL_PARTITION and f"{key}={value}".lower() not in file.path.lower():
+                text = f"{file.path} lacks the column {key}, because it is in no folder {key}=…"
+                yield Remark(f"{text}. Move the file, or {_advice(kind)}", "refused", key)
+                break
+
+
+def as_refusal(remark: Remark) -> Remark:
+    """Return `remark`, turned into a refusal if it was made from one of the `notes`."""
+    return remark._replace(when="refused") if remark.text.endswith(_ADVICE) else remark
+
+
+def recorded_gaps(table: Table, columns: Iterable[str]) -> dict[str, str]:
+    """Return the error for each of `columns` that is a gap by the remarks of `table`."""
+    errors = {
+        _key("csv", each.column): each.text for each in table.remarks if each.when == "refused"
+    }
+    return {name: errors[key] for name in columns if (key := _key("csv", name)) in errors}
+
+
+def parquet_gaps(
+    table: Table, files: list[tuple[str, Any]], read: set[str], queries: list[str]
+) -> dict[str, str]:
+    """Return the error for each gap of a Parquet table, by the column's name in lower case.
+
+    `files` pairs the names of files with their schemas. `read` has the words of `queries` in lower
+    case, or is empty if they may read any column. A struct counts as a gap if they may read a field
+    that some file lacks.
     """
-    if not table.paths or table.mixes:
-        return
+    # A table with a schema of its own, such as a Delta table, may gain columns over time.
+    if not table.paths or table.mixes or table.schema is not None:
+        return {}
     if read:
         read = read.union(_QUOTED_FIELD.findall(" ".join(queries).lower()))
-    files = [(table.path(indexes[0]), schema) for schema, indexes in schemas.items()]
-    for note in nested_notes("parquet", files, read):
-        if note.kind.removeprefix(KIND) not in table.partitions:
-            tell(f"warning: {note.file} {note.text}")
+    partitions = {*map(str.lower, table.partitions)}
+    return {
+        column: f"{note.file} {note.text}"
+        for column, note in _nested_notes(files, read)
+        if column not in partitions
+    }
 
 
-def nested_notes(
-    kind: str, files: list[tuple[str, Any]], read: Collection[str] = (), prefix: str = ""
-) -> Iterator[Note]:
-    """Yield the `notes` about the columns that a query may read, and about the fields within them.
+def _nested_notes(
+    files: list[tuple[str, Any]], read: Collection[str], prefix: str = ""
+) -> Iterator[tuple[str, Note]]:
+    """Yield the `notes` about the fields that a query may read, each after its outermost field.
 
     `files` pairs each file's name with its Arrow schema. In a recursive call it has the types of
     one struct instead, and `prefix` is that struct's path, such as "item.".
@@ -94,9 +129,9 @@ def nested_notes(
     reads_all = not read or (prefix and names.isdisjoint(read))
     wanted = names if reads_all else read
     paths = [(file, [prefix + each.name for each in fields]) for file, fields in files]
-    for note in notes(kind, paths):
-        if note.kind.removeprefix(KIND + prefix).lower() in wanted:
-            yield note
+    for note in notes("parquet", paths):
+        if (name := note.kind.removeprefix(KIND + prefix).lower()) in wanted:
+            yield name, note
     # A file that lacks a whole struct has been reported above, and takes no part in its comparison.
     files_by_struct: dict[str, list[tuple[str, Any]]] = {}
     for file, fields in files:
@@ -108,4 +143,5 @@ def nested_notes(
                 files_by_struct.setdefault(each.name.lower(), []).append((file, inner))
     for name, structs in files_by_struct.items():
         if name in wanted:
-            yield from nested_notes(kind, structs, read, f"{prefix}{name}.")
+            for _, note in _nested_notes(structs, read, f"{prefix}{name}."):
+                yield name, note

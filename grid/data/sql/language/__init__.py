@@ -15,7 +15,7 @@ query through these steps, and is the place to start reading:
    - `operators.py`, `floats.py` and `coercions.py` correct arithmetic and comparisons, with the
      help of `numbers.py`.
    - `ambiguities.py` and `ambiguous_text.py` find the expressions about which engines disagree.
-     `ambiguous_spark.py` finds further ones in a query that was written for Spark.
+     `ambiguous_spark.py` refuses a query for Spark whose result would differ there.
    - `subqueries.py` and `correlation.py` rewrite the subqueries that DataFusion can't join.
    - `workarounds.py`, `barriers.py` and `outer_joins.py` avoid the bugs of DataFusion's optimizer.
    - `distinct_values.py` rewrites DISTINCT aggregates after a query has run out of memory.

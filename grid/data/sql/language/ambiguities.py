@@ -55,9 +55,6 @@ from grid.data.sql.language.tree import (
 DIVISION: Final = (
     "/ between integers drops the fraction. Write a::DOUBLE / b to keep it, or a // b to drop it"
 )
-CARET: Final = (
-    "^ is the exclusive or. Write a ** b for a power, or (a | b) - (a & b) for the exclusive or"
-)
 BITS: Final = (
     "& binds more tightly than a shift, and a shift more tightly than |. "
     "Use brackets, as in a >> (n & 1) or (a >> n) & 1"
@@ -186,10 +183,6 @@ def _places_kept(node: exp.Expr) -> int | Decimal | None:
 
 @rule(*BIT_PRECEDENCE)
 def _bit_operator(node: exp.Expr, context: Context) -> None:
-    if isinstance(node, exp.BitwiseXor):
-        if any(is_a(each, "number") and not is_whole(each) for each in node.iter_expressions()):
-            raise context.error("^ is the exclusive or. For a power, write a ** b", node)
-        context.doubt(CARET)
     # `node` is the right operand of another bit operator, as `b & c` is in `a | b & c`. DuckDB
     # groups from the left, and would read that as `(a | b) & c`.
     if type(node.parent) in BIT_PRECEDENCE and node.arg_key == "expression":

@@ -1,8 +1,9 @@
-"""Warns the author of a Spark query of the constructs that mean something else here.
+"""Refuses a query that was written for Spark if one of its constructs means something else here.
 
-`dayofweek(d)` is 0 for Sunday here and in DuckDB, but 1 in Spark. Our meaning stays, and most users
-need no warning. But a query with a spelling that only Spark knows, such as `RLIKE`, was probably
-written for Spark. It gets a finding (see `ambiguities.py`) for each construct that differs.
+`dayofweek(d)` is 0 for Sunday here and in DuckDB, but 1 in Spark. Most queries get our meaning.
+But a query with a spelling that only Spark knows, such as `RLIKE`, was probably written for Spark.
+Its error lists a finding (see `ambiguities.py`) for each construct that differs. The spelling that
+a finding offers must not match that finding again.
 
 Both the spellings and the differences are tables of *forms*. A form is a regular expression for
 the name of a call, which may be followed by a space and one for its arguments. These are described
@@ -25,7 +26,8 @@ from collections.abc import Callable, Iterable
 from sqlglot import exp
 from sqlglot.tokenizer_core import TokenType
 
-from grid.data.sql.language import parsing
+from grid.data.sql.errors import SqlError
+from grid.data.sql.language import ambiguities, ambiguous_text, parsing
 from grid.data.sql.language.engine import is_a, type_of, type_of_field
 from grid.data.sql.language.numbers import exact
 from grid.data.sql.language.rules import Context, rule
@@ -33,7 +35,7 @@ from grid.data.sql.language.tree import branches
 
 HINT = "/*+"
 """The start of a comment that Spark reads as a hint."""
-_SPARK_WORDS = re.compile(r"`|\bWITH (ROLLUP|CUBE)\b|\bDATE_?DIFF \( [A-Z]+ ,")
+_SPARK_WORDS = re.compile(r"`|\bWITH (ROLLUP|CUBE)\b|\bDATE_?DIFF(?= \( [A-Z]+ ,)")
 """Finds the spellings that only Spark knows, in a query's `outline`."""
 _SPARK_OPERATORS = {"DIV": exp.IntDiv, "REGEXP": exp.RegexpLike, "RLIKE": exp.RegexpLike}
 """Spark's words for operators, with their nodes. Without its node, such a word is a name."""
@@ -72,24 +74,24 @@ _DIFFERENCES = {
     ),
     "substr|substring _,(0|integer),_": (
         "substr counts the position 0 as a character, but Spark starts at 1 then. "
-        "Write left(substr(s, start), length)"
+        "Write substr(substr(s, start), 1, length)"
     ),
     "left|right _,(-_|integer)": (
-        "left and right drop characters for a negative count, but Spark returns ''"
+        "left and right drop characters for a negative count, but Spark returns ''. "
+        "Write substr(s, 1, if(n < 0, 0, n)), and for right, reverse s and the result"
     ),
     "trim '_',text": "trim(a, b) trims a, but Spark trims b. Write trim(BOTH a FROM b)",
     "ltrim|rtrim _,_": (
         "ltrim(a, b) and rtrim(a, b) trim a, but Spark trims b. "
         "Write trim(LEADING a FROM b), or TRAILING"
     ),
-    "initcap": "initcap starts a word after any punctuation, but Spark only after a space",
-    r"char|chr (?!1?\d?\d$)_": "chr takes any code point, but Spark its remainder by 256",
-    "typeof": "typeof gives DuckDB's names of types, in upper case, and not Spark's",
-    # Numbers and casts
-    "log _": "log(x) has the base 10, but in Spark e. Write ln(x)",
-    "ln|log|log2|log10 (_,)?[a-z]+": (
-        "the logarithm of a number that isn't positive is NaN or infinite, but in Spark null"
+    "initcap": (
+        "initcap starts a word after any punctuation, but Spark only after a space. "
+        "For one word, write upper(left(s, 1)) || lower(substr(s, 2))"
     ),
+    "typeof": "typeof gives DuckDB's names of types, and not Spark's. Write arrow_typeof(x)",
+    # Numbers and casts
+    "log _": "log(x) has the base 10, but in Spark e. Write ln(nullif(greatest(x, 0), 0))",
     r"round floating,[1-9]\d*": (
         "round takes a float's binary value, so 1.005 gives 1.0, but in Spark 1.01. "
         "Write round(x::DECIMAL(38, 10), 2)"
@@ -103,7 +105,7 @@ _DIFFERENCES = {
     ),
     r"to_char (integer|decimal|floating|[-\d.]+),_": (
         "to_char of a number has a place for the sign, unlike Spark. "
-        "Write substr(to_char(abs(x), pattern), 2)"
+        "Write lpad(abs(x)::DECIMAL(38, 2)::TEXT, 6, ' ') for '999.99'"
     ),
     "cast|trycast timestamp,(?i:_INT_|DOUBLE|FLOAT|REAL|DECIMAL.*)": (
         "a timestamp as a number counts fractions of a second, but in Spark seconds. "
@@ -150,10 +152,12 @@ _DIFFERENCES = {
         "Cast the date to TIMESTAMP first"
     ),
     "date_?diff _,_,_": (
-        "datediff with a unit counts boundaries, but Spark whole units. Write timestampdiff"
+        "datediff with a unit counts boundaries, but Spark whole units. "
+        "Write date_sub('hour', a, b) with your unit"
     ),
     "timestampdiff (?i:'(month|quarter|year)s?'),_,_": (
-        "timestampdiff counts January 31 to February 29 as a month, but Spark doesn't"
+        "timestampdiff counts January 31 to February 29 as a month, but Spark doesn't. "
+        "Write date_sub('month', a, b) to count it"
     ),
     "sub date,date": (
         "a difference of dates is a number, but in Spark an interval. Write datediff(a, b) for days"
@@ -167,7 +171,8 @@ _DIFFERENCES = {
         "minute. Write it as in 'yyyy-MM-dd HH:mm'"
     ),
     "(try_)?to_(date|timestamp)|(to_)?unix_timestamp _,'_(?<!y)yy(?!y)_'": (
-        "a year of two digits may lie before 2000, but not in Spark. Put '20' before it"
+        "a year of two digits may lie before 2000, but not in Spark. "
+        "Put '20' before it, and write yyyy"
     ),
     # Lists and structs
     r"bracket (list|other),(integer|\d+)": (
@@ -175,16 +180,18 @@ _DIFFERENCES = {
     ),
     "array_contains|arrays_overlap": (
         "a search in a list is false if no item matches and one is null, but in Spark null. "
-        "For array_contains, write x = ANY(l)"
+        "Write x = ANY(l), or list_has_any(a, b) for two lists"
     ),
     "array_position": (
         "array_position is null for a missing item, but in Spark 0. "
         "Write coalesce(list_position(l, x), 0)"
     ),
     "array_remove": "array_remove removes the first match, but Spark all. Write array_remove_all",
-    "array_append": "array_append takes null as an empty list, but Spark returns null",
+    "array_append": (
+        "array_append takes null as an empty list, but Spark returns null. "
+        "Write if(l IS NULL, NULL, list_append(l, x))"
+    ),
     "cardinality list": "cardinality counts the items of inner lists, unlike Spark. Write size(l)",
-    "flatten": "flatten skips an inner list that is null, but Spark returns null",
     "element_at": "element_at gives a list of the map's value, but Spark the value. Write m[key]",
     "struct": "struct names its members c0, c1 and so on, unlike Spark. Write named_struct",
     # Aggregates
@@ -195,7 +202,7 @@ _DIFFERENCES = {
     ),
     "max_by|min_by": (
         "max_by and min_by skip the rows whose value is null, unlike Spark. "
-        "Write first(x ORDER BY key DESC), or ASC"
+        "Write first(x ORDER BY key DESC), or ASC NULLS LAST"
     ),
     "percentile_approx|approx_percentile": (
         "an approximate percentile may lie between two values, but Spark returns one of them. "
@@ -205,7 +212,32 @@ _DIFFERENCES = {
         "listagg and string_agg put commas between the values, unlike Spark. Write listagg(x, '')"
     ),
 }
-"""The finding for each form. The spelling that it offers has Spark's meaning."""
+"""The finding for each form. The spelling that it offers has Spark's meaning, if any has."""
+_UNGUARDED = {
+    r"ln|log|log2|log10 (_,)?(?![\d.]*[1-9][\d.]*$|nullif\(greatest\(_; 0\); 0\)$)_": (
+        "the logarithm of a number that isn't positive is NaN or infinite, but in Spark null. "
+        "Write ln(nullif(greatest(x, 0), 0))"
+    ),
+    r"char|chr (?!1?\d?\d$|_ % 256$)_": (
+        "chr takes any code point, but Spark its remainder by 256. Write chr(n % 256)"
+    ),
+    r"flatten (?!(array|list).compact\()_": (
+        "flatten skips an inner list that is null, but Spark returns null. "
+        "Write flatten(array_compact(l)) to skip it"
+    ),
+}
+"""The findings that a guard around the argument avoids. These forms match the arguments' text."""
+_AS_IN_SPARK = {
+    ambiguities.ALIAS,
+    ambiguities.DAY_TEXT,
+    ambiguities.DISTINCT_NULLS,
+    ambiguities.TRUNCATION,
+    ambiguities.UNORDERED,
+    ambiguities.WHOLE_TEXT,
+    ambiguous_text.BACKSLASH,
+    ambiguous_text.DOLLAR,
+}
+"""The findings of other modules in which our meaning is Spark's. They remain warnings."""
 _DIFFERENT_WORDS = {
     r'(?<!AS )(?<!FROM )(?<!JOIN )(?<!\. )"(?! \.)': (
         "a word in double quotes is a name, but in Spark text. Write 'text', or `name`"
@@ -218,6 +250,7 @@ _DIFFERENT_WORDS = {
 _ESCAPES = (
     r"a backslash in quotes is plain text, but in Spark an escape. Write E'\\d+' for its '\\d+'"
 )
+_WORDS = r"\w knows the letters of all scripts, but in Spark only ASCII. Write [a-zA-Z0-9_]"
 _NULLS = "nulls sort last, but in Spark first. Write ORDER BY x NULLS FIRST, or NULLS LAST"
 _MIXED = "a CASE or UNION of numbers and text is text, but in Spark a number. Cast the text"
 _TEXT = re.compile("(large_)?string")
@@ -239,16 +272,27 @@ _KINDS = (
 """The nodes that can have a form."""
 
 
-def is_for_spark(tree: exp.Expr, text: str) -> bool:
-    """Return whether `tree`, the query `text` as it was parsed, has a spelling of Spark alone."""
+def spelling_in(tree: exp.Expr, text: str) -> str:
+    """Return a spelling of Spark alone in `tree`, the query `text` as it was parsed, or else ""."""
     outline = parsing.outline(text)
-    if HINT in text or _SPARK_WORDS.search(outline):
-        return True
-    if any(f" {word} " in outline and tree.find(kind) for word, kind in _SPARK_OPERATORS.items()):
-        return True
-    return any(
-        _has_form(node, form, _spelling) for node in tree.find_all(*_KINDS) for form in _SPARK_FORMS
-    )
+    if found := _SPARK_WORDS.search(outline):
+        return found[0].replace("`", "backticks")
+    for word, kind in _SPARK_OPERATORS.items():
+        if f" {word} " in outline and tree.find(kind):
+            return word
+    for node in tree.find_all(*_KINDS):
+        if any(_has_form(node, form, _spelling) for form in _SPARK_FORMS):
+            return _spelling(node.to) if isinstance(node, exp.Cast) else f"{node.name}(…)"
+    return f"{HINT} … */" if HINT in text else ""
+
+
+def refuse(findings: Iterable[str], spelling: str) -> None:
+    """Raise SqlError if one of the `findings` of a query with Spark's `spelling` differs there."""
+    if lines := "".join(f"\n  {each}" for each in findings if each not in _AS_IN_SPARK):
+        raise SqlError(
+            f"the query has Spark's {spelling}, but Spark may give it another result:{lines}\n"
+            "A query without any of Spark's spellings gets the meanings described here"
+        )
 
 
 def check_spellings(tree: exp.Expr, context: Context) -> None:
@@ -260,6 +304,12 @@ def check_spellings(tree: exp.Expr, context: Context) -> None:
     for token in parsing.tokens(context.text):
         if token.token_type is TokenType.STRING and re.search(r"\\[^_%]", token.text):
             context.doubt(_ESCAPES)
+        if token.token_type is TokenType.BYTE_STRING and re.search(r"\\[wW]", token.text):
+            context.doubt(_WORDS)
+    for node in tree.find_all(exp.Anonymous):
+        for form, finding in _UNGUARDED.items():
+            if _has_form(node, form, lambda argument: argument.sql().lower()):
+                context.doubt(finding)
     # The aggregates that have WITHIN GROUP skip nulls.
     for key in tree.find_all(exp.Ordered):
         is_ascending = not key.args.get("desc")

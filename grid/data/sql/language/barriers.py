@@ -119,13 +119,6 @@ def _range_of_days(node: exp.Expr, context: Context) -> Replacement:
     return operand(result)
 
 
-@rule(exp.BitwiseXor)
-def _exclusive_or(node: exp.Expr, context: Context) -> None:
-    """Keep `a ^ a` from becoming 0, which is wrong where `a` is null (24246)."""
-    if isinstance(node.expression, exp.Column):
-        node.set("expression", hidden(node.expression))
-
-
 @rule(*_MIRRORED)
 def _constant_on_the_left(node: exp.Expr, context: Context) -> Replacement:
     """Turn `'a' < s` around. DataFusion may merge it with other conditions as `s < 'a'` (24763)."""

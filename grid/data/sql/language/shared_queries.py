@@ -20,7 +20,7 @@ from sqlglot import exp
 from sqlglot.tokenizer_core import TokenType
 
 from grid.data.sql.language import parsing
-from grid.data.sql.language.ambiguous_spark import HINT, is_for_spark
+from grid.data.sql.language.ambiguous_spark import HINT, spelling_in
 
 _CHOOSING: Final = (exp.Limit, exp.Offset, exp.Fetch, exp.TableSample, exp.Window)
 """The nodes that pick or number rows, and may do so differently in each run."""
@@ -63,8 +63,8 @@ def first(text: str, table: str) -> Shared | None:
         # The uses within a recursive query's own body don't count.
         if _uses(name, owner) - _uses(name, cte) > 1:
             _, body, end = _span(cte, text)
-            # Both parts get Spark's warnings, whichever of them has Spark's spelling.
-            mark = f"\n{HINT} */" if is_for_spark(tree, text) else ""
+            # Both parts are checked as Spark's, whichever of them has Spark's spelling.
+            mark = f"\n{HINT} */" if spelling_in(tree, text) else ""
             rest = f"{text[:body]}(FROM {table}){text[end:]}"
             return Shared(cte.alias, _alone(cte, text) + mark, rest + mark)
     return None

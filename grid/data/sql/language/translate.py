@@ -12,8 +12,9 @@ from typing import Any
 
 from sqlglot import exp
 from sqlglot.errors import UnsupportedError
+from sqlglot.tokenizer_core import TokenType
 
-from grid.data.sql.errors import SqlError
+from grid.data.sql.errors import SqlError, at
 
 # Importing a module registers its rules. The rules for one node are tried in this order.
 from grid.data.sql.language import (  # noqa: F401
@@ -39,6 +40,11 @@ from grid.data.sql.language.dialect import write
 from grid.data.sql.language.names import Resolver
 from grid.data.sql.language.syntax import rewritten
 
+_CARET = (
+    "^ is a power in some SQL engines, and the exclusive or in others. "
+    "Write a ** b for a power, or (a | b) - (a & b) for the exclusive or"
+)
+
 
 def translate(
     text: str,
@@ -53,9 +59,12 @@ def translate(
     `tables` has the names of the tables that the query may use, and `plan` returns the `DataFrame`
     for a SQL text that uses them. `huge` names the columns whose sums may exceed 64 bits. `check`
     is called with the translated tree and the columns of each table. `is_view` says that the query
-    will be a part of another. Raises SqlError if a name is unknown, or if DataFusion would answer
-    the query wrongly.
+    will be a part of another. Raises SqlError if a name is unknown, if DataFusion would answer the
+    query wrongly, or if its author probably means something else.
     """
+    for token in parsing.tokens(text):
+        if token.token_type is TokenType.CARET:
+            raise at(_CARET, text, token.start, token.end + 1)
     statement = parsing.parse(text)
     first_words = [each.text.lower() for each in parsing.tokens(text)[:2]]
     if statement is None and first_words == ["show", "tables"]:
@@ -64,8 +73,9 @@ def translate(
         clauses.check_words(text)
         return text
     clauses.check(statement.tree, text)
-    context = rules.Context(text, huge, ambiguous_spark.is_for_spark(statement.tree, text))
-    if context.is_for_spark:
+    spark_spelling = ambiguous_spark.spelling_in(statement.tree, text)
+    context = rules.Context(text, huge, is_for_spark=bool(spark_spelling))
+    if spark_spelling:
         ambiguous_spark.check_spellings(statement.tree, context)
     try:
         with parsing.deep_recursion():
@@ -74,6 +84,8 @@ def translate(
             context.grouped_columns.update(outer_joins.grouped_columns(resolver.tables, plan))
             outer_joins.rename_namesakes(tree)
             tree = rules.applied(tree, context)
+            if spark_spelling:
+                ambiguous_spark.refuse(context.doubts, spark_spelling)
             tree.meta.update(doubts=context.doubts, suspicions=context.suspicions)
             if check:
                 check(tree, resolver.tables)

@@ -29,7 +29,6 @@ COMPARISONS = (exp.EQ, exp.NEQ, *ORDERINGS, exp.In)
 ALL_COMPARISONS = (*COMPARISONS, exp.NullSafeEQ, exp.NullSafeNEQ)
 BIT_PRECEDENCE: dict[type[exp.Expr], int] = {
     exp.BitwiseOr: 0,
-    exp.BitwiseXor: 1,
     exp.BitwiseLeftShift: 1,
     exp.BitwiseRightShift: 1,
     exp.BitwiseAnd: 2,

@@ -217,7 +217,6 @@ OWN = {
         "try_cast(CAST({decimal} AS VARCHAR) AS INTEGER)",
         "datediff({date}, {date})",
         "locate({text}, {text})",
-        "({int} ^ 2)",
         "({int} | {int} & 2)",
     ),
     "decimal": ("({decimal} / 4)", "({decimal} % 2)"),
