@@ -40,6 +40,7 @@ from grid.data.sql import (
 )
 from grid.data.sql.engine import local, refit
 from grid.data.sql.errors import SEVERAL_ROWS, SqlError, without_traceback
+from grid.data.sql.files import drift
 from grid.data.sql.plan import FileGroups, Node, Split, Unsplittable
 from grid.data.sql.planner import Plan, plan_query
 from grid.data.sql.reading.advice import advising
@@ -152,6 +153,10 @@ def _share(query: str, tables: Tables, scope: ViewScope | None) -> tuple[str, Vi
         try:
             files = _run_within_memory(cte_query, cte_tables).files()
         except SqlError as error:
+            # The optimizer might drop the missing column from the whole query, which would then run
+            # with uses that disagree.
+            if str(error).endswith(drift.ADVICE):
+                raise
             raise _NotShared(
                 f"the WITH query {shared.name} is computed again for each use, and the uses may "
                 f"get different rows. It can't run by itself: {str(error).splitlines()[0]}\n"

@@ -204,7 +204,7 @@ def test_both_spellings_of_a_warning_are_right(capsys, doubtful, as_ours, as_duc
             for field in ("minute", "isodow", "weekofyear", "weekday", "monthname", "last_day")
         ),
         "SELECT datepart('hour', d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo') FROM t",
-        "SELECT date_format(d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo', 'HH') FROM t",
+        "SELECT date_format(d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo', '%H') FROM t",
         "SELECT x AT TIME ZONE 'Asia/Tokyo' FROM (SELECT d::TIMESTAMPTZ AS x FROM t)",
     ],
 )
@@ -232,9 +232,10 @@ def test_try_cast_warns_exactly_where_duckdb_differs(capsys, kind, texts) -> Non
         assert capsys.readouterr().err.count("warning") == differs, text
 
 
-def test_adding_months_is_no_field_of_a_time(capsys) -> None:
-    ours("add_months(d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo', 1)")
-    assert "AT TIME ZONE" not in capsys.readouterr().err
+def test_adding_months_is_no_field_of_a_time() -> None:
+    with pytest.raises(grid.SqlError, match="keep the time of day") as error:
+        ours("add_months(d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo', 1)")
+    assert "AT TIME ZONE" not in str(error.value)
 
 
 def test_query_of_a_database_gets_one_warning(capsys) -> None:

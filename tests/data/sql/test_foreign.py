@@ -174,6 +174,7 @@ USES = [
     "SELECT count(*) FROM {t} NATURAL JOIN (SELECT 5 AS cost)",
     "SELECT count(*) FROM (SELECT DISTINCT * FROM {t})",
     "SELECT (SELECT max(cost) FROM {t})",
+    "WITH w AS (SELECT * FROM {t} LIMIT 1) SELECT a.id, b.id FROM w a, w b",
 ]
 OTHER_QUERIES = [
     "SELECT sum(id) AS cost FROM {t}",
@@ -200,7 +201,7 @@ def test_column_of_some_files_is_refused_only_if_it_is_used(
     else:
         write_table(f"d/{'a' if place == 'first' else 'c'}.{kind}", id=[0], cost=[5])
     for query in USES:
-        with pytest.raises(grid.SqlError, match=rf"b\.{kind} lacks the column cost.*read_{kind}"):
+        with pytest.raises(grid.SqlError, match=rf"b\.{kind} .*lacks .*cost.*read_{kind}"):
             rows(query.format(t="'d'"))
     for query in OTHER_QUERIES:
         assert rows(query.format(t="'d'")) == [(3,)]

@@ -46,7 +46,8 @@ def test_uuids_are_text(monkeypatch: pytest.MonkeyPatch) -> None:
     )
     write("t/k=2/b.parquet", {"u": [ID, None], "n": [-1, -2]})
     write("b.csv", f"u,name\n{ID},x\n")
-    assert rows("SELECT n, l, k, name FROM 't' JOIN 'b.csv' USING (u) ORDER BY n") == [
+    table = "read_parquet('t', union_by_name = true)"
+    assert rows(f"SELECT n, l, k, name FROM {table} JOIN 'b.csv' USING (u) ORDER BY n") == [
         (-1, None, 2, "x"),
         (5000, [{"u": ID}, None], 1, "x"),
     ]
@@ -132,7 +133,10 @@ def entry(value: Any) -> Any:
 def test_types_that_differ_widen_without_loss(one: Any, other: Any, values: list[Any]) -> None:
     write("t/a.parquet", {"n": [1], "x": one})
     write("t/b.parquet", {"n": [2], "x": other})
-    assert [x for (x,) in rows("SELECT x FROM 't' ORDER BY n")] == values
+    # Structs whose fields differ need the option.
+    is_struct = "struct" in str(pa.table({"x": one}).schema)
+    table = f"read_parquet('t', union_by_name = {is_struct})"
+    assert [x for (x,) in rows(f"SELECT x FROM {table} ORDER BY n")] == values
 
 
 @pytest.mark.parametrize(("one", "other"), [([1], ["x"]), ([(1 << 53) + 1], [0.5]), ([1], [[1]])])

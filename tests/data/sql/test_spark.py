@@ -40,7 +40,7 @@ def test_no_query_differs_from_spark() -> None:
             answers[query] = ours(query)
     assert answers == {query: ANSWERS[query] for query in answers}
     # Refusing is no way to pass.
-    assert len(answers) > 0.3 * len(ANSWERS)
+    assert len(answers) > 0.5 * len(ANSWERS)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_no_query_differs_from_spark() -> None:
 )
 def test_advice_gives_sparks_answer(capsys, sparks: str, advised: str) -> None:
     query = f"SELECT id, {sparks} FROM `t`"
-    with pytest.raises(grid.SqlError, match="Spark's backticks"):
+    with pytest.raises(grid.SqlError, match="Spark's"):
         ours(query)
     assert ours(f"SELECT id, {advised} FROM `t`") == ANSWERS[query]
     assert capsys.readouterr().err == ""

@@ -94,7 +94,8 @@ def test_files_are_matched_by_column_names() -> None:
         write(name, content)
     write("1.parquet", {"a": [1], "b": [2]})
     write("2.parquet", {"b": [3.5], "c": ["x"], "a": [4]})
-    for table in ("'*.csv'", "read_parquet('*.parquet')"):
+    for kind in ("csv", "parquet"):
+        table = f"read_{kind}('*.{kind}', union_by_name = true)"
         assert rows(f"SELECT * FROM {table} ORDER BY a") == [(1, 2.0, None), (4, 3.5, "x")]
     assert rows("SELECT count(*), max(a) FROM '4.csv'") == [(0, None)]
 

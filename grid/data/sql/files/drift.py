@@ -22,7 +22,7 @@ from grid.data.sql.table import NULL_PARTITION, Remark, Table
 
 KIND = "column "
 """The `kind` of this module's notes is this prefix, followed by the column's name."""
-_ADVICE = "union_by_name = true) to read it as null there"
+ADVICE = "union_by_name = true) to read it as null there"
 """The end of each sentence about a gap."""
 _READERS = {"tsv": "csv", "arrow": "csv"}
 """The `read_*` function to suggest for each format that has none of its own name."""
@@ -68,7 +68,7 @@ def _key(kind: str, name: str) -> str:
 
 
 def _advice(kind: str) -> str:
-    return f"write read_{_READERS.get(kind, kind)}(PATH, {_ADVICE}"
+    return f"write read_{_READERS.get(kind, kind)}(PATH, {ADVICE}"
 
 
 def of_folders(kind: str, files: list[Found], texts: Mapping[str, list[str]]) -> Iterator[Remark]:
@@ -76,14 +76,16 @@ def of_folders(kind: str, files: list[Found], texts: Mapping[str, list[str]]) ->
     for key, values in texts.items():
         for file, value in zip(files, values, strict=True):
             if value == NULL_PARTITION and f"{key}={value}".lower() not in file.path.lower():
-                text = f"{file.path} lacks the column {key}, because it is in no folder {key}=…"
+                text = (
+                    f"{file.path} is in no folder {key}=…, and so lacks the partition column {key}"
+                )
                 yield Remark(f"{text}. Move the file, or {_advice(kind)}", "refused", key)
                 break
 
 
 def as_refusal(remark: Remark) -> Remark:
     """Return `remark`, turned into a refusal if it was made from one of the `notes`."""
-    return remark._replace(when="refused") if remark.text.endswith(_ADVICE) else remark
+    return remark._replace(when="refused") if remark.text.endswith(ADVICE) else remark
 
 
 def recorded_gaps(table: Table, columns: Iterable[str]) -> dict[str, str]:
