@@ -116,6 +116,29 @@ def test_advice_is_not_refused_again(refused: str, advised: str) -> None:
     assert ours(f"SELECT {advised} FROM `t`")
 
 
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT n AS id FROM `t` ORDER BY id",
+        "SELECT id, n FROM `t` ORDER BY 2",
+        "SELECT * FROM (SELECT n + 1 AS v FROM `t`) ORDER BY v",
+        "SELECT * FROM (SELECT n FROM `t`) u(id) ORDER BY id",
+        "SELECT id FROM `t` ORDER BY nullif(id, 2)",
+        "SELECT b.id FROM `t` a LEFT JOIN t b ON a.n = b.id ORDER BY b.id",
+        "SELECT id, count(*) FROM t GROUP BY id WITH ROLLUP ORDER BY id",
+        "SELECT n FROM `t` ORDER BY ALL",
+    ],
+)
+def test_order_by_what_may_be_null_is_refused(query: str) -> None:
+    with pytest.raises(grid.SqlError, match="NULLS FIRST"):
+        ours(query)
+
+
+def test_order_without_nulls_is_answered() -> None:
+    assert ours("SELECT -id AS v FROM `t` ORDER BY v LIMIT 2") == "[-4] [-3]"
+    assert ours("SELECT count(n) FROM `t` GROUP BY shop ORDER BY 1") == "[0] [1] [2]"
+
+
 def test_form_that_differs_only_in_duckdb_is_answered(capsys) -> None:
     query = "SELECT id, CAST(x AS LONG) FROM `t`"
     assert ours(query) == ANSWERS[query]

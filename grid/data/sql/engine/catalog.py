@@ -108,6 +108,7 @@ def register(
     sum_bounds: Counter[str] = Counter()
     has_bad_stats = False
     layouts: _Layouts = {}
+    linked_tables: list[tuple[Table, list[Path]]] = []
     # This maps the marks of all tables to the columns that they stand for.
     marks: dict[str, _Column] = {}
     for table_index, (name, table) in enumerate(tables.items()):
@@ -157,6 +158,7 @@ def register(
             files_by_schema.setdefault(schema, []).append(position)
             if footer.num_rows:
                 example_by_schema.setdefault(schema, table.path(position))
+        linked_tables.append((table, links))
         # 2. Merge the files' schemas into one, and mark the columns that can't be scanned.
         table_layout = layouts[name] = layout.of_table(
             table, list(files_by_schema.items()), functools.partial(_footer, table, links)
@@ -206,12 +208,29 @@ def register(
     if has_bad_stats:
         configure(session, {"execution.collect_statistics": False})
     huge_columns = {name for name, bound in sum_bounds.items() if bound >= 1 << 63}
-    check = Checker(lambda name, column: sample(tables[name], column)).check
+    # A view may compute a column of any name.
+    has_views = len(linked_tables) < len(tables)
+    check = Checker(
+        lambda name, column: sample(tables[name], column),
+        has_nulls=lambda column: (
+            has_views or any(_has_nulls(*each, column) for each in linked_tables)
+        ),
+    ).check
     # 4. Now that all tables exist, add the SQL views, and search the query's plan for marks.
     _add_views_and_check_marks(
         session, tables, query, Registered(size, huge_columns, check), layouts, marks, frugal
     )
     return Registered(size, huge_columns, check)
+
+
+def _has_nulls(table: Table, links: list[Path], column: str) -> bool:
+    """Return whether `table` has a column of this lower-case name that may have a null."""
+    for key, values in table.partitions.items():
+        if key.lower() == column:
+            return None in values or NULL_PARTITION in values
+    counts = [footers.null_counts(_footer(table, links, at), column) for at in range(len(links))]
+    # A file that lacks the column has no counts.
+    return any(counts) and any(each != {0} for each in counts)
 
 
 def _read_columns(queries: list[str]) -> set[str]:

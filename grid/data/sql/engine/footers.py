@@ -92,6 +92,19 @@ def _known(chunk: Any) -> tuple[bool, bool] | None:
     )
 
 
+def null_counts(footer: Any, name: str) -> set[int | None]:
+    """Return the numbers of nulls in the chunks of the columns and fields with a lower-case name.
+
+    None stands for a chunk without that statistic.
+    """
+    return {
+        getattr(group.column(index).statistics, "null_count", None)
+        for index, column in enumerate(footer.schema)
+        if name in (column.path.lower(), *column.path.lower().split("."))
+        for group in row_groups(footer)
+    }
+
+
 def has_values(footer: Any, name: str) -> bool:
     """Return False if the statistics show that the column `name` has only nulls, or no rows."""
     return any(

@@ -31,7 +31,7 @@ from grid.data.sql.language import ambiguities, ambiguous_text, parsing
 from grid.data.sql.language.engine import is_a, type_of, type_of_field
 from grid.data.sql.language.numbers import exact
 from grid.data.sql.language.rules import Context, rule
-from grid.data.sql.language.tree import branches
+from grid.data.sql.language.tree import branches, is_call
 
 HINT = "/*+"
 """The start of a comment that Spark reads as a hint."""
@@ -251,7 +251,23 @@ _ESCAPES = (
     r"a backslash in quotes is plain text, but in Spark an escape. Write E'\\d+' for its '\\d+'"
 )
 _WORDS = r"\w knows the letters of all scripts, but in Spark only ASCII. Write [a-zA-Z0-9_]"
-_NULLS = "nulls sort last, but in Spark first. Write ORDER BY x NULLS FIRST, or NULLS LAST"
+NULLS = "nulls sort last, but in Spark first. Write ORDER BY x NULLS FIRST, or NULLS LAST"
+_NULL_MAKERS = (
+    exp.Cube,
+    exp.GroupingSets,
+    exp.Lateral,
+    exp.Pivot,
+    exp.Rollup,
+    exp.SetOperation,
+    exp.Unnest,
+    exp.Values,
+)
+"""The clauses after which a column may be null although no file has a null in it."""
+_NULL_FREE = re.compile(
+    "add|sub|mul|neg|paren|alias|cast|datatype(param)?|distinct|column|identifier|literal"
+    "|count|sum|min|max|avg|lower|upper|year|month|day|hour|date_format|date_trunc"
+)
+"""Matches the names of the nodes that are null only if an operand is."""
 _MIXED = "a CASE or UNION of numbers and text is text, but in Spark a number. Cast the text"
 _TEXT = re.compile("(large_)?string")
 _NUMBER = re.compile(r"u?int\d|float|double|decimal")
@@ -310,15 +326,46 @@ def check_spellings(tree: exp.Expr, context: Context) -> None:
         for form, finding in _UNGUARDED.items():
             if _has_form(node, form, lambda argument: argument.sql().lower()):
                 context.doubt(finding)
+
+
+def sorted_columns(tree: exp.Expr, context: Context) -> set[str]:
+    """Return the names of the columns that must have no nulls for `tree` to sort as in Spark.
+
+    If a sort key may be null for another reason, note the difference at once. Only names are
+    compared, so a name stands for each column and each alias that has it.
+    """
     # The aggregates that have WITHIN GROUP skip nulls.
-    for key in tree.find_all(exp.Ordered):
-        is_ascending = not key.args.get("desc")
-        if (
-            is_ascending
-            and not key.meta.get("places_nulls")
-            and not key.find_ancestor(exp.WithinGroup)
-        ):
-            context.doubt(_NULLS)
+    values = [
+        _sorted_value(key)
+        for key in tree.find_all(exp.Ordered)
+        if not (key.args.get("desc") or key.meta.get("places_nulls"))
+        and not key.find_ancestor(exp.WithinGroup)
+    ]
+    has_outer_join = any(join.side for join in tree.find_all(exp.Join))
+    renames = any(alias.columns for alias in tree.find_all(exp.TableAlias))
+    if values and (has_outer_join or renames or tree.find(*_NULL_MAKERS)):
+        context.doubt(NULLS)
+    names: set[str] = set()
+    # The list grows during the loop, by the definitions of the aliases that it uses.
+    for value in values:
+        for node in value.walk(prune=lambda node: is_call(node, "count")):
+            name = node.name.lower()
+            if not _NULL_FREE.fullmatch(_name(node)) or name == "all":
+                context.doubt(NULLS)
+            elif isinstance(node, exp.Column) and name not in names:
+                names.add(name)
+                values += [each for each in tree.find_all(exp.Alias) if each.alias.lower() == name]
+    return names
+
+
+def _sorted_value(key: exp.Ordered) -> exp.Expr:
+    """Return the expression by which `key` sorts. For a position that is unclear, return NULL."""
+    if not key.this.is_int:
+        return key.this
+    items = getattr(key.find_ancestor(exp.Query), "selects", [])
+    if any(item.is_star for item in items):
+        return exp.Null()
+    return next(iter(items[key.this.to_py() - 1 :]), exp.Null())
 
 
 @rule(*_KINDS)
@@ -352,11 +399,14 @@ def _check_mixed_types(kinds: Iterable[object], context: Context) -> None:
 def _has_form(node: exp.Expr, form: str, describe: Callable[[exp.Expr], str]) -> bool:
     """Return whether `node` matches `form`, if each argument is spelled by `describe`."""
     names, _, pattern = form.partition(" ")
-    name = node.name.lower() if isinstance(node, exp.Anonymous) else node.key
-    if not re.fullmatch(names, name):
+    if not re.fullmatch(names, _name(node)):
         return False
     arguments = (describe(each).replace(",", ";") for each in node.iter_expressions())
     return not pattern or bool(re.fullmatch(pattern.replace("_", "[^,]*"), ",".join(arguments)))
+
+
+def _name(node: exp.Expr) -> str:
+    return node.name.lower() if isinstance(node, exp.Anonymous) else node.key
 
 
 def _spelling(argument: exp.Expr) -> str:

@@ -5,6 +5,8 @@
 - A *suspicion* is a doubt that matters only for rare values, such as `upper(s)` for "ß"
   (`ambiguous_text.py`). It is printed only if a sample of the data has such a value.
 - `text_comparisons.py` finds text that is compared with a date or number of another spelling.
+
+It also refuses a query for Spark that sorts by a column with nulls, which only the data can show.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from collections.abc import Callable, Mapping
 from sqlglot import exp
 
 from grid.api.extension import tell
+from grid.data.sql.language import ambiguous_spark
 from grid.data.sql.language.samples import Samples
 from grid.data.sql.language.scopes import Fields
 from grid.data.sql.language.text_comparisons import doubtful_comparisons
@@ -25,10 +28,17 @@ class Checker:
     """Checks one query and its views. `sample` returns some values of a table's column of text.
 
     `is_final` is False if the query will be checked again, after its databases have been read. It
-    then reports only what the samples of those databases show.
+    then reports only what the samples of those databases show. `has_nulls` says whether a
+    column with a given lower-case name may have a null in some table.
     """
 
-    def __init__(self, sample: Callable[[str, str], list[str]], is_final: bool = True) -> None:
+    def __init__(
+        self,
+        sample: Callable[[str, str], list[str]],
+        is_final: bool = True,
+        has_nulls: Callable[[str], bool] = lambda column: False,
+    ) -> None:
+        self._has_nulls = has_nulls
         self._is_final = is_final
         self._samples = Samples(sample)
         self._warned: set[str] = set()
@@ -47,6 +57,9 @@ class Checker:
         view must be checked before the queries that use it. The findings of `ambiguities.py` in the
         query and its views share one warning.
         """
+        spark_spelling, sorted_columns = tree.meta.get("spark", ("", ()))
+        if any(map(self._has_nulls, sorted_columns)):
+            ambiguous_spark.refuse([ambiguous_spark.NULLS], spark_spelling)
         self._samples.add(tree, tables, view, scope)
         self._collect_doubts(tree)
         if self._doubts and not view:

@@ -85,6 +85,10 @@ def translate(
             outer_joins.rename_namesakes(tree)
             tree = rules.applied(tree, context)
             if spark_spelling:
+                tree.meta["spark"] = (
+                    spark_spelling,
+                    ambiguous_spark.sorted_columns(statement.tree, context),
+                )
                 ambiguous_spark.refuse(context.doubts, spark_spelling)
             tree.meta.update(doubts=context.doubts, suspicions=context.suspicions)
             if check:
