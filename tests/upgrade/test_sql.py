@@ -27,11 +27,16 @@ def test_table_from_an_earlier_release_gets_the_defaults_of_later_fields():
     assert pickle.loads(pickle.dumps(earlier)) == Table([], hidden=True)
 
 
+REFUSED = ("select qty^2 from o order by id", "select percentile_approx(qty,0.5) from o")
+"""The recorded queries whose answers were known to be wrong. An upgrade step names each."""
+
+
 def test_everyday_queries_keep_the_values_and_types_of_0_8_0(here, monkeypatch):
     monkeypatch.setenv("GRID_SQL_PARTITIONS", "1")
     recorded = snapshot.load("everyday")
     queries = dict.fromkeys(fact.rpartition(": ")[0] for fact in recorded)
-    assert snapshot.broken(recorded, dict(everyday.answers(queries))) == []
+    broken = snapshot.broken(recorded, dict(everyday.answers(queries)))
+    assert set(broken) == {f"{q}: {fact}: is gone" for q in REFUSED for fact in ("types", "values")}
 
 
 WHERE_VERSIONS_DIFFER = """

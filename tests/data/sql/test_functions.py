@@ -47,7 +47,7 @@ SAME = {
         regexp_matches(s, 'ZO', 'i'), regexp_full_match(s, 'a|a-b-c'), regexp_extract(s, '\d+'),
         regexp_extract(s, '(q)?([a-z])(\d\d)', 3), regexp_extract(s, '^z\w', 0, 'i'),
         string_split(s, '-'), split(s, '')[2], substr(s, -3), substring(s, k - 7, 2),
-        typeof(f), typeof([k::UBIGINT]), (id::HUGEINT * 9223372036854775807)::TEXT, id::LONG,
+        typeof(f), typeof([k::UBIGINT]), (id::HUGEINT * 9223372036854775807)::TEXT,
         s SIMILAR TO 'a|Z.*', s NOT SIMILAR TO 'b', k = '2.0', k IN ('3.00', '4') FROM t""",
     "the type of a total": "SELECT typeof(max(k)) FROM t",
     "json": """SELECT id, j->>'a', j->'a', j::JSON->'b'->>'a', j->>'b', j->>'$.b.c[#-1].a',
@@ -68,11 +68,11 @@ OTHERS = {
     "Spark's aggregates": (
         """SELECT count(DISTINCT g, k), collect_list(k ORDER BY id), sort_array(collect_set(k)),
         collect_list(k) FILTER (WHERE id < 0), listagg(s, '|') WITHIN GROUP (ORDER BY id), std(k),
-        percentile(k, 0.5), percentile_approx(g * 0, [0.5], 100), approx_count_distinct(g / 2.0)
-        FROM t""",
+        percentile(k, 0.5), approx_quantile(g * 0, [0.5]), approx_count_distinct(g / 2.0),
+        max(id)::LONG FROM t""",
         """SELECT count(DISTINCT (g, k)) FILTER (k NOTNULL), list(k ORDER BY id) FILTER (k NOTNULL),
         list(DISTINCT k ORDER BY k) FILTER (k NOTNULL), [], string_agg(s, '|' ORDER BY id),
-        stddev(k), median(k), [0.0], 3 FROM t""",
+        stddev(k), median(k), [0.0], 3, max(id) FROM t""",
     ),
     "TOP and malformed JSON": (
         "SELECT TOP 3 id top, get_json_object(j, '$.b.a'), get_json_object(s, '$.a') FROM t "
@@ -106,8 +106,8 @@ def test_rows_are_those_of_duckdb(here: Path, data: Any, capsys: Any, name: str)
     )
     assert same(ours, theirs), (ours, theirs)
     assert "pivot" not in name or result.to_arrow().column_names == expected.columns
-    # These cases use `first` without an order, the class `\w`, and Spark's spellings.
-    warned = ("no rows", "scalars", "Spark's aggregates", "TOP and malformed JSON")
+    # These cases use `first` without an order, and the class `\w`.
+    warned = ("no rows", "scalars")
     assert bool(capsys.readouterr().err) == (name in warned)
 
 

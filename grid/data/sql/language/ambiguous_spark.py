@@ -172,7 +172,7 @@ _DIFFERENCES = {
     ),
     "(try_)?to_(date|timestamp)|(to_)?unix_timestamp _,'_(?<!y)yy(?!y)_'": (
         "a year of two digits may lie before 2000, but not in Spark. "
-        "Put '20' before it, and write yyyy"
+        "Put '20' before it and write yyyy, or write strptime(s, '%d.%m.%y') to allow that"
     ),
     # Lists and structs
     r"bracket (list|other),(integer|\d+)": (
