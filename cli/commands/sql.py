@@ -185,8 +185,9 @@ def run(
         if layout and output and fs.is_url(output):
             arguments, deliver = (*arguments[:3], output, layout), lambda files: None
         elif layout and output:
-            arguments += ((layout[0], targets.DEFERRED),)
-            deliver = partial(_deliver_table, result_name, output, layout)
+            model = targets.model_of(output) if layout[1] == "append" else None
+            arguments += ((layout[0], targets.DEFERRED), model and tuple(model))
+            deliver = partial(_deliver_table, result_name, output, layout, model)
         script.write_text(
             SCRIPT.format(
                 requirements=json.dumps(tables.requirements),
@@ -325,12 +326,14 @@ def _run_on_grid(
     return status
 
 
-def _deliver_table(index: str, output: str, layout: Layout, files: Files) -> None:
+def _deliver_table(
+    index: str, output: str, layout: Layout, model: targets.Model | None, files: Files
+) -> None:
     """Write the local table `output`. The file `index` lists the names of its numbered files."""
     names = json.loads(b"".join(files[index]))
     parts = [(name, files[f"{index}.{number}"]) for number, name in enumerate(names)]
     with _failing():
-        targets.publish_locally(output, *layout, parts)
+        targets.publish_locally(output, *layout, parts, model)
 
 
 def _deliver_file(name: str, output: str | None, files: Files) -> None:

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
+from typing import Any
 
 from grid import GridError
 from grid.data.sql import query
+from grid.data.sql.writing.targets import Model
 
 TERMINAL_ROWS = 100
 """The number of rows that are shown on a terminal, because a longer result would scroll out of
@@ -23,12 +25,14 @@ def main(
     form: str,
     path: str,
     layout: tuple[list[str], str] | None = None,
+    model: tuple[Any, ...] | None = None,
 ) -> int:
     """Run the query `text`, write its result to `path`, and return the exit status.
 
     `tables` maps table names to their paths or URLs. `form` is the name of an output format, or
     "preview" for the first rows, or "explain" for the query's plan. With a `layout`, which has the
-    partition columns and the value of `if_exists`, the result is written as a table.
+    partition columns and the value of `if_exists`, the result is written as a table. `model`
+    has the fields of a `Model`, if the command will append the result to a local table.
     """
     sources = {name: places[0] if len(places) == 1 else places for name, places in tables.items()}
     try:
@@ -40,7 +44,7 @@ def main(
             more = " To see all rows, use --format table or -o FILE" if is_cut else ""
             Path(path).write_text(f"{result.preview(TERMINAL_ROWS)}{more}\n", "utf-8")
         elif layout:
-            query.sql(text, **sources)._write_table(path, *layout)
+            query.sql(text, **sources)._write_table(path, *layout, Model(*model) if model else None)
         else:
             query.sql(text, **sources).write(path, form)
     # pyarrow raises NotImplementedError for a column type that the output format can't hold.

@@ -20,7 +20,7 @@ from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError, without_traceback
 from grid.data.sql.shuffle import Piece
 from grid.data.sql.writing import tables
-from grid.data.sql.writing.targets import MODES
+from grid.data.sql.writing.targets import MODES, Model
 
 ROWS_SHOWN = 20
 
@@ -99,7 +99,8 @@ class Result:
         If `path` ends with a slash, or with one of the last two arguments, tasks write a table: a
         folder of Parquet files, with a level of subfolders such as `day=2024-01-05` for each column
         in `partition_by`. The table appears whole or not at all. If it exists, SqlError is raised,
-        unless `if_exists` is "replace" or "append". A submitted script can write tables only to
+        unless `if_exists` is "replace" or "append". An append converts values to the table's types,
+        and raises SqlError if that would change one. A submitted script can write tables only to
         `grid://`.
         """
         if os.fspath(path).endswith("/") or partition_by or if_exists:
@@ -126,10 +127,16 @@ class Result:
         with formats.created(path) as out:
             formats.WRITERS[chosen](rows, out)
 
-    def _write_table(self, path: str, partition_by: str | Sequence[str], if_exists: str) -> None:
+    def _write_table(
+        self,
+        path: str,
+        partition_by: str | Sequence[str],
+        if_exists: str,
+        model: Model | None = None,
+    ) -> None:
         names = [partition_by] if isinstance(partition_by, str) else partition_by or ()
         with without_traceback():
-            tables.write(self.schema, self._pieces, path, names, if_exists)
+            tables.write(self.schema, self._pieces, path, names, if_exists, model)
 
     def preview(self, rows: int = ROWS_SHOWN) -> str:
         """Return the first `rows` rows as aligned text, followed by the number of rows."""

@@ -38,7 +38,7 @@ def test_the_command_writes_appends_and_replaces(grid, table):
     assert "exists already" in peer("sql", ROWS.format(3, 10), *write).err
     appends = [peer.begin("sql", ROWS.format(4, 10), *write, "--append") for _ in range(3)]
     assert [each.finish().status for each in appends] == [0, 0, 0]
-    assert "other columns" in peer("sql", "SELECT 'x' AS n, 1 AS k", *write, "--append").err
+    assert "column n is" in peer("sql", "SELECT 'x' AS n, 1 AS k", *write, "--append").err
     assert summary(peer, table) == "40,180,4"
     runs(peer("sql", f"FROM '{table}' WHERE k = 1", "-o", table, "--replace"), "")
     assert summary(peer, table) == "12,57,1"

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 from urllib.parse import quote
 
+from grid.data.sql import formats
 from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 from grid.data.sql.table import NULL_PARTITION
@@ -43,31 +44,40 @@ def keys_among(schema: Any, names: Sequence[str]) -> list[str]:
     return keys
 
 
-def divided(batches: Iterable[Any], schema: Any, keys: list[str]) -> Iterator[tuple[str, Any]]:
-    """Yield the folder and the rows of each file. A folder is "" or ends with a slash."""
+def chunks(batches: Iterable[Any]) -> Iterator[Any]:
+    """Yield the rows as Arrow tables of about `CHUNK_BYTES`."""
     chunk = []
     size = 0
     for batch in batches:
         chunk.append(batch)
         size += batch.nbytes
         if size >= CHUNK_BYTES:
-            yield from _partitions(pa.Table.from_batches(chunk, schema), keys)
+            yield pa.Table.from_batches(chunk)
             chunk, size = [], 0
     if chunk:
-        yield from _partitions(pa.Table.from_batches(chunk, schema), keys)
+        yield pa.Table.from_batches(chunk)
 
 
-def _partitions(rows: Any, keys: list[str]) -> Iterator[tuple[str, Any]]:
+def divided(rows: Any, keys: list[str], stored: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the folder and the rows of each file. A folder is "" or ends with a slash.
+
+    `stored` is the schema of the files.
+    """
+    # Otherwise Arrow would join the chunks anew for each partition.
+    rest = pa.table(rows.select(stored.names).columns, schema=stored).combine_chunks()
     if not keys:
-        yield "", rows
+        yield "", rest
         return
-    texts = {key: rows[key].cast(pa.string()) for key in keys}
+    texts = {key: _texts(rows[key]) for key in keys}
     numbered = pa.table({**texts, "=": pa.arange(0, len(rows))})
     groups = numbered.group_by(keys, use_threads=False).aggregate([("=", "list")])
-    # Otherwise Arrow would join the chunks anew for each partition.
-    rest = rows.drop_columns(keys).combine_chunks()
     for values, numbers in zip(groups.select(keys).to_pylist(), groups["=_list"], strict=True):
         yield folder_of(values), rest.take(numbers.values)
+
+
+def _texts(column: Any) -> Any:
+    # Arrow would write a small decimal with an exponent, as in 0E-8.
+    return formats.as_text(column) if pa.types.is_decimal(column.type) else column.cast(pa.string())
 
 
 def folder_of(texts: dict[str, str | None]) -> str:

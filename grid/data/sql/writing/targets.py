@@ -4,8 +4,11 @@ The files wait in a *staging* folder beside the table, which one rename then put
 an append, the staging folder first gets the table's present files too, without their contents
 being copied. Writers of one table take turns for that, or one would drop the other's files.
 
+That needs hard links, and would take a colleague's folders from their owner. In those two cases, a
+local append moves its finished files into the table one by one, and takes them back if that fails.
+
 A replacement deletes only files that we have written. Their names show that, because each contains
-the random id of its write in a form that no other program uses. An append deletes nothing, so it
+the random id of its write in a form that no other program uses. An append deletes no rows, so it
 also accepts the tables of other programs.
 
 The command line uses this module too, so it doesn't need pyarrow.
@@ -22,7 +25,7 @@ import shutil
 import time
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from grid.api.extension import fs
@@ -42,13 +45,51 @@ OWN_FILE: Final = re.compile(
 """Matches the path of one of our files within its table. It also matches `._*` and `.DS_Store`,
 which macOS adds by itself, and which only describe those files.
 """
-BYPRODUCT: Final = re.compile(r"_SUCCESS|_(common_)?metadata|\..*\.crc|\.DS_Store")
-SCHEMA_HASH: Final = re.compile(r"-[0-9a-f]{32}-([0-9a-f]{8})\.parquet$")
-"""Matches the end of the name of one of our files: its write's id, with a hash of the columns."""
+BYPRODUCT: Final = re.compile(r"_SUCCESS|_common_metadata|\..*\.crc|\.DS_Store")
+PLACEHOLDER: Final = "part-000000-000000-"
+"""The start of the name of a file without rows, which only keeps the columns of an empty table."""
 LOCK_S: Final = 120.0
 """A lock in `grid://` that is older than this belongs to a writer that has died."""
 LOCK_POLL_S: Final = 0.2
 COPY_BYTES: Final = 1 << 20
+
+
+class Model(NamedTuple):
+    """The parts of an existing table that show its columns."""
+
+    name: str
+    """The path of the table's first file."""
+    footer: bytes
+    """The end of that file, which holds its schema."""
+    partitions: dict[str, list[str]]
+    """The values of each partition column, as the folders spell them."""
+
+
+def model_of(table: str) -> Model | None:
+    """Return the model of a table that has passed `check`, or None if it has no file yet."""
+    found = _files_in(table) if fs.is_url(table) else _parquet_files(Path(table))
+    names = sorted(filter(_is_data, found))
+    if not names:
+        return None
+    path = posixpath.join(table, names[0])
+    with fs.open(path) if fs.is_url(table) else open(path, "rb") as file:
+        # A Parquet file ends with its footer, four bytes for the footer's length, and "PAR1".
+        size = file.seek(0, os.SEEK_END)
+        file.seek(max(0, size - 8))
+        length = int.from_bytes(file.read(4), "little") + 8
+        file.seek(size - length if length <= size else size)
+        footer = file.read()
+    levels = zip(*(name.split("/")[:-1] for name in names), strict=False)
+    partitions = {
+        folders[0].partition("=")[0]: sorted({each.partition("=")[2] for each in folders})
+        for folders in levels
+    }
+    return Model(path, footer, partitions)
+
+
+def _is_data(name: str) -> bool:
+    *folders, file = name.split("/")
+    return file.endswith(".parquet") and file[0] not in "._" and UNFINISHED not in folders
 
 
 def check(table: str, keys: Collection[str], if_exists: str) -> None:
@@ -66,6 +107,8 @@ def check(table: str, keys: Collection[str], if_exists: str) -> None:
         ]
         is_file = path.exists() and not path.is_dir()
         is_possible = not (is_file or Path.cwd().is_relative_to(path))
+        if if_exists == "append" and path.is_dir() and not os.access(path, os.R_OK | os.W_OK):
+            raise SqlError(f"can't append to {table}: you may not write to that folder")
     if not is_possible or (formats.of_path(table, "") and not (names or table.endswith("/"))):
         raise SqlError(
             f"{table} can't become a table: name a folder of its own, such as out/. "
@@ -90,8 +133,13 @@ def _check_layout(table: str, names: Iterable[str], keys: Collection[str]) -> No
     """Raise SqlError unless the files with these names are one table, partitioned by `keys`."""
     for name in names:
         *folders, file = name.split("/")
-        if BYPRODUCT.fullmatch(file):
+        if BYPRODUCT.fullmatch(file) or UNFINISHED in folders:
             continue
+        if file == "_metadata":
+            raise SqlError(
+                f"can't append to {table}: Dask would read only the files that {name} lists. "
+                "Remove that index first"
+            )
         if not file.endswith(".parquet") or not all("=" in folder for folder in folders):
             raise SqlError(f"{table} is no table of Parquet files, since it has {name or 'data'}")
         present_keys = [folder.partition("=")[0] for folder in folders]
@@ -102,13 +150,25 @@ def _check_layout(table: str, names: Iterable[str], keys: Collection[str]) -> No
             )
 
 
-def _check_columns(table: str, names: Iterable[str]) -> None:
-    """Raise SqlError if the files with these names don't all have the same columns."""
-    if len({match[1] for match in map(SCHEMA_HASH.search, names) if match}) > 1:
+def _check_columns(table: str, model: Model | None, new_name: str) -> None:
+    """Raise SqlError if another write has given the table other columns since `model` was read.
+
+    `new_name` is the name of one of the new files, or their id. It ends with a hash of the columns.
+    """
+    current = model_of(table)
+    if not current or (model and current.footer == model.footer):
+        return
+    if not current.name.endswith(new_name.removesuffix(".parquet")[-9:] + ".parquet"):
         raise SqlError(
-            f"the new rows have other columns or types than {table}, which is unchanged. "
-            "Compare the two with DESCRIBE, and use CAST and AS to make them agree"
+            f"{table} got other columns or types while the query ran, so nothing was appended. "
+            "Run the append again"
         )
+
+
+def _needless(names: Collection[str]) -> list[str]:
+    """Return the placeholders among a table's files if it has rows. pandas can't read past them."""
+    empty = [name for name in names if PLACEHOLDER in name and OWN_FILE.fullmatch(name)]
+    return empty if any(_is_data(name) and name not in empty for name in names) else []
 
 
 def _files_in(folder: str) -> dict[str, fs.Info]:
@@ -126,7 +186,7 @@ def staging_of(table: str, write_id: str) -> str:
 
 
 def publish_in_grid(
-    table: str, keys: list[str], if_exists: str, write_id: str, file_count: int
+    table: str, keys: list[str], if_exists: str, write_id: str, model: Model | None, file_count: int
 ) -> None:
     """Make the staging folder the table. Raises SqlError or OSError.
 
@@ -143,13 +203,14 @@ def publish_in_grid(
         if sum(write_id in name for name in staged) != file_count:
             raise SqlError(f"files were removed from grid://{staging}: write {table} again")
         if if_exists == "append":
-            _check_columns(table, [*present, *staged])
+            _check_columns(table, model, write_id)
             # The folder began as a copy of the table, which may have changed since.
             gone = [name for name in staged.keys() - present.keys() if name.endswith(".parquet")]
             fs.remove(*(staged[name].path for name in gone if write_id not in name))
             for name, info in present.items():
                 if name not in staged or staged[name][1:4] != info[1:4]:
                     fs.rename(info.path, f"{staging}/{name}", copy=True)
+            fs.remove(*(f"{staging}/{name}" for name in _needless(_files_in(staging))))
         fs.rename(staging, table, replace=if_exists != "fail")
 
 
@@ -184,45 +245,41 @@ def chunks(file: Any) -> Iterator[bytes]:
 
 
 def publish_locally(
-    table: str, keys: Collection[str], if_exists: str, files: Iterable[tuple[str, Iterable[bytes]]]
+    table: str,
+    keys: Collection[str],
+    if_exists: str,
+    files: Iterable[tuple[str, Iterable[bytes]]],
+    model: Model | None = None,
 ) -> None:
-    """Make `files`, which are pairs of a name and a content, the local `table`.
+    """Make `files`, which are pairs of a name and a content, the local `table`, or append them.
 
     The folder keeps its group and its permissions. Raises SqlError or OSError, and then leaves the
     table as it was.
     """
     target = Path(table).resolve()
-    work = target.with_name(f".{target.name}.{os.urandom(8).hex()}")
+    is_fixed = os.path.ismount(target) or not os.access(target.parent, os.W_OK)
+    is_inside = is_fixed and model is not None
+    home = target / UNFINISHED if is_inside else target.parent
+    work = home / f".{target.name}.{os.urandom(8).hex()}"
     staging, earlier = work / "new", work / "earlier"
     staging.mkdir(parents=True)
     parent = os.open(target.parent, os.O_RDONLY)
     try:
-        # This comes first, because new files inherit from their folder. There may be no table yet,
-        # and some disks have no groups or modes.
-        with contextlib.suppress(OSError):
-            os.chown(staging, -1, target.stat().st_gid)
-        with contextlib.suppress(OSError):
-            shutil.copystat(target, staging)
-        names = []
-        for name, content in files:
-            # The names come from other machines, and must not lead out of the folder.
-            if not OWN_FILE.fullmatch(name):
-                raise SqlError(f"the query has returned {name!r}, which is no file of a table")
-            names.append(name)
-            (staging / name).parent.mkdir(parents=True, exist_ok=True)
-            with (staging / name).open("wb") as file:
-                file.writelines(content)
+        names = _stage(files, staging, target)
+        if not names:
+            return
         # Some network file systems can't lock a folder.
         with contextlib.suppress(OSError):
             fcntl.flock(parent, fcntl.LOCK_EX)
         check(table, keys, if_exists)
-        if if_exists == "append" and target.exists():
-            shutil.copytree(
-                target, staging, symlinks=True, copy_function=os.link, dirs_exist_ok=True
-            )
-            names += _parquet_files(target)
-            _check_columns(table, names)
         _check_values(table, names, staging)
+        if if_exists == "append" and target.exists():
+            _check_columns(table, model, names[0])
+            if is_inside or not _link_into(staging, target):
+                _move_into(table, names, staging)
+                return
+            _check_values(table, [*names, *_parquet_files(target)], staging)
+            _remove_needless(staging)
         with contextlib.suppress(FileNotFoundError):
             target.rename(earlier)
         staging.rename(target)
@@ -231,6 +288,71 @@ def publish_locally(
             earlier.rename(target)
         os.close(parent)
         shutil.rmtree(work)
+        if is_inside:
+            with contextlib.suppress(OSError):
+                home.rmdir()
+
+
+def _stage(files: Iterable[tuple[str, Iterable[bytes]]], staging: Path, target: Path) -> list[str]:
+    """Write `files` below `staging`, and return their names."""
+    # This comes first, because new files inherit from their folder. There may be no table yet, and
+    # some disks have no groups or modes.
+    with contextlib.suppress(OSError):
+        os.chown(staging, -1, target.stat().st_gid)
+    with contextlib.suppress(OSError):
+        shutil.copystat(target, staging)
+    names = []
+    for name, content in files:
+        # The names come from other machines, and must not lead out of the folder.
+        if not OWN_FILE.fullmatch(name):
+            raise SqlError(f"the query has returned {name!r}, which is no file of a table")
+        names.append(name)
+        (staging / name).parent.mkdir(parents=True, exist_ok=True)
+        with (staging / name).open("wb") as file:
+            file.writelines(content)
+    return names
+
+
+def _link_into(staging: Path, target: Path) -> bool:
+    """Link the table's files into `staging`. Return False if that can't replace the table."""
+    for folder, _, _ in os.walk(target):
+        if os.stat(folder).st_uid != os.getuid() or not os.access(folder, os.W_OK):
+            return False
+    try:
+        shutil.copytree(target, staging, symlinks=True, copy_function=os.link, dirs_exist_ok=True)
+    except OSError:
+        return False
+    return True
+
+
+def _move_into(table: str, names: list[str], staging: Path) -> None:
+    """Move the new files into the table's own folders. Raises SqlError, and then undoes that."""
+    target = Path(table)
+    with contextlib.ExitStack() as undo:
+        try:
+            for name in names:
+                for folder in (target / each for each in reversed(Path(name).parents)):
+                    if not folder.exists():
+                        folder.mkdir()
+                        undo.callback(folder.rmdir)
+                        # The table's other writers need the same rights here.
+                        with contextlib.suppress(OSError):
+                            shutil.copymode(target, folder)
+                undo.callback((target / name).unlink, missing_ok=True)
+                (staging / name).rename(target / name)
+        except OSError as error:
+            raise SqlError(f"can't append to {table}: {folder}: {error.strerror}") from None
+        _check_values(table, names, target)
+        undo.pop_all()
+    _remove_needless(target)
+
+
+def _remove_needless(folder: Path) -> None:
+    for name in _needless(_parquet_files(folder)):
+        # A colleague's file may have to stay.
+        with contextlib.suppress(OSError):
+            (folder / name).unlink()
+            os.removedirs((folder / name).parent)
 
 
 def _parquet_files(folder: Path) -> list[str]:

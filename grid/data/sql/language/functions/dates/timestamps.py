@@ -264,6 +264,23 @@ def _common_type_call(node: exp.Expr, context: Context) -> None:
             cast_in_place(each, "DATE")
 
 
+@function("now", "current_timestamp")
+def _now(call: Call) -> Replacement:
+    return None if call.arguments else _in_microseconds(build("now()"))
+
+
+@rule(exp.CurrentTimestamp)
+def _current_timestamp(node: exp.Expr, context: Context) -> Replacement:
+    return _in_microseconds(node)
+
+
+def _in_microseconds(now: exp.Expr) -> exp.Expr:
+    """Round the present time down, because Spark can't read a file with nanoseconds."""
+    result = timestamp(now)
+    result.meta["was_nanoseconds"] = True
+    return result
+
+
 @function("if", "iff", "iif")
 def _if(call: Call) -> None:
     align(call.arguments[1:])
@@ -340,7 +357,7 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
         value = build("to_local_time($1)", value)
     if not is_a(value, "date", "timestamp", "text"):
         return None
-    fits_nanoseconds = is_constant(value) and not is_far_date(value)
+    fits_nanoseconds = is_constant(value) and not is_far_date(value) and not unit_of(value)
     node.set("this", value)
     digits = 9 if fits_nanoseconds or unit_of(value) == "ns" else 6
     target_type.meta["text"] = f"TIMESTAMPTZ({digits})" if is_instant else f"TIMESTAMP({digits})"

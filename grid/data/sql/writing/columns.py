@@ -1,0 +1,115 @@
+"""Decides the columns of the files that a write makes, and converts rows to them. This does no I/O.
+
+pandas, DuckDB and Spark take a table's columns from its first file. They then drop, round or refuse
+whatever differs in other files. An append therefore writes exactly that file's columns.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final, NamedTuple
+
+from grid.data.sql.arrow import pa, pq
+from grid.data.sql.errors import SqlError
+from grid.data.sql.files import partitions
+from grid.data.sql.parquet import lossless, types
+from grid.data.sql.writing.targets import Model
+
+UNNAMED_INDEX: Final = re.compile(r"__index_level_\d+__|__null_dask_index__")
+"""Matches the columns in which pandas and Dask keep row labels. New rows need not have them."""
+
+
+class Columns(NamedTuple):
+    """The columns of a table."""
+
+    stored: Any
+    """The schema of each file, with its metadata. It usually lacks the partition columns."""
+    keys: Any
+    """The schema of the partition columns. The type null accepts any value."""
+    has_int96: bool = False
+    """True if the files have Spark's encoding of timestamps."""
+
+    @property
+    def fields(self) -> list[Any]:
+        """All columns, each once."""
+        return [*self.stored, *(key for key in self.keys if key.name not in self.stored.names)]
+
+
+def of_result(schema: Any, keys: list[str]) -> Columns:
+    """Return the columns of a new table for a result with this schema."""
+    key_schema = pa.schema(map(schema.field, keys))
+    stored = [field.with_nullable(nullable=True) for field in schema if field.name not in keys]
+    declared = {partitions.DECLARED: key_schema.serialize().hex()}
+    return Columns(pa.schema(stored, declared), key_schema)
+
+
+def of_table(model: Model) -> Columns:
+    """Return the columns of an existing table. Raises SqlError if we can't write them."""
+    try:
+        footer = pq.read_metadata(pa.BufferReader(model.footer))
+    except (OSError, ValueError):
+        raise SqlError(f"can't append: {model.name} is no Parquet file. Move it away") from None
+    metadata = footer.metadata or {}
+    for column in footer.schema:
+        if column.converted_type == "INTERVAL":
+            raise SqlError(f"can't append: we can't write the intervals of column {column.path}")
+    stored = []
+    for field, plain in zip(
+        types.stored_schema(footer), footer.schema.to_arrow_schema(), strict=True
+    ):
+        kind = plain.type if isinstance(plain.type, pa.BaseExtensionType) else field.type
+        # In our own files, a column is required only because a query happened to give it no nulls.
+        stored.append(pa.field(field.name, kind, field.nullable or partitions.DECLARED in metadata))
+    declared = partitions.declared_types(footer)
+    keys = []
+    for key, values in partitions.columns(model.partitions).items():
+        kind = declared.get(key.lower(), pa.array(values).type)
+        if isinstance(kind, pa.Field):
+            kind = kind.type
+        elif kind == pa.string():
+            # Such names may also stand for truth values or decimals.
+            kind = pa.null()
+        keys.append(pa.field(key, kind))
+    # A new file may become the first one, so it must tell readers the same.
+    kept = {key: metadata[key] for key in (b"pandas", partitions.DECLARED) if key in metadata}
+    has_int96 = any(column.physical_type == "INT96" for column in footer.schema)
+    return Columns(pa.schema(stored, kept), pa.schema(keys), has_int96)
+
+
+def matched(names: list[str], columns: Columns) -> list[str]:
+    """Return the table's spelling of a result's `names`. Raises SqlError if the columns differ."""
+    wanted = [field.name for field in columns.fields]
+    found = [types.match(name, names, wanted) or name for name in names]
+    problems = [
+        *(f"the table has no column {name}" for name in found if name not in wanted),
+        *(f"the column {name} comes twice" for name in wanted if found.count(name) > 1),
+        *(
+            f"the new rows lack the column {name}"
+            for name in wanted
+            if name not in found and not UNNAMED_INDEX.fullmatch(name)
+        ),
+    ]
+    if problems:
+        raise SqlError(
+            f"can't append: {', and '.join(problems)}. Select {', '.join(wanted)}, "
+            "with AS to rename a column, or NULL AS NAME for one that you lack"
+        )
+    return found
+
+
+def fitted(rows: Any, columns: Columns) -> Any:
+    """Return the Arrow table `rows` with these columns. Raises SqlError if a value doesn't fit."""
+    rows = rows.rename_columns(matched(rows.column_names, columns))
+    arrays = {}
+    for field in columns.fields:
+        is_given = field.name in rows.column_names
+        array = rows[field.name].combine_chunks() if is_given else pa.nulls(len(rows))
+        takes_any = field in columns.keys and pa.types.is_null(field.type)
+        try:
+            arrays[field.name] = array if takes_any else lossless.converted(array, field)
+        except (ValueError, pa.ArrowException) as error:
+            raise SqlError(
+                f"can't append: the table's column {field.name} is {field.type}, and the new "
+                f"values don't fit ({error}). CAST them, or write the table anew with a wider type"
+            ) from None
+    return pa.table(arrays)
