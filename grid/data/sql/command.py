@@ -11,7 +11,9 @@ from typing import Any
 
 from grid import GridError
 from grid.data.sql import query
-from grid.data.sql.writing.targets import Model
+from grid.data.sql.arrow import pa
+from grid.data.sql.writing import columns
+from grid.data.sql.writing.targets import Model, model_of
 
 TERMINAL_ROWS = 100
 """The number of rows that are shown on a terminal, because a longer result would scroll out of
@@ -44,7 +46,7 @@ def main(
             more = " To see all rows, use --format table or -o FILE" if is_cut else ""
             Path(path).write_text(f"{result.preview(TERMINAL_ROWS)}{more}\n", "utf-8")
         elif layout:
-            query.sql(text, **sources)._write_table(path, *layout, Model(*model) if model else None)
+            _write_table(text, sources, path, *layout, Model(*model) if model else None)
         else:
             query.sql(text, **sources).write(path, form)
     # pyarrow raises NotImplementedError for a column type that the output format can't hold.
@@ -59,3 +61,24 @@ def main(
     except KeyboardInterrupt:
         return 130
     return 0
+
+
+def _write_table(
+    text: str,
+    sources: dict[str, Any],
+    path: str,
+    keys: list[str],
+    if_exists: str,
+    model: Model | None,
+) -> None:
+    """Write the query's result as a table. An append compares the columns' names first."""
+
+    def check(schema: bytes) -> None:
+        if present := model or model_of(path):
+            names = pa.ipc.read_schema(pa.py_buffer(schema)).names
+            columns.matched(names, columns.of_table(present))
+
+    is_append = model or if_exists == "append"
+    query.run(text, sources, check if is_append else None)._write_table(
+        path, keys, if_exists, model
+    )

@@ -24,7 +24,7 @@ import importlib.metadata
 import itertools
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -87,8 +87,18 @@ def sql(text: str, /, **tables: Any) -> Result:
     Raises TypeError if a table is none of the above, and GridError if the required version of
     DataFusion is not installed.
     """
+    return run(text, tables)
+
+
+def run(
+    text: str, tables: Mapping[str, Any], check: Callable[[bytes], None] | None = None
+) -> Result:
+    """Do the work of `sql`. `check` gets the result's serialised schema before the query runs."""
     query_tables = _tables(text, tables)
     with advising(text, query_tables):
+        if check:
+            with without_traceback():
+                check(refit.retried(lambda: _plan(text, query_tables), query_tables).schema)
         result = _run_within_memory(*_with_shared_queries(text, query_tables))
     # `is_parsed` is false if our own parser, sqlglot, can't read the query.
     if not is_parsed(text) and first_word(text) != "show":

@@ -220,7 +220,7 @@ def test_a_table_that_began_empty_is_readable_once_it_has_rows(here):
 
 def test_other_columns_are_refused_before_the_query_runs(here, capsys):
     append("SELECT 1 AS n")
-    query = "SELECT 1 / value AS m FROM range(3)"
+    query = "SELECT 1 // value AS m FROM range(3)"
     model = tuple(targets.model_of("out"))
     assert command.main(query, {}, "parquet", "result", ([], targets.DEFERRED), model) == 1
     assert "no column m" in capsys.readouterr().err
@@ -246,7 +246,7 @@ def test_an_append_works_where_the_folder_cannot_be_swapped(here, monkeypatch, o
     if obstacle == "no links":
         monkeypatch.setattr(os, "link", refuse)
     elif obstacle == "a colleague":
-        monkeypatch.setattr(os, "getuid", lambda uid=os.getuid() + 1: uid)
+        monkeypatch.setattr(os, "getuid", lambda: os.geteuid() + 1)
     else:
         monkeypatch.setattr(os.path, "ismount", lambda path: path == here / "out")
     append({"k": [1, 2], "n": [2, 3]}, "k")

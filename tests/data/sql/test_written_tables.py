@@ -91,7 +91,7 @@ def test_an_existing_table_changes_only_as_asked(here):
     with pytest.raises(SqlError, match="is partitioned by k"):
         numbers(3).write("out/", if_exists="append")
     for other in "'x' AS n, 1 AS k", "1 AS m, 1 AS k", "1 AS n, '01' AS k":
-        with pytest.raises(SqlError, match="can't append.* column [nmk]"):
+        with pytest.raises(SqlError, match=r"can't append.* column [nmk]"):
             grid.sql(f"SELECT {other}").write("out/", partition_by="k", if_exists="append")
     numbers(3).write("out", partition_by="k", if_exists="append")
     assert read("out") == [(1,), (2,), (3,)]
