@@ -22,7 +22,9 @@ rows. `_multirow_subqueries` finds them in a second plan, which keeps the subque
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import io
 import math
 import re
 from collections.abc import Iterator
@@ -81,6 +83,12 @@ class Plan:
     stages: list[Stage]
     text: str
     """A readable description of the plan. It is empty unless `explain` was requested."""
+
+
+def schema_of(query: str, tables: Tables) -> bytes:
+    """Return the `Plan.schema` of `query`. Its warnings are left to the run that follows."""
+    with contextlib.redirect_stderr(io.StringIO()):
+        return plan_query(query, tables, 0, frugal=False, explain=False).schema
 
 
 def plan_query(query: str, tables: Tables, partitions: int, frugal: bool, explain: bool) -> Plan:

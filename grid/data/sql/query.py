@@ -42,7 +42,7 @@ from grid.data.sql.engine import local, refit
 from grid.data.sql.errors import SEVERAL_ROWS, SqlError, without_traceback
 from grid.data.sql.files import drift
 from grid.data.sql.plan import FileGroups, Node, Split, Unsplittable
-from grid.data.sql.planner import Plan, plan_query
+from grid.data.sql.planner import Plan, plan_query, schema_of
 from grid.data.sql.reading.advice import advising
 from grid.data.sql.result import Result
 from grid.data.sql.shuffle import Output, Piece
@@ -98,7 +98,7 @@ def run(
     with advising(text, query_tables):
         if check:
             with without_traceback():
-                check(refit.retried(lambda: _plan(text, query_tables), query_tables).schema)
+                check(refit.retried(lambda: _schema(text, query_tables), query_tables))
         result = _run_within_memory(*_with_shared_queries(text, query_tables))
     # `is_parsed` is false if our own parser, sqlglot, can't read the query.
     if not is_parsed(text) and first_word(text) != "show":
@@ -304,6 +304,12 @@ def _plan(text: str, tables: Tables, frugal: bool = False, explain: bool = False
         progress.Named("plan", plan_query), [text], [tables], [_partitions()], [frugal], [explain]
     )
     return plan
+
+
+def _schema(text: str, tables: Tables) -> bytes:
+    on_readers = grid.options(pure=False, tags=local.tags_of(files_of(tables)))
+    (schema,) = on_readers.map(progress.Named("plan", schema_of), [text], [tables])
+    return bytes(schema)
 
 
 def _run(text: str, tables: Tables, frugal: bool) -> Result:

@@ -352,6 +352,9 @@ def _folder_levels(key: str, values: Sequence[Any]) -> dict[str, list[str]]:
     folder's name, as a file's path may be, all values are cut into pieces. The column `path` then
     has the levels `path_0_`, `path_16_` and so on, which `_scan` concatenates again.
     """
+    # DataFusion 55 can't read a decimal with an exponent, such as 0E-8.
+    decimals = pa.Decimal128Scalar, pa.Decimal256Scalar
+    values = [f"{each.as_py():f}" if isinstance(each, decimals) else each for each in values]
     texts = [
         NULL_PARTITION if value is None else urllib.parse.quote(str(value), safe="")
         for value in values
