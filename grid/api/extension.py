@@ -58,6 +58,8 @@ _HOMES = {
     # SQL needs one version of its parser, and fetches it with peergrid's own interpreter.
     "sql_parser": "grid.ipc",
     "own_python": "grid.api.session.launch",
+    # SQL decodes files and databases as the command line decodes its own inputs.
+    "decoded": "grid.ipc.decoding",
     # DataFusion and joblib's calls must keep within a task's share of the memory and the cores.
     "cpus": "grid.platform.capacity",
     "memory_bytes": "grid.platform.capacity",
@@ -154,6 +156,7 @@ if TYPE_CHECKING:
     from grid.ipc.attempts import Cause as Cause
     from grid.ipc.control_client import NoPeer as NoPeer
     from grid.ipc.control_client import home_folder as home_folder
+    from grid.ipc.decoding import decoded as decoded
     from grid.ipc.patterns import has_magic as has_magic
     from grid.ipc.patterns import matcher as matcher
     from grid.ipc.patterns import split as split

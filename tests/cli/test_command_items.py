@@ -56,14 +56,26 @@ def test_table_is_read_as_spreadsheets_save_it(grid, data):
         ("a,b\n", "line 1: no row follows"),
         ("\na,b,a \n1,2,3\n", "line 2: two columns have the heading 'a'"),
         ('a,b\n1,2\n"3,4\n5,6\n', "line 3: this row is not valid CSV"),
-        (b"PK\3\4\0\0", "line 1: this is not UTF-8 text"),
-        (b"a\ngr\xf6\xdfe\n", "line 2: this is not UTF-8 text"),
     ],
 )
 def test_bad_table_is_refused_with_its_line(grid, data, text):
     done = dry(grid, "--each-row t echo", data)
     assert (done.returncode, done.stdout) == (2, "")
     assert f"--each-row t, {text}" in error_line(done)
+
+
+@pytest.mark.parametrize("data", [b"PK\3\4\0\0", "a\n東京、大阪\n".encode("shift-jis")])
+def test_table_that_fits_no_encoding_is_refused(grid, data):
+    done = dry(grid, "--each-row t echo", data)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert "--each-row t: this is not text in UTF-8" in error_line(done)
+
+
+def test_table_from_excel_is_read_with_a_warning(grid):
+    data = "a\ngröße\n".encode("cp1252") + "Zoë\n".encode()
+    done = dry(grid, "--each-row t x {a}", data)
+    assert done.stdout.splitlines() == ["x 'größe'", "x 'Zoë'"]
+    assert "read as Windows-1252" in done.stderr
 
 
 def test_first_row_is_not_dropped_silently(grid):

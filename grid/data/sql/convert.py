@@ -29,7 +29,7 @@ from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files import drift
 from grid.data.sql.readers import Chunk, CutInQuotes
-from grid.data.sql.reading import blocks, columns, csv_files, findings, json_files, schemas
+from grid.data.sql.reading import advice, blocks, columns, csv_files, findings, json_files, schemas
 from grid.data.sql.reading.columns import Evidence, TableEvidence
 from grid.data.sql.reading.options import checked
 from grid.data.sql.reading.share import Share, read_share
@@ -98,6 +98,18 @@ def to_table(
         whole_files = [
             chunk._replace(columns=needed_columns, rows=row_limit) for chunk in whole_files
         ]
+    table = _converted_in_parts(name, whole_files, union_by_name)
+    # Only the whole table shows whether a column may hold lists. Few tables have one, and the tasks
+    # of all others stay the same whichever columns a query computes with.
+    if lists := advice.lists_to_keep(query, table.remarks):
+        options = whole_files[0].options | {"as_text": (*as_text, *lists)}
+        whole_files = [chunk._replace(options=options) for chunk in whole_files]
+        return _converted_in_parts(name, whole_files, union_by_name)
+    return table
+
+
+def _converted_in_parts(name: str, whole_files: list[Chunk], union_by_name: bool) -> Table:
+    """Convert large files in several chunks each, or whole if a cut falls within quotes."""
     try:
         return _converted(
             name, [chunk for whole_file in whole_files for chunk in _cut(whole_file)], union_by_name

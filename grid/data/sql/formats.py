@@ -143,16 +143,18 @@ def write_csv(reader: Any, out: IO[bytes], delimiter: str = ",") -> None:
     We don't use Arrow's own CSV writer, because it quotes every string and rejects list columns.
     """
 
-    def cells(column: Any) -> Any:
-        # Quote the texts that are empty or contain a quote, a line break or the delimiter. The last
-        # argument of `binary_join_element_wise` is the separator.
+    # Quote the texts that are empty or contain a quote, a line break or the delimiter. At the start
+    # of a line, also quote a text that would look like a comment.
+    special = f'^$|["\r\n{delimiter}]'
+    patterns = [f"^#|{special}", *[special] * (len(reader.schema) - 1)]
+
+    def cells(column: Any, pattern: str) -> Any:
         texts = as_text(column)
         if (
             not _is_number(column.type)
-            and pc.any(
-                needs_quotes := pc.match_substring_regex(texts, f'^$|["\r\n{delimiter}]')
-            ).as_py()
+            and pc.any(needs_quotes := pc.match_substring_regex(texts, pattern)).as_py()
         ):
+            # The last argument of `binary_join_element_wise` is the separator.
             texts = pc.if_else(
                 needs_quotes,
                 pc.binary_join_element_wise('"', pc.replace_substring(texts, '"', '""'), '"', ""),
@@ -162,7 +164,7 @@ def write_csv(reader: Any, out: IO[bytes], delimiter: str = ",") -> None:
 
     header = [pa.array([name]) for name in reader.schema.names]
     for columns in itertools.chain([header], (batch.columns for batch in reader)):
-        lines = pc.binary_join_element_wise(*map(cells, columns), delimiter)
+        lines = pc.binary_join_element_wise(*map(cells, columns, patterns), delimiter)
         out.write("\n".join([*lines.to_pylist(), ""]).encode())
 
 

@@ -11,14 +11,15 @@ other title can't be told from a header for sure, so the user is asked to remove
 
 from __future__ import annotations
 
-import codecs
 import csv
 import io
 import os
 import re
+import sys
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from grid.ipc.decoding import WINDOWS, decoded
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import plural
 from grid.packing.commands.items import Items, Row, as_argument
@@ -28,8 +29,6 @@ SEPARATORS: Final = "\t;,"
 """The separators in the order of preference. The comma is last, since headings may have one."""
 FIRST_ROW: Final = re.compile(r'\s*(?:sep=(.)[\r\n]+)?((?:"[^"]*"|[^\r\n])*)')
 """Matches a table's first row, and the line before it by which Excel may be told the separator."""
-NOT_TEXT: Final = re.compile("[\0\udc80-\udcff]")
-"""Matches NUL, and the surrogates that stand for bytes which are not valid UTF-8."""
 NAMED: Final = re.compile(r"(?:([^\W\d][\w-]*)=)?(.*)", re.DOTALL)
 NUMBER: Final = re.compile(r"[-+.]*\d[-+\d.,:/eETZ %]*")
 """Matches a number, a date or a time."""
@@ -140,15 +139,29 @@ def _kind(cell: str) -> str:
     return os.path.splitext(cell)[1] or re.sub(r"\d+", "0", cell)
 
 
+def _text(data: bytes, source: str) -> str:
+    """Return a table's text, and warn if it is read as Windows-1252. Raises PackError."""
+    try:
+        text, encoding = decoded(data)
+    except UnicodeError as error:
+        raise PackError(f"{source}: {error}", "save the table as CSV UTF-8") from None
+    if encoding != WINDOWS:
+        return text
+    print(
+        f"warning: {source} is not UTF-8, so it was read as Windows-1252. If it has another "
+        "encoding, save the table as CSV UTF-8",
+        file=sys.stderr,
+    )
+    # Another program may have added lines in UTF-8.
+    return "".join(decoded(line)[0] for line in data.splitlines(keepends=True))
+
+
 def _rows(data: bytes, source: str, used: set[str] | None) -> Iterator[tuple[int, Row]]:
     """Yield each row that has a value, with the number of the line on which it begins.
 
     `used` has the headings that the command uses, or is None if the table has none.
     """
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        text = data.decode("utf-16", "replace")
-    else:
-        text = data.decode("utf-8-sig", "surrogateescape")
+    text = _text(data, source)
     # Group 1 is the separator of a line such as `sep=;`, if any, and group 2 is the first row.
     first_row = FIRST_ROW.match(text)
     assert first_row is not None, "the pattern matches any text"
@@ -165,12 +178,8 @@ def _rows(data: bytes, source: str, used: set[str] | None) -> Iterator[tuple[int
     line = 1
     try:
         for row in reader:
-            if NOT_TEXT.search(joined := "".join(row)):
-                raise PackError(
-                    f"{source}, line {line}: this is not UTF-8 text", "save the table as CSV UTF-8"
-                )
             # Skip blank rows and the `sep=` line.
-            if joined.strip() and not (first_row[1] and line == 1):
+            if "".join(row).strip() and not (first_row[1] and line == 1):
                 yield line, tuple(row)
             line = reader.line_num + 1
     except csv.Error as error:

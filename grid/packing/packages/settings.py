@@ -23,6 +23,7 @@ from typing import Any, Final, TypeAlias
 
 from packaging.utils import canonicalize_name
 
+from grid.ipc.decoding import decoded
 from grid.ipc.errors import PackError
 from grid.packing.project import PYPROJECT, Project, read_toml
 from grid.packing.terms import TomlTable
@@ -213,15 +214,15 @@ def with_included(files: Iterable[Path]) -> Iterator[tuple[Path, str]]:
 def text_of(file: Path) -> str:
     """Return the text of a requirements file. Raises PackError."""
     try:
-        data = file.read_bytes()
+        # PowerShell writes the output of `pip freeze` as UTF-16.
+        return decoded(file.read_bytes())[0]
     except OSError as error:
         raise PackError(
             f"{os.path.relpath(file)} can't be read: {error.strerror}",
             "check the file's path and permissions",
         ) from None
-    # PowerShell writes the output of `pip freeze` as UTF-16.
-    is_wide = data.startswith((b"\xff\xfe", b"\xfe\xff"))
-    return data.decode("utf-16" if is_wide else "utf-8-sig", "replace")
+    except UnicodeError as error:
+        raise PackError(f"{os.path.relpath(file)}: {error}", "save the file as UTF-8") from None
 
 
 def table(project: Project) -> TomlTable:

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import grid
-from grid.data.sql import convert, readers, tables
+from grid.data.sql import convert, formats, readers, tables
 from grid.data.sql.reading import csv_text
 from grid.data.sql.sources import views
 from grid.data.sql.table import Reader
@@ -152,7 +152,7 @@ def test_other_dates_of_the_table_settle_the_order_of_day_and_month() -> None:
         ("1,none\n2,3\n", [(2, 3)], "read as the header"),
         ("d,id\n12/25/2023,10-11-12\n", [(date(2023, 12, 25), "10-11-12")], "told apart"),
         ("version\n10.13.10\n", [(date(2010, 10, 13),)], "was read as dates"),
-        ('k,ids\nx,"1,2"\n', [("x", 1.2)], "rather than lists"),
+        ("a,b\ng1,x,1.5\ng2,y,2\n", [("g1", "x", 1.5), ("g2", "y", 2.0)], "the row's name"),
         ("born\n12/25/65\n", [(date(2065, 12, 25),)], "two-digit years"),
     ],
 )
@@ -209,14 +209,129 @@ def test_wrong_option_is_refused(options: str, said: str) -> None:
         grid.sql(f"FROM read_csv('a.csv', {options})")
 
 
-@pytest.mark.parametrize("encoding", ["utf-32-be", "utf-32-le"])
-def test_utf32_without_a_byte_order_mark_needs_its_encoding_named(encoding: str) -> None:
-    write("a.csv", TEXT.encode(encoding))
-    for source in ("'a.csv'", "read_csv('a.csv', encoding = 'utf-32')"):
-        with pytest.raises(grid.SqlError, match=f"UTF-32 .* encoding = '{encoding}'"):
-            grid.sql(f"FROM {source}")
-    assert rows(f"FROM read_csv('a.csv', encoding = '{encoding}')") == CLEAN
-    assert read(("\ufeff" + TEXT).encode(encoding))[0] == CLEAN
+@pytest.mark.parametrize("encoding", ["utf-16-be", "utf-16-le", "utf-32-be", "utf-32-le"])
+@pytest.mark.parametrize("mark", ["", "\ufeff"])
+def test_wide_encoding_is_read_in_either_byte_order(encoding: str, mark: str) -> None:
+    content = (mark + TEXT).encode(encoding)
+    for options in ({}, {"encoding": encoding}, {"encoding": encoding[:6]}):
+        assert read(content, **options) == (CLEAN, "")
+
+
+@pytest.mark.parametrize("word", ["é", "½", "°C", "ñandú", "straße", "“x”", "€", "São"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+def test_short_file_keeps_its_letters(word: str, encoding: str) -> None:
+    found, said = read(f"a\n{word}".encode(encoding))
+    assert found == [(word,)]
+    assert ("Windows-1252" in said) == (encoding == "cp1252")
+
+
+def test_late_accents_of_joined_files_keep_their_letters(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(readers, "BLOCK_BYTES", 1000)
+    found, said = read(b"a,n\n" + b"x,1\n" * 5000 + "Zoë,2\n".encode() + b"K\xf6ln,3\n")
+    assert found[-2:] == [("Zoë", 2), ("Köln", 3)]
+    assert "Windows-1252: 'Köln,3'" in said
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding"), [("a,b\n東京、大阪,1\n", "shift-jis"), ("Щи,b\nЩи,1\n", "utf-16-le")]
+)
+def test_file_that_fits_no_encoding_needs_it_named(text: str, encoding: str) -> None:
+    with pytest.raises(grid.SqlError, match="name its encoding with an option"):
+        read(text.encode(encoding))
+    assert read(text.encode(encoding), encoding=encoding)[0] == [(text.split()[1][:-2], 1)]
+
+
+@pytest.mark.parametrize("delim", [" ", "\t", ",", ";"])
+@pytest.mark.parametrize("width", [1, 2, 3])
+@pytest.mark.parametrize("first", [7, None])
+def test_row_names_from_r_are_the_first_column(delim: str, width: int, first: int | None) -> None:
+    lines = [
+        ['"a"', '"b"', '"c"'][:width],
+        ['"g 1"', *[str(first or "NA")] * width],
+        ['"g2"', *["5"] * width],
+    ]
+    write("a.csv", "".join(delim.join(line) + "\n" for line in lines))
+    table = grid.sql("FROM 'a.csv'").to_arrow()
+    assert table.column_names == ["column0", *"abc"[:width]]
+    assert (table["column0"].to_pylist(), table["a"].to_pylist()) == (["g 1", "g2"], [first, 5])
+
+
+def test_decimal_commas_without_quotes_are_not_taken_for_row_names() -> None:
+    content = "name,price\napple,1,50\npear,2,25\n"
+    with pytest.raises(grid.SqlError, match="skip = 1, header = false, names"):
+        read(content)
+    assert read(content.replace(",", "\t")) == ([("apple", 1, 50), ("pear", 2, 25)], "")
+
+
+def test_title_above_text_is_not_taken_for_a_short_header() -> None:
+    with pytest.raises(grid.SqlError, match="skip = N to leave out a title"):
+        read("Staff\nname,city\nAl,Oslo\n")
+
+
+@pytest.mark.parametrize("header", [",0", ",0,1", ",0,1,2"])
+def test_header_of_an_unnamed_frame_is_no_row(header: str) -> None:
+    width = header.count(",")
+    found = read(f"{header}\n0{',5' * width}\n1{',6' * width}\n")
+    assert found == ([(0, *[5] * width), (1, *[6] * width)], "")
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "# sweep\n\n# of May\n" + TEXT,
+        "# by Al, Bo, Cy\n" + TEXT,
+        "# note\n" * 300 + TEXT,
+        TEXT.replace("\n2", '\n# rerun,"soon" or later,or not,at all\n# 12" wide\n2') + "# end",
+    ],
+)
+@pytest.mark.parametrize("options", [{}, {"comment": "#"}])
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_comment_lines_are_left_out(content: str, options: Any, end: str) -> None:
+    assert read(content.replace("\n", end), **options) == (CLEAN, "")
+
+
+@pytest.mark.parametrize(
+    ("content", "expected"),
+    [
+        ("#,name\n1,Al\n", [(1, "Al")]),
+        ("## v4\n#CHROM\tPOS\nchr1\t5\n", [("chr1", 5)]),
+        ("colour,n\n#f00,1\n#0f0,2\n", [("#f00", 1), ("#0f0", 2)]),
+        ('k,n\n"#a",1\n#N/A,2\n"b\n#c,3\n# d",4\n', [("#a", 1), ("#N/A", 2), ("b\n#c,3\n# d", 4)]),
+    ],
+)
+def test_hash_that_begins_no_comment_is_kept(content: str, expected: list[Any]) -> None:
+    assert read(content)[0] == expected
+
+
+@pytest.mark.parametrize("task_bytes", [500, 1 << 20])
+def test_line_that_may_be_data_or_a_comment_is_refused(
+    monkeypatch: pytest.MonkeyPatch, task_bytes: int
+) -> None:
+    monkeypatch.setattr(convert, "TASK_BYTES", task_bytes)
+    content = "run,loss\n" + "a,1\n" * 300 + "#b,9\nc #2,2\n"
+    with pytest.raises(grid.SqlError, match=r"'#b,9' may be a comment .* comment = '#'"):
+        read(content)
+    assert read(content, comment="#")[0][299:] == [("a", 1), ("c #2", 2)]
+    assert read(content, comment="")[0][300:] == [("#b", 9), ("c #2", 2)]
+    assert read(content.replace("#b", "%b"), comment="%")[0][300:] == [("c #2", 2)]
+
+
+def test_text_that_we_write_is_not_taken_for_a_comment() -> None:
+    table = grid.sql("FROM (VALUES ('a', '#1'), ('#b', '#2'))").to_arrow()
+    formats.write_csv(table.to_reader(), out := io.BytesIO())
+    assert read(out.getvalue())[0] == [("a", "#1"), ("#b", "#2")]
+
+
+def test_quoted_comma_stays_as_spelled_unless_the_query_computes_with_it() -> None:
+    write("a.csv", 'id,v\n1,"1,5"\n2,"3,10"\n')
+    assert rows("FROM 'a.csv' ORDER BY id") == [(1, "1,5"), (2, "3,10")]
+    assert rows("SELECT v, sum(id) FROM 'a.csv' WHERE id = 2 GROUP BY v") == [("3,10", 2)]
+    assert rows("SELECT sum(p) FROM (SELECT v AS p FROM 'a.csv')") == [(4.6,)]
+    assert rows("SELECT id FROM 'a.csv' WHERE v > 2") == [(2,)]
+    with pytest.raises(grid.SqlError, match=r"how to sort.*the column v"):
+        grid.sql("FROM 'a.csv' ORDER BY v")
+    numbers = "SELECT v FROM read_csv('a.csv', decimal_separator = ',') ORDER BY v"
+    assert rows(numbers) == [(1.5,), (3.1,)]
 
 
 def test_warning_is_printed_only_if_the_query_depends_on_the_guess(

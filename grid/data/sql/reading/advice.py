@@ -20,19 +20,21 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from grid.api.extension import tell
 from grid.data.sql import text
 from grid.data.sql.errors import SqlError
-from grid.data.sql.table import Tables, queries_of
+from grid.data.sql.table import Remark, Tables, queries_of
 
 REASONS_SHOWN = 3
 """The number of columns that are explained below one error."""
 _ABOUT_TYPES = re.compile(r"(?i)\b(text|string|utf8|cast|coerc\w+|types?|pars(e|ing))\b")
 _ORDERING_FUNCTIONS = ("min", "max", "greatest", "least", "min_by", "max_by", "arg_min", "arg_max")
 _NUMERIC_FUNCTIONS = re.compile(r"sum|avg|mean|median|round|abs|corr|(stddev|var|\w*quantile)\w*")
+_SPELLING_FUNCTIONS = re.compile(r"count|array_agg|list|any_value|(first|last)(_value)?")
+"""Matches the functions that serve text as well as numbers."""
 _PARSING_FUNCTIONS = re.compile(
     r"(regexp_)?replace|translate|(try_)?strptime|to_(date|time\w*|unixtime)"
 )
@@ -63,6 +65,8 @@ def advising(query: str, tables: Tables) -> Iterator[None]:
         "matched": {name for name, consumer in uses if _tests_equality(consumer)},
         # `c` may be an identifier, for which 250.1 and 250.10 must stay apart.
         "identified": {name for name, consumer in uses if not _is_quantity(consumer)},
+        # `sum(c)` or `c > 5`, for which "3,10" must be a number.
+        "computed": {name for name, consumer in uses if _computes(consumer)},
         # `c LIKE '2024%'`, which depends on how the file spells the values.
         "unparsed": {name for name, consumer in uses if _depends_on_spelling(consumer)},
     }
@@ -100,6 +104,22 @@ def advising(query: str, tables: Tables) -> Iterator[None]:
         reasons = [why_text[name] for name in _suspect_columns(message, _uses(queries), why_text)]
         lines = [f"{each[0].upper()}{each[1:]}" for each in reasons[:REASONS_SHOWN]]
         raise SqlError("\n".join([str(error), *lines])) from None
+
+
+def lists_to_keep(query: str, remarks: Sequence[Remark]) -> tuple[str, ...]:
+    """Return the columns that may hold lists such as "3,10", and that `query` doesn't compute with.
+
+    Raises SqlError if it sorts by one, since lists and numbers have different orders.
+    """
+    from sqlglot import exp
+
+    doubts = {remark.column.lower(): remark.text for remark in remarks if remark.when == "computed"}
+    uses = _uses([query]) if doubts else []
+    kept = doubts.keys() - {name for name, consumer in uses if _computes(consumer)}
+    for name, consumer in uses:
+        if name in kept and isinstance(consumer, exp.Ordered):
+            raise SqlError(f"can't tell how to sort, because {doubts[name]}")
+    return tuple(sorted(kept))
 
 
 def _uses(queries: list[str]) -> _Uses:
@@ -177,6 +197,16 @@ def _is_quantity(node: Any) -> bool:
 
     kinds = (exp.Add, exp.Sub, exp.Mul, exp.Div, exp.Neg, *ORDERINGS)
     return isinstance(node, kinds) or bool(_NUMERIC_FUNCTIONS.fullmatch(_function_name(node)))
+
+
+def _computes(node: Any) -> bool:
+    """Return whether `node` does more than to show, sort, group, match or count a column."""
+    from sqlglot import exp
+
+    if isinstance(node, exp.EQ | exp.NEQ | exp.In):
+        return _depends_on_order(node)
+    kinds = (exp.Select, exp.Alias, exp.Ordered, exp.Group, exp.Join, exp.Window, exp.Is)
+    return not isinstance(node, kinds) and not _SPELLING_FUNCTIONS.fullmatch(_function_name(node))
 
 
 def _depends_on_spelling(node: Any) -> bool:

@@ -1,8 +1,8 @@
 """Reads CSV and TSV files as blocks of text columns.
 
 `csv_layout.py` guesses each file's layout, and `csv_text.py` supplies well-formed rows, which Arrow
-parses. Empty rows and repetitions of the header are left out, and an empty field is null. Whatever
-was left out or repaired is reported in a `Note`.
+parses. Comments, empty rows and repetitions of the header are left out, and an empty field is null.
+Any row that was left out or repaired is reported in a `Note`.
 
 A `Chunk` is a file or a range of its lines. Its `start` is 0 if it begins with the file, and it has
 a `first_line` if it is only a part. A `Layout` has a file's delimiter and quote (`syntax`), its
@@ -42,6 +42,8 @@ WARNINGS = {
 }
 """The sentence for each kind of repair. It follows the file's name, and quotes a row."""
 _UNIT_SEPARATOR = "\x1f"
+_SPREADSHEET_ERROR = re.compile(rb"#(N/A|[A-Z/0]+[!?])(?![\w ])")
+"""Matches a cell such as `#N/A` or `#DIV/0!`, which begins no comment."""
 
 
 def layout_of(chunk: Chunk) -> tuple[Layout, bool]:
@@ -54,7 +56,7 @@ def layout_of(chunk: Chunk) -> tuple[Layout, bool]:
             data, options.get("encoding", ""), lambda kind, text: None, csv_layout.SAMPLE_BYTES
         )
         layout, _ = csv_layout.guess(lines, chunk.kind, options, chunk.model)
-    encoding = options.get("encoding") or csv_text.encoding_of(head) or "utf-8"
+    encoding = csv_text.encoding_of(head, options.get("encoding", "")) or "utf-8"
     # LF must also end the lines below the header, since some files use CR alone. In UTF-16 and
     # UTF-32, a line end includes zero bytes, so a cut after the LF byte could split a character.
     has_lines = head.count(b"\n") > layout.skip + layout.header.count(b"\n")
@@ -67,7 +69,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     repair_examples = dict[str, bytes]()
     # Keep the first example of each kind of repair.
     tell: Tell = repair_examples.setdefault  # type: ignore[assignment]
-    encoding = options.get("encoding") or csv_text.encoding_of(data.peek(200))
+    encoding = csv_text.encoding_of(data.peek(4), options.get("encoding", ""))
     lines = csv_text.lines(data, options.get("encoding", ""), tell)
     # 1. Get the layout. The chunk at the start of a file guesses it, and skips the title and the
     # header. Later chunks bring it along.
@@ -103,7 +105,8 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     # 3. Parse the rows. The notes so far precede each table, because the caller may stop once it
     # has enough rows. Only one note of each kind is printed.
     block = b""
-    for block in csv_text.rows(lines, layout.syntax, tell, bool(chunk.first_line)):
+    uncommented = functools.partial(_without_comments, layout=layout, options=options)
+    for block in csv_text.rows(lines, layout.syntax, tell, bool(chunk.first_line), uncommented):
         rows = as_untyped_text(_table(block, layout, kept_names, options, tell))
         if "joined" not in repair_examples and "quote" not in options:
             _check_joined(block, len(rows), layout, tell)
@@ -128,6 +131,27 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
             f"{key} = {literal(value)}" for key, value in layout_options.items()
         )
         yield Note("layout", chunk.file.name, description)
+
+
+def _without_comments(block: bytes, layout: Layout, options: Options) -> bytes:
+    """Remove the comment lines. Raises ValueError for a line behind `#` that could also be data."""
+
+    def is_comment(line: bytes) -> bool:
+        if "comment" in options:
+            return True
+        if line == layout.header or _SPREADSHEET_ERROR.match(line):
+            return False
+        lacking = len(layout.names) - len(layout.syntax.fields(line))
+        # A row may go on in the next line if it has an open quote.
+        may_be_short = options.get("null_padding") or (
+            layout.syntax.delim.encode() + b'"' in line and line.count(b'"') % 2
+        )
+        if lacking == 0 or (lacking > 0 and may_be_short):
+            raise csv_layout.comment_or_data(line)
+        return True
+
+    mark = options.get("comment", "" if layout.has_marked_rows else "#")
+    return csv_text.without_comments(block, layout.syntax, mark.encode(), is_comment)
 
 
 def _table(block: bytes, layout: Layout, kept: list[str], options: Options, tell: Tell) -> Any:

@@ -13,7 +13,7 @@ A *title* is any text above the table. This file has a title of two lines, and t
 The heuristics look for *values*. A value is a cell that looks like a number, a date or a boolean,
 and not like a name. Words above a column of values are the main sign of a header.
 
-`guess` decides three things in turn:
+`guess` skips any comment lines at the top, and then decides three things in turn:
 
 1. `_syntax` splits the rows by each candidate delimiter, and takes the one that gives the most even
    widths (`_delimiter_score`). Above, ";" gives both rows of the table two cells.
@@ -33,7 +33,7 @@ from typing import NamedTuple
 from grid.data.sql.reading import csv_text, times
 from grid.data.sql.reading.csv_text import Syntax, shown
 from grid.data.sql.reading.notations import MISSING, resembles_value
-from grid.data.sql.reading.options import Options
+from grid.data.sql.reading.options import Options, literal
 from grid.data.sql.reading.schemas import folded
 
 SAMPLE_BYTES = 64 << 10
@@ -46,6 +46,13 @@ DELIMITERS = "\t;,|"
 """The candidates for the delimiter. If two fit equally well, the earlier one wins."""
 Row = list[str]
 _YEAR = re.compile(r"(19|20)\d\d")
+_FROM_R = re.compile(
+    rb'"[^"\n]*"(?:( )"[^"\n]*")+\r?\n'
+    rb'|"[^"\n]*"\r?\n"[^"\n]*"([ \t;])(?:"[^"\n]*"|[-+\d.,e:]+|NA|TRUE|FALSE)\r?\n'
+)
+"""Matches the start of a table from R's `write.table`, whose delimiter is a space or is missing
+from a header of one name. The delimiter is in one of the groups.
+"""
 
 
 class Layout(NamedTuple):
@@ -63,6 +70,8 @@ class Layout(NamedTuple):
     """True if a space follows each delimiter."""
     doubts: dict[str, str]
     """A sentence about each guess that may be wrong, by the option that settles it."""
+    has_marked_rows: bool = False
+    """True if all of the first rows begin with `#`, as colours do, which then marks no comment."""
 
 
 def guess(
@@ -76,15 +85,15 @@ def guess(
     user_skip = options.get("skip", 0)
     blocks = without_lines(blocks, user_skip)
     # Look at the start of the file, and put it back for the caller.
-    head = _head(blocks)
+    head = _head(blocks, options)
     blocks = itertools.chain([head], blocks)
     if model and not user_skip and _has_layout(head, model):
         return model, blocks
-    # 1. Find the delimiter and the quoting. A delimiter such as ", " means a comma with padding.
-    sample, skipped_lines, declared_delim = _sample(head)
-    delim = options.get("delim") or declared_delim or ("\t" if file_format == "tsv" else "")
-    is_padded = len(delim) == 2 and delim[1] == " " != delim[0]
-    syntax = _syntax(sample, delim[0] if is_padded else delim, options)
+    # 1. Find the delimiter and the quoting below any comments.
+    comments = _top_comments(head, file_format, options)
+    sample, skipped_lines, declared_delim = _sample(head[len(comments) :])
+    skipped_lines += len(comments.splitlines())
+    syntax, is_padded = _syntax_of_file(sample, declared_delim, file_format, options)
     raw_rows, rows = _rows(sample, syntax)
     doubts = _doubts_of_tabs(sample, syntax, rows, options) if file_format == "tsv" else {}
     # 2. Skip the title, unless the user has said how many lines to skip. A row with quotes may span
@@ -115,14 +124,73 @@ def guess(
     return _with_names(layout, first_line, rows[title_row_count:], model_names, options), blocks
 
 
-def _head(blocks: Iterator[bytes]) -> bytes:
-    """Take enough blocks to reach beyond the header, however long that is."""
+def _head(blocks: Iterator[bytes], options: Options) -> bytes:
+    """Take enough blocks to reach beyond the comments and the header, however long those are."""
     head = b""
-    while len(head) < HEAD_BYTES_MAX and len(head.split(b"\n", SAMPLE_ROWS)) <= SAMPLE_ROWS:
-        if (block := next(blocks, None)) is None:
+    while len(head) < HEAD_BYTES_MAX:
+        below = head[len(_marked_lines(head, options)) :]
+        if below.count(b"\n") >= SAMPLE_ROWS or (block := next(blocks, None)) is None:
             break
         head += block
     return head
+
+
+def _marked_lines(head: bytes, options: Options) -> bytes:
+    """Return the lines at the start of `head` that begin with the mark of a comment."""
+    # A user who gives only `skip` has said where the table begins.
+    mark = options.get("comment", "" if "skip" in options else "#").encode()
+    found = re.match(rb"(?:[\r\n]*+%b[^\r\n]*+(?:\r\n?|\n)?)*+" % re.escape(mark), head)
+    return found[0] if found and mark else b""
+
+
+def _top_comments(head: bytes, file_format: str, options: Options) -> bytes:
+    """Return the comment lines at the start of `head`.
+
+    Without the option `comment`, a line behind `#` that is as wide as the table is a comment only
+    if a clear header follows. Otherwise it may be the header itself, as in `#,name`, or data.
+    Raises ValueError if there are signs of both.
+    """
+    marked = _marked_lines(head, options)
+    if "comment" in options and len(marked) >= HEAD_BYTES_MAX:
+        raise ValueError(
+            "it begins with too many comments. Leave them out with read_csv(…, skip = N)"
+        )
+    if "comment" in options or not marked:
+        return marked
+    sample, _, declared_delim = _sample(head[len(marked) :])
+    syntax, _ = _syntax_of_file(sample, declared_delim, file_format, options)
+    if not (rows := _rows(sample, syntax)[1]):
+        return b""
+    first, *body = rows[title_rows(rows, has_header=True) :] or rows
+    lines = marked.splitlines(keepends=True)
+    narrow = [*itertools.takewhile(lambda line: len(syntax.fields(line)) != len(first), lines)]
+    if narrow != lines and options.get("header", True) and all(is_header(first, body, ())):
+        if any(map(_holds_values, _cells_below(first, body))):
+            return marked
+        if lines[len(narrow)].startswith(b"# "):
+            raise comment_or_data(lines[len(narrow)])
+    return b"".join(narrow)
+
+
+def comment_or_data(line: bytes) -> ValueError:
+    """Return the error for a line behind `#` that has as many fields as the table."""
+    return ValueError(
+        f"the line '{shown(line.strip())}' may be a comment or a part of the table. To leave out "
+        "the lines that begin with #, write read_csv(…, comment = '#'), and to read them, "
+        "comment = ''"
+    )
+
+
+def _syntax_of_file(
+    sample: bytes, declared_delim: str, file_format: str, options: Options
+) -> tuple[Syntax, bool]:
+    """Return the syntax, and whether a delimiter such as ", " has asked for padding."""
+    usual_delim = "\t" if file_format == "tsv" else ""
+    if from_r := _FROM_R.match(sample):
+        usual_delim = (from_r[1] or from_r[2]).decode()
+    delim = options.get("delim") or declared_delim or usual_delim
+    is_padded = len(delim) == 2 and delim[1] == " " != delim[0]
+    return _syntax(sample, delim[0] if is_padded else delim, options), is_padded
 
 
 def _sample(head: bytes) -> tuple[bytes, int, str]:
@@ -167,8 +235,16 @@ def _with_names(
     the columns are called `column0`, `column1` and so on.
     """
     first_row, *body = rows
+    # Comments among the rows say nothing about the header.
+    mark = options.get("comment", "#")
+    unmarked = [row for row in body if row != [""] and not (mark and row[0].startswith(mark))]
+    has_marked_rows = not unmarked and any(len(row) == len(first_row) and row[0] for row in body)
+    body = body if has_marked_rows else unmarked
     user_names = options.get("names", ())
     has_header = options.get("header")
+    if has_header is not False and _has_row_names(raw_row, first_row, body):
+        _check_row_names(layout, raw_row, first_row, body)
+        first_row, has_header = ["", *first_row], True
     if has_header is None:
         has_header, is_sure = is_header(first_row, body, user_names or model_names)
         if not is_sure:
@@ -205,6 +281,43 @@ def _with_names(
         header=raw_row if has_header else b"",
         unnamed=unnamed if has_header else 0,
         is_padded=is_padded,
+        has_marked_rows=has_marked_rows,
+    )
+
+
+def _has_row_names(raw_first: bytes, first: Row, body: list[Row]) -> bool:
+    """Return whether each row begins with a name of its own, for which the header `first` has no
+    field. R's `write.table` writes such files.
+    """
+    # A title may be one field short too, but it rarely has quotes or tabs, or values right below it.
+    is_no_title = raw_first.startswith(b'"') or b"\t" in raw_first
+    return (
+        (is_no_title or any(_is_value(cell) or cell == "NA" for row in body[:1] for cell in row))
+        and all(len(row) == len(first) + 1 and row[0] for row in body)
+        and any(row[-1] for row in body)
+        and len({row[0] for row in body}) == len(body)
+        and all(first)
+        and not all(map(_is_value, first))
+    )
+
+
+def _check_row_names(layout: Layout, header: bytes, first: Row, body: list[Row]) -> None:
+    """Record a doubt if a comma without quotes may explain the extra field of each row.
+
+    Raises ValueError if that comma may be a decimal one, as in `apple,1,50` below `name,price`.
+    """
+    if layout.syntax.delim != "," or header.startswith(b'"'):
+        return
+    names = literal(["column0", *first])
+    call = f"read_csv(…, skip = {layout.skip + 1}, header = false, names = {names})"
+    if all(any((a + b).lstrip("-").isdigit() for a, b in itertools.pairwise(row)) for row in body):
+        raise ValueError(
+            f"its rows have one field more than its header: {shown(','.join(body[0]))}. If a "
+            f"number has a comma, put it in quotes. If each row begins with its name, write {call}"
+        )
+    layout.doubts["names"] = (
+        "has one field more in its rows than in its header, so the first was read as the row's "
+        f"name. If a value has a comma, put it in quotes. Otherwise write {call}"
     )
 
 
@@ -352,7 +465,9 @@ def title_rows(rows: list[Row], has_header: bool) -> int:
         is_set_off = not any(rows[index - 1]) or rows[leading_blanks][0].startswith("#")
         looks_like_header = not any(map(resembles_value, row)) and len({*row}) > most_filled / 2
         has_single_cells_above = all(len(each) == 1 for each in rows[:index]) and width > 2
-        has_values_below = any(map(_holds_values, _cells_below(row, rows[index + 1 :])))
+        # NA above values is one of them, as in the first row below R's short header.
+        columns = zip(row, _cells_below(row, rows[index + 1 :]), strict=True)
+        has_values_below = any(cell != "NA" and _holds_values(below) for cell, below in columns)
         is_title = is_set_off or (
             looks_like_header and (has_values_below or has_single_cells_above)
         )
@@ -397,7 +512,10 @@ def is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, 
         Bergen,8            Oslo,12      no        no      5
     """
     # 1. A row with a known name is a header, unless one of its other cells is a value. `folded`
-    # ignores case and spaces.
+    # ignores case and spaces. For a frame without names, pandas writes `,0,1,2` above its index.
+    index = [row[0] for row in body if any(row)]
+    if first[1:] and first == ["", *map(str, range(len(first) - 1))] and all(index):
+        return True, len(first) > 3 or index == [*map(str, range(len(index)))]
     names = {*map(folded, known)}
     unknown_names = [cell for cell in first if folded(cell) not in names]
     if len(unknown_names) < len(first) and not any(map(_is_value, unknown_names)):

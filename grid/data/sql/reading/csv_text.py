@@ -21,10 +21,12 @@ from __future__ import annotations
 
 import codecs
 import functools
+import json
 import re
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from grid.api.extension import decoded
 from grid.data.sql import readers
 from grid.data.sql.arrow import pa, pc
 from grid.data.sql.errors import shortened
@@ -90,31 +92,16 @@ def shown(text: bytes | str) -> str:
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in short)
 
 
-def encoding_of(head: bytes) -> str:
-    """Return the encoding that the first bytes of a file prove, or "" if it extends ASCII."""
-    if head.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return "utf-32"
-    if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "utf-16"
-    # In UTF-16, every other byte of ASCII text is zero.
-    even = head[0:200:2].count(0)
-    odd = head[1:200:2].count(0)
-    # More than half of the even or of the odd bytes must be zero, and far fewer of the others.
-    if max(even, odd) > max(len(head[:200]) // 4, 4 * min(even, odd)):
-        return "utf-16-be" if even > odd else "utf-16-le"
-    return ""
+def encoding_of(head: bytes, named: str = "") -> str:
+    """Return the encoding of a file that begins with `head`, or "" if its lines must tell.
 
-
-def _refuse_unmarked_utf32(head: bytes) -> None:
-    """Raise ValueError if a file begins with two characters of UTF-32, but no byte order mark."""
-    # Nearly every character of UTF-32 has two high bytes that are zero.
-    character_by_encoding = {"utf-32-be": rb"\0\0(?!\0\0)..", "utf-32-le": rb"(?!\0\0)..\0\0"}
-    for encoding, character in character_by_encoding.items():
-        if re.match(character * 2, head, re.DOTALL) and encoding_of(head) != "utf-32":
-            raise ValueError(
-                "it seems to be UTF-32 without a byte order mark. Name its encoding with the "
-                f"option encoding = '{encoding}'"
-            )
+    UTF-16 and UTF-32 must be known before a file can be cut into lines. The encoding that the user
+    has `named` wins, but "utf-16" and "utf-32" leave the byte order to the file.
+    """
+    found = json.detect_encoding(head)
+    if named:
+        return found if found.startswith(f"{codecs.lookup(named).name}-") else named
+    return "" if found.startswith("utf-8") else found
 
 
 def lines(
@@ -128,12 +115,10 @@ def lines(
     """
     size = size or readers.BLOCK_BYTES
     block = data.read(max(size, 4))
-    if not encoding or codecs.lookup(encoding).name == "utf-32":
-        _refuse_unmarked_utf32(block)
-    encoding = encoding or encoding_of(block)
-    # A user's "utf-16" doesn't give the byte order, so take that from the data.
-    if encoding and codecs.lookup(encoding).name == "utf-16" and encoding_of(block):
-        encoding = encoding_of(block)
+    encoding = encoding_of(block, encoding)
+    # UTF-16 that begins with a letter such as Щ, and has no byte order mark, may pass for UTF-8.
+    if not encoding and re.match(rb"[^\r\n\0]*+[\r\n]?\0", block):
+        raise _undecodable("UTF-8", block)
     decoder = codecs.getincrementaldecoder(encoding or "utf-8")()
     open_line = b""
     is_first = True
@@ -145,10 +130,7 @@ def lines(
             block = decoder.decode(block, is_last).encode() if encoding else block
         except UnicodeError as error:
             near = error.object[max(0, error.start - 20) :] if hasattr(error, "start") else b""  # type: ignore[attr-defined]
-            raise ValueError(
-                f"it is not {encoding} near '{shown(near)}'. Name its encoding with an option such "
-                "as encoding = 'windows-1252'"
-            ) from None
+            raise _undecodable(encoding, near) from None
         # Cut after the last line end, and keep what follows for the next round. If there is none,
         # `end` is 0 and the whole block is kept. A CR at the very end doesn't count, because it may
         # be the first half of a CRLF.
@@ -171,20 +153,24 @@ def lines(
         block = b"" if is_last else data.read(size)
 
 
+def _undecodable(encoding: str, near: bytes) -> ValueError:
+    return ValueError(
+        f"it is not {encoding} near '{shown(near)}'. If it is a text file, name its encoding with "
+        "an option such as encoding = 'shift-jis' or encoding = 'utf-16-le'"
+    )
+
+
 def _as_utf8(block: bytes, tell: Tell) -> bytes:
-    """Return `block` with each line that is not UTF-8 converted from Windows-1252."""
+    """Return `block` in UTF-8. Each line is decoded by itself, since files may have been joined."""
 
     def converted(line: bytes) -> bytes:
         try:
-            line.decode()
-        except UnicodeDecodeError as error:
-            if b"\0" in line:
-                raise ValueError(
-                    "it is not a text file. Check that its suffix matches its format"
-                ) from None
-            line = line.decode("windows-1252", "replace").encode()
-            tell("encoding", line[max(0, error.start - 20) :].strip())
-        return line
+            text, encoding = decoded(line)
+        except UnicodeError:
+            raise _undecodable("UTF-8 or Windows-1252", line) from None
+        if encoding != "utf-8":
+            tell("encoding", re.sub(r"^[\0-~]*(?=[\0-~]{20})", "", text).strip().encode())
+        return text.encode()
 
     try:
         if not block.isascii():
@@ -208,8 +194,36 @@ def _too_long(row: bytes) -> ValueError:
     )
 
 
-def rows(blocks: Iterator[bytes], syntax: Syntax, tell: Tell, is_part: bool) -> Iterator[bytes]:
-    """Regroup `blocks` of lines into blocks of well-formed rows.
+def without_comments(
+    block: bytes, syntax: Syntax, mark: bytes, is_comment: Callable[[bytes], bool]
+) -> bytes:
+    """Remove the lines that begin with `mark`, outside quoted values, if `is_comment` agrees.
+
+    `block` must begin at the start of a row. It need not be well-formed, since a comment may have
+    any quotes.
+    """
+    # The search for one byte is by far the fastest, and spares most blocks the others.
+    if not mark or mark not in block:
+        return block
+    if not (block.startswith(mark) or b"\n" + mark in block or b"\r" + mark in block):
+        return block
+    pattern = rb"(?<![^\r\n])(%b[^\r\n]*)(?:\r\n?|\n)?" % re.escape(mark)
+    if syntax.quote:
+        inside = r"(?:[^QE]++|QQ|E[\s\S])*+" if syntax.escape else r"(?:[^Q]++|QQ)*+"
+        pattern += syntax.pattern(rf"|(?<![^D\r\n]) *Q{inside}(?:Q *(?![^D\r\n])|\Z)")
+    return re.sub(
+        pattern, lambda found: b"" if found[1] and is_comment(found[1]) else found[0], block
+    )
+
+
+def rows(
+    blocks: Iterator[bytes],
+    syntax: Syntax,
+    tell: Tell,
+    is_part: bool,
+    uncommented: Callable[[bytes], bytes],
+) -> Iterator[bytes]:
+    """Regroup `blocks` of lines into blocks of well-formed rows. `uncommented` removes comments.
 
     Raises ValueError if a row is too long or a quote is never closed. `is_part` means that the
     blocks are only a part of a file. An open quote at their end then raises CutInQuotes, because
@@ -219,7 +233,7 @@ def rows(blocks: Iterator[bytes], syntax: Syntax, tell: Tell, is_part: bool) -> 
     # `open_row` is the last row so far, if it ends within a quoted value that the next block may
     # close.
     for line_block in blocks:
-        block, open_row = _complete_rows(open_row + line_block, syntax, tell)
+        block, open_row = _complete_rows(uncommented(open_row + line_block), syntax, tell)
         if len(open_row) > ROW_BYTES_MAX:
             block = block + _despite_open_quote(open_row, syntax, tell)
             open_row = b""

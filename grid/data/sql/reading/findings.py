@@ -21,7 +21,8 @@ or the file, quotes a cell, and gives the option that settles the matter. For ex
 
 The output consists of `Remark(text, when, column)`s. `advice.py` prints one only if the query does
 with the column what `when` says: it is "used" at all, "compared" by order, "matched" for equality,
-"identified" (taken as a key), or used "unparsed". A "described" remark is only for DESCRIBE.
+"identified" (taken as a key), "computed" with, or used "unparsed". A "described" remark is only for
+DESCRIBE.
 
 Throughout, `function` is the SQL function to recommend, such as "read_csv".
 """
@@ -50,6 +51,7 @@ _MONTH = re.compile(r"[0-5]?\d\.(19|20)\d\d|(19|20)\d\d\.(0?[1-9]|1[0-2])")
 """Matches a month or a week before its year, as in 10.2020, and a month after it."""
 FUNCTIONS = {"tsv": "read_csv"}
 """The SQL function for each format that is not read by `read_` and its own name."""
+_SEPARATOR_OPTIONS = ("decimal_separator", "thousands")
 _NOT_REPEATED = (
     *("delim", "quote", "escape", "header", "skip", "encoding", "types", "format", "sheet"),
     "as_text",
@@ -103,12 +105,8 @@ def explained(
             per_file = [file[column] for file in files if column in file]
             # The column was parsed. Report only the first doubt: that a file by itself would be
             # read differently, or else that the notation may be wrong. Without a doubt the remark
-            # is empty, and is dropped at the end. `comma_hints` are the arguments
-            # `has_decimal_commas` and `is_comma_separated` of `_doubt_about_notation`.
-            comma_hints = (
-                has_decimal_commas or _has_other_decimals(per_file),
-                "delim = ','" in layouts,
-            )
+            # is empty, and is dropped at the end.
+            expects_commas = has_decimal_commas or _has_other_decimals(per_file)
             doubts = itertools.chain(
                 (
                     _doubt_about_file(column, file, reading, rules, function)
@@ -116,11 +114,14 @@ def explained(
                     if column in file
                 ),
                 (
-                    _doubt_about_notation(column, each, reading, function, *comma_hints)
+                    _doubt_about_notation(column, each, reading, function, expects_commas)
                     for each in (*per_file, column_evidence)
                 ),
             )
             remarks += [Remark(next(filter(None, doubts), ""), "used", column)]
+            # Files with decimal commas rarely use commas between fields too.
+            if "delim = ','" in layouts and options.keys().isdisjoint(_SEPARATOR_OPTIONS):
+                remarks += _list_warnings(column, column_evidence, reading, function)
             remarks += _lossy_number_warnings(column, table, column_evidence, reading, function)
         elif rules[column].is_used_as_text and (
             why := _why_kept_as_text(column, column_evidence, function)
@@ -297,15 +298,13 @@ def _doubt_about_notation(
     reading: Reading,
     function: str,
     has_decimal_commas: bool,
-    is_comma_separated: bool,
 ) -> str:
     """Return a warning if a column's notation may be wrong although it fits, and otherwise "".
 
-    Four cases are tested in turn: the century of a two-digit year, dates that may be codes or begin
-    with the year, points that may separate thousands, and commas that may separate a list.
+    Three cases are tested in turn: the century of a two-digit year, dates that may be codes or
+    begin with the year, and points that may separate thousands.
 
     `has_decimal_commas` says that the table seems to come from a country with decimal commas.
-    `is_comma_separated` says that some file has commas between its fields.
     """
     notation = reading.notation
     example = evidence.example
@@ -346,15 +345,25 @@ def _doubt_about_notation(
             f"the points in the column {column}, as in {_cited(example)}, were read as {meaning}. "
             f"To choose, write {function}(…, thousands = '.') or decimal_separator = '.'"
         )
-    if not pa.types.is_floating(reading.kind):
-        return ""
-    # Files with decimal commas rarely use commas between fields too, so "3,5" may be a list.
-    if notation == COMMA and is_comma_separated and re.fullmatch(r"\d+,\d+", example.text):
-        return (
-            f"the column {column}, with {_cited(example)}, was read as numbers rather than lists. "
-            f"{keep}, and otherwise decimal_separator = ','"
-        )
     return ""
+
+
+def _list_warnings(
+    column: str, evidence: Evidence, reading: Reading, function: str
+) -> Iterator[Remark]:
+    """Yield a warning if the numbers of a column may be lists, such as "3,10".
+
+    `convert.py` reads such a column again as text, unless the query computes with it.
+    """
+    may_be_lists = all(re.fullmatch(r"-?\d+(,\d+)?", cell) for cell in evidence.cells)
+    if reading == Reading(pa.float64(), COMMA) and may_be_lists and evidence.example:
+        yield Remark(
+            f"the column {column}, with {_cited(evidence.example)}, may hold lists, or numbers "
+            f"with a decimal comma. {_keep_text_advice(column, function)}, and for numbers "
+            "decimal_separator = ','",
+            "computed",
+            column,
+        )
 
 
 def _invisible_warning(column: str, cell: Cell) -> str:

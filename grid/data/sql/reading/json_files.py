@@ -68,7 +68,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     """
     # Its `setdefault` serves as `tell`, and so keeps the first example of each warning.
     warning_examples: dict[str, Any] = {}
-    encoding = chunk.options.get("encoding") or csv_text.encoding_of(data.peek(200)[:200])
+    encoding = csv_text.encoding_of(data.peek(4), chunk.options.get("encoding", ""))
     # Pieces end at line ends. With `splits`, a very long line is cut instead of being refused.
     pieces = csv_text.lines(
         data, chunk.options.get("encoding", ""), warning_examples.setdefault, splits=True

@@ -139,6 +139,7 @@ CSV: Checks = {
     "skip": (lambda value: type(value) is int and value >= 0, "a number of lines, such as 2"),
     "quote": (_is_punctuation, "one punctuation mark, or '' for none"),
     "escape": (_is_punctuation, r"one punctuation mark, such as '\'"),
+    "comment": (_is_punctuation, "one punctuation mark, such as '#', or '' for none"),
     "encoding": (_is_encoding, "an encoding such as 'utf-8', 'utf-16' or 'windows-1252'"),
     "names": (lambda value: _are_texts(value, list), "a list such as ['id', 'name']"),
     "types": (lambda value: _are_texts(value, dict, list), "types such as {'zip': 'VARCHAR'}"),
@@ -225,7 +226,7 @@ def checked(kind: str, given: Options) -> dict[str, Any]:
     # With `auto_detect = false`, fixed defaults take the place of the guesses.
     if not options.pop("auto_detect", True) and allowed is CSV:
         defaults = {"header": False, "skip": 0, "delim": ",", "encoding": "utf-8", "escape": ""}
-        options = defaults | {"all_varchar": True} | options
+        options = defaults | {"comment": "", "all_varchar": True} | options
     # The default "?" keeps two absent options from counting as equal.
     if options.get("thousands") == options.get("decimal_separator", "?"):
         raise SqlError(f"the options thousands and decimal_separator of {function} must differ")

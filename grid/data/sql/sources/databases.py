@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple, Protocol
 
 import grid
-from grid.api.extension import current, how_to_share, objection
+from grid.api.extension import current, decoded, how_to_share, objection
 from grid.data.sql import formats
 from grid.data.sql.arrow import pa
 from grid.data.sql.engine import local
@@ -193,23 +193,27 @@ def _as_utf8(batch: Any, not_utf8: dict[str, str]) -> Any:
     """Return `batch` with valid text. SQLite and PostgreSQL's SQL_ASCII store any bytes as text.
 
     A value that is not UTF-8 is decoded as Windows-1252, and the first such value of each column
-    is added to `not_utf8`.
+    is added to `not_utf8`. Raises SqlError if a value is neither.
     """
 
-    def decoded(name: str, data: bytes | None) -> str | None:
+    def text_of(name: str, data: bytes) -> str:
         try:
-            return None if data is None else data.decode()
-        except UnicodeDecodeError as error:
-            text = error.object.decode("cp1252", "replace")
+            text, encoding = decoded(data)
+        except UnicodeError:
+            raise SqlError(
+                f"the column {name} has text that is neither UTF-8 nor Windows-1252: "
+                f"{data[:CELL_CHARS]!r}. Convert the column in the database, or leave it out"
+            ) from None
+        if encoding != "utf-8":
             not_utf8.setdefault(name, text)
-            return text
+        return text
 
     def repaired(name: str, array: Any) -> Any:
         if pa.types.is_list(array.type):
             values = repaired(name, array.values)
             return pa.ListArray.from_arrays(array.offsets, values, mask=array.is_null())
         cells = array.view(pa.binary()).to_pylist()
-        return pa.array([decoded(name, cell) for cell in cells], pa.string())
+        return pa.array([cell and text_of(name, cell) for cell in cells], pa.string())
 
     for number, name in enumerate(batch.schema.names):
         try:
