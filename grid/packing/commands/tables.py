@@ -145,6 +145,8 @@ def _text(data: bytes, source: str) -> str:
         text, encoding = decoded(data)
     except UnicodeError as error:
         raise PackError(f"{source}: {error}", "save the table as CSV UTF-8") from None
+    if "\0" in text:
+        raise PackError(f"{source}: this is not text in UTF-8", "save the table as CSV UTF-8")
     if encoding != WINDOWS:
         return text
     print(

@@ -289,7 +289,7 @@ def _has_row_names(raw_first: bytes, first: Row, body: list[Row]) -> bool:
     """Return whether each row begins with a name of its own, for which the header `first` has no
     field. R's `write.table` writes such files.
     """
-    # A title may be one field short too, but it rarely has quotes or tabs, or values right below it.
+    # A title may be one field short too, but it rarely has quotes, tabs or values right below it.
     is_no_title = raw_first.startswith(b'"') or b"\t" in raw_first
     return (
         (is_no_title or any(_is_value(cell) or cell == "NA" for row in body[:1] for cell in row))
