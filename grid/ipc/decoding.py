@@ -31,7 +31,7 @@ def decoded(data: bytes) -> tuple[str, str]:
 
         found = UnicodeDammit(data, user_encodings=["utf-8", WINDOWS, _NO_FIT])
         text, encoding = found.unicode_markup or "", found.original_encoding or _NO_FIT
-    # Binary files, and UTF-16 that is damaged, may fit Windows-1252 too.
-    if encoding == _NO_FIT or (encoding == WINDOWS and "\0" in text):
+    # Binary files and damaged UTF-16 may fit a candidate too, and show themselves by NUL.
+    if encoding == _NO_FIT or ("\0" in text and text.encode() != data):
         raise UnicodeError("this is not text in UTF-8, UTF-16 or Windows-1252")
     return text, encoding
