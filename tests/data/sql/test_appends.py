@@ -19,8 +19,7 @@ import pytest
 import grid
 from grid.data.sql import command
 from grid.data.sql.errors import SqlError
-from grid.data.sql.parquet import lossless
-from grid.data.sql.writing import targets
+from grid.data.sql.writing import lossless, targets
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,8 @@ from typing import Any, Final, NamedTuple
 from grid.data.sql.arrow import pa, pq
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files import partitions
-from grid.data.sql.parquet import lossless, types
+from grid.data.sql.parquet import types
+from grid.data.sql.writing import lossless
 from grid.data.sql.writing.targets import Model
 
 UNNAMED_INDEX: Final = re.compile(r"__index_level_\d+__|__null_dask_index__")
