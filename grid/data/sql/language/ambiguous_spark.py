@@ -360,12 +360,13 @@ def sorted_columns(tree: exp.Expr, context: Context) -> set[str]:
 
 def _sorted_value(key: exp.Ordered) -> exp.Expr:
     """Return the expression by which `key` sorts. For a position that is unclear, return NULL."""
-    if not key.this.is_int:
-        return key.this
+    value: exp.Expr = key.this
+    if not value.is_int:
+        return value
     items = getattr(key.find_ancestor(exp.Query), "selects", [])
     if any(item.is_star for item in items):
         return exp.Null()
-    return next(iter(items[key.this.to_py() - 1 :]), exp.Null())
+    return next(iter(items[int(value.name) - 1 :]), exp.Null())
 
 
 @rule(*_KINDS)
