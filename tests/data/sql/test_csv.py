@@ -327,6 +327,7 @@ def test_quoted_comma_stays_as_spelled_unless_the_query_computes_with_it() -> No
     assert rows("FROM 'a.csv' ORDER BY id") == [(1, "1,5"), (2, "3,10")]
     assert rows("SELECT v, sum(id) FROM 'a.csv' WHERE id = 2 GROUP BY v") == [("3,10", 2)]
     assert rows("SELECT sum(p) FROM (SELECT v AS p FROM 'a.csv')") == [(4.6,)]
+    assert rows("SELECT v::TEXT FROM 'a.csv' WHERE id = 2") == [("3,10",)]
     assert rows("SELECT id FROM 'a.csv' WHERE v > 2") == [(2,)]
     with pytest.raises(grid.SqlError, match=r"how to sort.*the column v"):
         grid.sql("FROM 'a.csv' ORDER BY v")

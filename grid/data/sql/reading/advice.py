@@ -205,6 +205,8 @@ def _computes(node: Any) -> bool:
 
     if isinstance(node, exp.EQ | exp.NEQ | exp.In):
         return _depends_on_order(node)
+    if isinstance(node, exp.Cast):
+        return not node.to.is_type(*exp.DataType.TEXT_TYPES)
     kinds = (exp.Select, exp.Alias, exp.Ordered, exp.Group, exp.Join, exp.Window, exp.Is)
     return not isinstance(node, kinds) and not _SPELLING_FUNCTIONS.fullmatch(_function_name(node))
 
