@@ -41,7 +41,7 @@ def test_random_queries_are_answered_as_by_duckdb(here: Path, first: int) -> Non
     found = list(cases.outcomes(range(first, first + cases.SEEDS_PER_DATA_SET), here))
     assert [each.report for each in found if each.verdict in (cases.DIFFERENT, cases.FAILED)] == []
     refused = [each for each in found if each.verdict != cases.EQUAL]
-    is_clear = re.compile(r"(?i)overflow|the query is valid, but").search
+    is_clear = re.compile(r"(?i)overflow|the query is valid, but|the query has Spark").search
     assert [each.report for each in refused if not is_clear(each.reason)] == []
 
 

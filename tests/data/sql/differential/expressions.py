@@ -215,6 +215,8 @@ OWN = {
         "try_cast({float} AS INTEGER)",
         "CAST({decimal} AS INTEGER)",
         "try_cast(CAST({decimal} AS VARCHAR) AS INTEGER)",
+        "datediff({date}, {date})",
+        "locate({text}, {text})",
         "({int} | {int} & 2)",
     ),
     "decimal": ("({decimal} / 4)", "({decimal} % 2)"),
