@@ -73,7 +73,7 @@ def to_table(
     `partitions` has the columns that come from folder names, with a value for each file. A large
     table may omit columns and rows that `query` doesn't need. `options` are those of a call such as
     `read_csv(...)`, and `as_text` names the columns that the query treats as text. With
-    `union_by_name`, the files' columns may differ without a warning. Raises SqlError if the files
+    `union_by_name`, the files' columns may differ. Raises SqlError if the files
     can't be read or don't fit together.
     """
     options = checked(kind, options) | {"as_text": as_text}
