@@ -19,6 +19,7 @@ from grid.api.channel.requests import Requests
 from grid.api.settings import withheld
 from grid.api.settings.standard import PER_MACHINE_VARIABLES
 from grid.ipc import terminal, wire
+from grid.ipc.control_client import PLACE_VARIABLE
 from grid.ipc.masking import SECRET_CHARS_MIN, forms_of, secret_forms
 from grid.ipc.phrases import format_size
 from grid.worker.child.shell.calls.orders import Entry, Listing, Process, Scan, StaysError
@@ -32,8 +33,15 @@ WITH_HINT: Final = "Name large packages with --with when you open a shell"
 MODULE_SUFFIXES: Final = ".py", ".so", ".dylib"
 UNLISTED: Final = "__pycache__", ".venv"
 """No task on another machine could use these folders, and they are large or change all the time."""
-OWN_VARIABLES: Final = "PYTHONPATH", "GRID_SHELL", "GRID_OFFLINE_SHELL", "GRID_UV"
-"""The variables that begin with these names describe the shell's machine."""
+OWN_VARIABLES: Final = (
+    "PYTHONPATH",
+    terminal.CALLS,
+    PLACE_VARIABLE,
+    "GRID_SHELL_SCHEDULER",
+    "GRID_OFFLINE_SHELL",
+    "GRID_UV",
+)
+"""These variables describe the shell's machine."""
 
 
 class Export:
@@ -74,8 +82,7 @@ class Export:
             name
             for name in {**setup.env, **self._variables}
             if self._variables.get(name) != setup.env.get(name)
-            and name not in (*PER_MACHINE_VARIABLES, *setup.pinned)
-            and not name.startswith(OWN_VARIABLES)
+            and name not in (*PER_MACHINE_VARIABLES, *OWN_VARIABLES, *setup.pinned)
         ]
         present = {os.fsencode(name): os.fsencode(text) for name, text in self._variables.items()}
         sendable = withheld.replace_secrets(present, ())

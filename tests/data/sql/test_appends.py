@@ -280,3 +280,11 @@ def test_the_present_time_has_microseconds(here):
     forms = "now(), current_timestamp, now()::TIMESTAMP AS t, now() - INTERVAL '1 day' AS u"
     assert {kind.unit for kind in grid.sql(f"SELECT {forms}").schema.types} == {"us"}
     assert list(grid.sql("SELECT now()::BIGINT > 1e18")) == [(True,)]
+
+
+def test_a_day_with_only_a_header_changes_nothing(here):
+    (here / "first.csv").write_text("day,amount\n2024-01-01,1.5\n")
+    (here / "none.csv").write_text("day,amount\n")
+    for name in "first.csv", "none.csv":
+        grid.sql(f"FROM '{name}'").write("t/", partition_by="day", if_exists="append")
+    assert [row[0] for row in grid.sql("SELECT amount FROM 't/'")] == [1.5]

@@ -86,7 +86,10 @@ def test_piped_input_and_spark_files_on_a_grid(three_peers: ThreePeers) -> None:
     key = "0b1e2c3d-1111-4222-8333-444455556666"
     write(str(peer.folder / "t/k=1/_a.parquet"), {"u": [key], "t": [FAR]}, **SPARK)
     duckdb.connect().sql(f"COPY (SELECT '{key}'::UUID U) TO '{peer.folder}/t/k=1/license.parquet'")
-    query = "SELECT k, t FROM 't/*/*.parquet' JOIN '-' USING (u) ORDER BY t"
+    query = (
+        "SELECT k, t FROM read_parquet('t/*/*.parquet', union_by_name = true) "
+        "JOIN '-' USING (u) ORDER BY t"
+    )
     runs(
         peer("sql", query, "--partitions", "3", stdin=f'{{"u": "{key}"}}', within_s=INSTALL_S),
         "k,t\n1,9999-12-31 00:00:00\n1,\n",

@@ -111,6 +111,8 @@ def fitted(rows: Any, columns: Columns) -> Any:
         except (ValueError, pa.ArrowException) as error:
             raise SqlError(
                 f"can't append: the table's column {field.name} is {field.type}, and the new "
-                f"values don't fit ({error}). CAST them, or write the table anew with a wider type"
+                f"values don't fit ({error}). Nothing was changed. To give the column a wider "
+                f"type, write SELECT * REPLACE (CAST({field.name} AS TYPE) AS {field.name}) "
+                "FROM the table over it, with --replace. Or change the values, as with CAST"
             ) from None
     return pa.table(arrays)

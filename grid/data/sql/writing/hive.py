@@ -33,7 +33,8 @@ def keys_among(schema: Any, names: Sequence[str]) -> list[str]:
                 f"can't partition by {name}: name exactly one of the result's columns, "
                 f"which are {', '.join(schema.names)}"
             )
-        if not KEY_TYPES.match(str(fields[0].type)):
+        # A file without rows, or with an empty column, gives the type null.
+        if not (KEY_TYPES.match(str(fields[0].type)) or str(fields[0].type) == "null"):
             raise SqlError(f"can't partition by {name}, a {fields[0].type}: cast it to VARCHAR")
         # Readers skip the folders whose names begin with an underscore or a dot.
         if not re.fullmatch(r"[^\W_][\w -]*", name):
