@@ -14,6 +14,7 @@ PROGRAMS = {
     "counts": "benchmarks.counts.program",
     "bounds": "benchmarks.counts.bounds",
     "start": "benchmarks.start",
+    "everyday": "benchmarks.everyday",
     "ordinary": "benchmarks.ordinary",
     "files": "benchmarks.files",
     "many-files": "benchmarks.many_files",

@@ -25,6 +25,7 @@ COMMANDS = {
     "--engines grid pool loky ray dask --rounds 1",
     "counts": "benchmarks counts",
     "start": "benchmarks start",
+    "everyday": "benchmarks everyday",
     "ordinary": "benchmarks ordinary",
     "top-keys": "benchmarks top-keys",
     "open-page": "benchmarks open-page --rounds 1",

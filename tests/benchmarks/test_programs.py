@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks import ordinary
+from benchmarks import everyday, ordinary
 from benchmarks.limits import main as limits
 from benchmarks.many_slots.program import main as many_slots
 from benchmarks.rivals.program import main as rivals
@@ -113,3 +113,8 @@ def test_ordinary_program(monkeypatch, capsys) -> None:
     )
     # Each figure is rounded to a hundredth.
     assert sum(row[phase] for phase in ordinary.PHASES) == pytest.approx(row["grid"], abs=0.04)
+
+
+def test_everyday_work_prints_the_same_on_both_sides(capsys: pytest.CaptureFixture[str]) -> None:
+    everyday.main(["tasks that write", "--rounds", "1", "--scale", "0.01"])
+    assert "| submit: tasks that write | Pool | 5 |" in capsys.readouterr().out
