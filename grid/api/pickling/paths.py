@@ -233,9 +233,11 @@ def needs_rewriting(data: Any) -> bool:
 
     `data` is a pickle or a part of a pickle, as bytes or as a bytearray.
     """
-    if _code_bytes and _code_bytes in data:
-        return True
-    return any(map(data.__contains__, _searched)) if _searched else False
+    # This runs for each argument and result, and `any` with `in` takes several times as long.
+    for value in _searched:
+        if data.find(value) >= 0:
+            return True
+    return data.find(_code_bytes) >= 0 if _code_bytes else False
 
 
 def relocatable_text(data: bytes) -> Any:

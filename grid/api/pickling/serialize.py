@@ -80,6 +80,7 @@ costs as much as copying a few megabytes.
 """
 
 GENERATORS = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
+_CONTAINERS = frozenset({dict, list, tuple})
 _RESULT_LOAD_ERROR = "the task's result", UnpicklableResult
 _ARGUMENT_LOAD_ERROR = "the task's input", TypeError
 """These pairs hold the wording and the error type for an item that fails to load."""
@@ -144,14 +145,17 @@ class SegmentWriter:
 
     def add(self, value: Any) -> None:
         """Add one value in its current state. If pickling raises an exception, nothing is added."""
-        if type(value) in SCALARS and not is_large(value):
+        if type(value) in _CONTAINERS and self.count and self.size < OUT_OF_BAND_BYTES:
+            # Records are the most common values, and need not ask `_pickle` whether they are large.
+            self.add_pickled(pickle_value(value, self._table))
+        elif type(value) in SCALARS and not is_large(value):
             self._pending_scalars.append(value)
             self.count += 1
             if type(value) is str or type(value) is bytes:
                 self._pending_scalar_bytes += len(value)
                 self.size += len(value)
-            return
-        self.add_pickled(self._pickle(value))
+        else:
+            self.add_pickled(self._pickle(value))
 
     def _pickle(self, value: Any) -> bytes | Pickled:
         # `may_be_large` only helps `pickle_value` to choose the faster pickler. Nothing is known

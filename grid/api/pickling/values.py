@@ -45,8 +45,10 @@ OUT_OF_BAND_BYTES = 64 << 10
 _LARGE_TYPES = frozenset({str, bytes, bytearray})
 # Protocol 5 writes these bytes as the module name of anything that the script itself defines.
 _MAIN = b"\x8c\x08__main__"
-_ANY_GLOBAL = b"\x93"
-"""The STACK_GLOBAL opcode. A pickle without this byte refers to no class or function."""
+_ANY_GLOBAL = pickle.STACK_GLOBAL + pickle.MEMOIZE
+"""A pickle without these two opcodes refers to no class or function. The first alone would also
+match one float in thirty.
+"""
 _FRAME_BYTES = 64 << 10
 """The size at which the pickler ends a frame and writes it."""
 _PICKLING_ERRORS = (
@@ -194,9 +196,7 @@ class _PlainPickler(pickle.Pickler):
         return reduce_path(obj) or self.arrays.reduce(obj) or reduce_constant(obj) or NotImplemented
 
 
-def pickle_value(
-    value: Any, table: ClassTable, large: bool = False, joined: Arrays | None = None
-) -> bytes | Pickled:
+def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | Pickled:
     """Pickle one value. If it uses classes that the script defines, add them to `table`.
 
     The result is plain bytes in the common case of a small value without buffers, blobs or such
@@ -210,15 +210,34 @@ def pickle_value(
     3. `CloudPickler`, which includes the script's code. It also takes over if the others fail.
 
     The values of a stage tend to be alike, so `table` remembers which pickler the previous value
-    needed, and we start there. Each attempt fills `buffers` and `refs` as a side effect, so both
-    are cleared before the next.
+    needed, and we start there.
+
+    Errors from pickling propagate. They may be a TypeError, a PicklingError, or anything that the
+    object's own methods raise.
+    """
+    if not (large or table.saw_instances or table.prefers_cloudpickle):
+        try:
+            data = pickle.dumps(value, 5, buffer_callback=_refuse_buffer)
+            # `find` is faster than `in`, which first tries to take its operand for a number.
+            if data.find(_ANY_GLOBAL) < 0:
+                return relocatable(data)
+        except _PICKLING_ERRORS:
+            pass
+    return _pickle_objects(value, table)
+
+
+def _refuse_buffer(buffer: pickle.PickleBuffer) -> bool:
+    raise pickle.PicklingError("a buffer needs _PlainPickler")
+
+
+def _pickle_objects(value: Any, table: ClassTable, joined: Arrays | None = None) -> bytes | Pickled:
+    """Take steps 2 and 3 of `pickle_value`.
+
+    Each attempt fills `buffers` and `refs` as a side effect, so both are cleared before the next.
 
     Only the recursive call passes `joined`. Arrays that share memory are discovered while they are
     pickled (see `arrays.py`). If `table.joins_arrays` asks to preserve the sharing, the value is
     pickled again, and `joined` holds what the first pass has found.
-
-    Errors from pickling propagate. They may be a TypeError, a PicklingError, or anything that the
-    object's own methods raise.
     """
     buffers: list[memoryview] = []
 
@@ -243,34 +262,23 @@ def pickle_value(
         buffers.clear()
         refs.clear()
     try:
-        # Step 1. It is skipped, which leaves `data` empty, if it would copy a large value, or if
-        # the previous value held instances (`table.saw_instances`), so that step 2 is likely.
-        data = (
-            b""
-            if large or table.saw_instances
-            else pickle.dumps(value, 5, buffer_callback=keep_in_band)
-        )
-        if not data or _ANY_GLOBAL in data:
-            # Step 2. Collecting the output in a list avoids copying large bytes.
-            table.saw_instances = True
-            buffers.clear()
-            refs.clear()
-            parts: list[Buffer] = []
-            sink = types.SimpleNamespace(write=parts.append)
-            pickler = _PlainPickler(sink, 5, buffer_callback=keep_in_band)
-            pickler.arrays = joined or Arrays()
-            pickler.dump(value)
-            # `join` returns True if some of the arrays overlap, which takes a second pass.
-            if table.joins_arrays and not joined and pickler.arrays.join():
-                return pickle_value(value, table, large, pickler.arrays)
-            # The byte `_ANY_GLOBAL` also occurs in plain data, such as the number 147, so record
-            # whether the pickler really saw an instance.
-            table.saw_instances = pickler.saw_instances
-            # A large pickle stays in parts, unless one names `__main__` or has a string for
-            # `relocatable`. `map` passes each part together with the one before it.
-            if len(parts) > 1 and not any(map(_needs_attention, [b"", *parts], parts)):
-                return Pickled(parts, buffers, tuple(refs))
-            data = b"".join(parts)
+        # Step 2. Collecting the output in a list avoids copying large bytes.
+        table.saw_instances = True
+        parts: list[Buffer] = []
+        sink = types.SimpleNamespace(write=parts.append)
+        pickler = _PlainPickler(sink, 5, buffer_callback=keep_in_band)
+        pickler.arrays = joined or Arrays()
+        pickler.dump(value)
+        # `join` returns True if some of the arrays overlap, which takes a second pass.
+        if table.joins_arrays and not joined and pickler.arrays.join():
+            return _pickle_objects(value, table, pickler.arrays)
+        # Plain data gets here too, so record whether the pickler really saw an instance.
+        table.saw_instances = pickler.saw_instances
+        # A large pickle stays in parts, unless one names `__main__` or has a string for
+        # `relocatable`. `map` passes each part together with the one before it.
+        if len(parts) > 1 and not any(map(_needs_attention, [b"", *parts], parts)):
+            return Pickled(parts, buffers, tuple(refs))
+        data = b"".join(parts)
         if _MAIN not in data:
             # Take the job's folder and secrets out of the strings. The loader inserts its own.
             data = relocatable(data)

@@ -40,6 +40,8 @@ FIRST_BATCH_ITEMS = 1
 Each later batch is `BATCH_GROWTH` times as large, up to half a full segment.
 """
 BATCH_GROWTH = 16
+GROUP_ITEMS = 64
+"""This many items of a sequence share the cost of taking the stage's lock and reading the clock."""
 NUMBERS = frozenset({int, float, bool, complex, type(None)})
 _VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
 _SIZED: tuple[type, ...] = (set, frozenset, dict, str, bytes, bytearray, deque, *_VIEWS)
@@ -178,17 +180,16 @@ def _feed_sequences(
 
 
 def _feed_chunk(stage: MapStage, chunk: Sequence[Any], position: int, deadline: Deadline) -> int:
-    """Add items one by one until a pause or the deadline. Return the position to continue at."""
-    for item in chunk:
-        stage.add(item)
-        position += 1
-        # The segment is empty if this item has completed one. Feeding pauses only at such points.
+    """Add items until a pause or the deadline. Return the position to continue at."""
+    added = 0
+    while added < len(chunk):
+        added += stage.add(*chunk[added : added + GROUP_ITEMS])
+        # The segment is empty if an item has completed one. Feeding pauses only at such points.
         if stage.is_segment_empty and not _may_go_on(stage, wait=deadline is None):
             break
-        # To save time, the clock is read only at every 64th item.
-        if deadline is not None and not position & 63 and time.monotonic() > deadline:
+        if deadline is not None and time.monotonic() > deadline:
             break
-    return position
+    return position + added
 
 
 def _is_batch(stage: MapStage, chunk: Sequence[Any]) -> bool:

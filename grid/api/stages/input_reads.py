@@ -71,6 +71,8 @@ class InputReads:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._misses = 0
+        self.is_looking = True
+        """False once the stage has given up (see `MISSES_MAX`)."""
         self._hinted: set[int] = set()
         """The positions in `_inputs` of the small files that have had a hint. Each gets only one,
         or a file that all tasks name, such as a configuration, would draw them to the same machine.
@@ -78,7 +80,7 @@ class InputReads:
 
     def of(self, task: int, arguments: Any) -> list[wire.Read]:
         """Return the hints for the task with these arguments."""
-        if self._misses >= MISSES_MAX:
+        if not self.is_looking:
             return []
         bytes_by_pack: dict[str, int] = {}
         for path in paths_in(arguments):
@@ -92,6 +94,7 @@ class InputReads:
                 bytes_by_pack[pack] = bytes_by_pack.get(pack, 0) + size
         if not 0 < len(bytes_by_pack) <= TASK_READS_MAX:
             self._misses += 1
+            self.is_looking = self._misses < MISSES_MAX
             return []
         self._misses = 0
         # A hint is (task, blob, bytes to read, whether that is the whole blob, known holders).

@@ -196,33 +196,41 @@ class MapStage(Stage):
         """True if the current segment is empty, which means the last item completed a segment."""
         return not self._writer.count
 
-    def add(self, item: Any) -> None:
-        """Pickle and add one item, and send a page if one is due. Pickling errors propagate."""
+    def add(self, *items: Any) -> int:
+        """Pickle and add items up to the end of a segment, and return how many were added.
+
+        A page is sent if one is due. Pickling errors propagate.
+        """
         with self._lock:
             writer = self._writer
+            first = self.sent
             cuts = self._cuts
-            old_size = writer.size
-            try:
-                writer.add(item)
-            except Exception as error:
-                unsendable.note_argument(error, {f"items[{self.sent}]": item})
-                raise
-            # Note the input files that the item names, so that its task can run near them.
-            # `_inputs` finds those, and is None if such hints would not help.
-            if self._inputs is not None:
-                self._input_reads += self._inputs.of(self.sent, item)
-            self.sent += 1
-            if not cuts:
-                is_full = writer.size >= SEGMENT_BYTES or writer.count >= SEGMENT_TASKS_MAX
-            # In a replay, end the segment where the earlier run did, or sooner if it grows too
-            # large: to twice the usual size, or by the usual size through this item alone.
-            else:
-                is_full = writer.count >= cuts[0] or writer.size >= min(
-                    2 * SEGMENT_BYTES, old_size + SEGMENT_BYTES
-                )
-            if is_full:
-                self._cut()
-                self.send_soon()
+            # A replay ends the segment where the earlier run did, or sooner if it grows too large:
+            # to twice the usual size, or by the usual size through one item alone.
+            count_max = cuts[0] if cuts else SEGMENT_TASKS_MAX
+            size_max = 2 * SEGMENT_BYTES if cuts else SEGMENT_BYTES
+            inputs = self._inputs if self._inputs and self._inputs.is_looking else None
+            for item in items:
+                old_size = writer.size
+                try:
+                    writer.add(item)
+                except Exception as error:
+                    unsendable.note_argument(error, {f"items[{self.sent}]": item})
+                    raise
+                # Note the input files that the item names, so that its task can run near them.
+                if inputs is not None:
+                    self._input_reads += inputs.of(self.sent, item)
+                self.sent += 1
+                size = writer.size
+                if (
+                    writer.count >= count_max
+                    or size >= size_max
+                    or size - old_size >= SEGMENT_BYTES
+                ):
+                    self._cut()
+                    self.send_soon()
+                    break
+            return self.sent - first
 
     @property
     def tasks_until_cut(self) -> int:

@@ -381,3 +381,20 @@ def test_number_that_looks_like_a_class_leaves_later_values_plain() -> None:
     pickle_value((Pickled,), table)
     pickle_value((ValueError("x"),), table)
     assert table.saw_instances
+
+
+@given(VALUES)
+def test_value_has_the_same_pickle_whichever_pickler_is_tried_first(part: Any) -> None:
+    # A replay recognizes a call by these bytes. 0x9493 looks like a reference to a class.
+    for extra in (None, 0x93, 0x9493, "__main__", pickle.PickleBuffer(b"abc"), Counter("ab")):
+        value = {"part": part, "extra": extra}
+        for is_large in (False, True):
+            item = pickle_value(value, ClassTable(), is_large)
+            data = b"".join(item.parts) if isinstance(item, Pickled) else item
+            assert data == pickle.dumps(value, 5)
+
+
+def test_large_buffer_in_a_later_record_stays_outside_the_pickle() -> None:
+    records = [{"data": b""}, {"data": pickle.PickleBuffer(bytes(1 << 20))}]
+    chunks = serialize.chunks_of(b"".join(serialize.dump_segment(records)[0]))[2]
+    assert [len(buffers) for _, _, buffers in chunks] == [0, 1]
