@@ -15,7 +15,7 @@ import stat
 import time
 from functools import partial
 from io import FileIO
-from os import chmod, listdir, rename, unlink  # These names skip the grid's hooks, which are slow.
+from os import chmod, listdir, lstat, mkdir, rename, rmdir, unlink  # These skip the grid's hooks.
 from typing import Final
 
 from grid.api.commands import plan
@@ -60,7 +60,7 @@ class InputCopies:
             if may_move and _move(_extracted(folder), folder):
                 self._moved_folders.append(folder)
             elif not exists(folder):
-                os.mkdir(folder)
+                mkdir(folder)
         for path, mode in files.items():
             state = may_move and _state(path)
             if not (state or (may_move and _move(fetch(plan.input_name(path)), path))):
@@ -109,7 +109,7 @@ class InputCopies:
                 opens.note_overwritten(os.path.abspath(path))
         for folder in reversed(self._new_folders):
             with contextlib.suppress(OSError):  # The folder holds output.
-                os.rmdir(folder)
+                rmdir(folder)
         return removed
 
 
@@ -162,7 +162,7 @@ def _listing(folder: str) -> set[str] | None:
 def _state(path: str) -> tuple[int, ...] | None:
     """Return numbers that change whenever the file does, or None if there is no such file."""
     try:
-        status = os.lstat(path)
+        status = lstat(path)
     except OSError:
         return None
     return status.st_mode, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns

@@ -52,6 +52,10 @@ LOOK_S: Final = 0.25
 """The interval at which a silent command is checked for its time limit and for an order to stop.
 Its end is noticed at once, unless it has left a process that holds its streams.
 """
+FIRST_PAUSE_S: Final = 0.0001
+"""The first pause in polling for the exit of a command that has closed its streams. Most commands
+close them only as they exit, however long they have run.
+"""
 LINGER_S: Final = 2.0
 """The time that other processes get to close the streams after the command has exited. For example,
 the `tee` in `exec > >(tee log)` ends slightly later than its script.
@@ -467,6 +471,7 @@ def _read(
     """
     began_s = time.monotonic()
     age_limit_s = math.inf
+    pause_s = FIRST_PAUSE_S
     session = current()
     look_for_files_s = math.inf if session.setup.is_resumable else wire.LONG_RUN_S
     while (age_s := time.monotonic() - began_s) < age_limit_s:
@@ -498,7 +503,8 @@ def _read(
         elif not pipes.open:
             # False means that this system can't wait with a timeout, so we poll.
             if not processes.wait_for_exit(process.pid, LOOK_S):
-                time.sleep(min(age_s, LOOK_S) / 2)
+                time.sleep(pause_s)
+                pause_s = min(2 * pause_s, LOOK_S / 2)
             continue
         for stream, data in pipes.read(LOOK_S):
             captures[stream].add(data)

@@ -44,10 +44,10 @@ export -f await pass
 """
 
 
-def run(folder: Path, script: str, notice: list | None = None) -> list:
+def run(folder: Path, script: str, notice: list | None = None, worker: str = WORKER) -> list:
     """Return the status and the printed words of a script whose limit is 100 s."""
     (folder / "clock").touch()
-    argv = [sys.executable, "-c", WORKER, json.dumps([HELPERS + script, notice])]
+    argv = [sys.executable, "-c", worker, json.dumps([HELPERS + script, notice])]
     out = subprocess.check_output(argv, cwd=folder, start_new_session=True, timeout=PATIENCE_S)
     return json.loads(out)
 
@@ -83,3 +83,13 @@ def test_notice_reaches_either_the_script_or_its_steps(tmp_path: Path, is_for_sc
 
 def test_notice_that_reaches_nobody_leaves_the_status(tmp_path: Path):
     assert run(tmp_path, "pass 40; sleep 0.2", ["USR1", 60, False]) == [0, []]
+
+
+def test_polling_for_the_exit_of_a_long_command_begins_with_a_short_pause(tmp_path: Path):
+    polling = """
+process.processes.wait_for_exit = lambda pid, timeout_s: False
+process.time.sleep = lambda pause_s: print(pause_s, file=open("pauses", "a"), flush=True)
+ended = """
+    script = "pass 50; exec >&- 2>&-; await pauses"
+    assert run(tmp_path, script, worker=WORKER.replace("ended = ", polling)) == [0, []]
+    assert float((tmp_path / "pauses").read_text().split()[0]) < 0.001
