@@ -53,10 +53,12 @@ NEWER_MODULES = frozenset(
         "grid.data.sql.language.ambiguous_spark",
         "grid.data.sql.language.clauses",
         "grid.data.sql.language.distinct_values",
+        "grid.data.sql.sources.view_copies",
         "grid.data.sql.writing",
         "grid.ipc.advice",
         "grid.ipc.ambient",
         "grid.ipc.attempts",
+        "grid.ipc.decoding",
         "grid.ipc.gpu_memory",
         "grid.ipc.masking",
         "grid.ipc.ports",
@@ -76,6 +78,7 @@ NEWER_MODULES = frozenset(
         "grid.worker.child.program",
         "grid.worker.child.program.startup",
         "grid.worker.child.shell",
+        "grid.worker.child.shell.calls",
         "grid.worker.child.unread_stdin",
     }
 )
