@@ -28,6 +28,7 @@ SAVED = {
     "windows-1252": LINES.encode("cp1252"),
     "array": json.dumps(ROWS),
     "indented array": json.dumps(ROWS, indent=2),
+    "indented, with a last line end": "".join(json.dumps(row, indent=2) + "\n" for row in ROWS),
     "one line, then indented": json.dumps(ROWS[0]) + "\n" + json.dumps(ROWS[1], indent=2),
 }
 

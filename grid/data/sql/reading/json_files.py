@@ -249,11 +249,15 @@ def _parsed(piece: bytes, fields: list[Any] | None) -> Any:
     import pyarrow.json
 
     schema = pa.schema(fields) if fields else None
+    # Arrow first looks for the end of the last row. With `newlines_in_values`, that search parses
+    # all rows an extra time. Without it, Arrow cuts at the last LF, which is harmless at the very
+    # end of the piece. Rows may span lines either way.
+    must_search = not piece.endswith(b"\n")
     with contextlib.suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
         table = pyarrow.json.read_json(
             pa.BufferReader(piece),
             pyarrow.json.ReadOptions(use_threads=False, block_size=len(piece) + 1),
-            pyarrow.json.ParseOptions(explicit_schema=schema, newlines_in_values=True),
+            pyarrow.json.ParseOptions(explicit_schema=schema, newlines_in_values=must_search),
         )
         # Older versions of Arrow lose items of an array that begins with nulls.
         table.validate()
