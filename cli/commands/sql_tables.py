@@ -22,7 +22,7 @@ from cli.display.console import console
 from cli.errors import FAILED, Exit, UsageError
 from grid.api.remote_files import fs
 from grid.data.sql import REQUIREMENTS, errors, text
-from grid.data.sql.files.listing import TYPED
+from grid.data.sql.files import TYPED
 from grid.data.sql.sources import libpq, places, urls, views
 from grid.data.sql.sources.places import Place
 from grid.ipc import secrets

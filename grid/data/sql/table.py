@@ -7,10 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from grid import File
 from grid.data.sql.arrow import pa
+
+# The command line imports this module, and `File` would load all of the API.
+if TYPE_CHECKING:
+    from grid import File
 
 NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 """The value that stands for null in a folder name, by Hive's convention."""

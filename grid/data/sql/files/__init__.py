@@ -5,3 +5,8 @@
 - `signatures.py` recognises a file's format by its first bytes.
 - `drift.py` finds the columns that only some of the files have.
 """
+
+TYPED = "/./"
+"""The marker before the part of an absolute path that the user has typed (see `listing.py`)."""
+UNFINISHED = "_temporary"
+"""The folder in which Spark and Hadoop keep the output of tasks that have not been committed."""

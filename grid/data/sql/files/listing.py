@@ -24,11 +24,9 @@ from grid.api.extension import StoredFile, matcher, script_folder
 from grid.api.extension import split as split_pattern
 from grid.data.sql import formats
 from grid.data.sql.errors import SqlError
+from grid.data.sql.files import TYPED, UNFINISHED
 from grid.data.sql.formats import StrPath
 
-TYPED = "/./"
-UNFINISHED = "_temporary"
-"""The folder in which Spark and Hadoop keep the output of tasks that have not been committed."""
 _CHECKSUMS = re.compile(
     r"(?i)((.*[._-])?(md5|sha\d*|b[23]|check|ck)_?sums?|(.*\.)?(md5|sha\d+|crc|sfv))"
     r"(\.(txt|asc|sig|gpg))*"

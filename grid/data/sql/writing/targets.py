@@ -31,7 +31,7 @@ from urllib.parse import unquote
 from grid.api.extension import fs
 from grid.data.sql import formats
 from grid.data.sql.errors import SqlError
-from grid.data.sql.files.listing import UNFINISHED
+from grid.data.sql.files import UNFINISHED
 
 MODES: Final = "fail", "replace", "append"
 DEFERRED: Final = "deferred"
