@@ -48,8 +48,8 @@ SCRIPT = """# /// script
 # [tool.grid]
 # {memory}
 # ///
-from grid.data.sql.command import main
-raise SystemExit(main(*{arguments!a}))
+from grid.data.sql.command import start
+raise SystemExit(start(*{arguments!a}))
 """
 NAME_CHARS = 40
 """The job's name is the start of the query, cut to this many characters."""

@@ -5,7 +5,9 @@ The tests cover `grid sql`, TPC-H while peers die, and queries that exceed their
 
 from __future__ import annotations
 
+import importlib.util
 import pickle
+import subprocess
 import sys
 import textwrap
 from collections.abc import Iterator
@@ -14,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.data import tpch
+from grid.data.sql import command
 from tests.data.sql.test_parquet import FAR, SPARK
 from tests.data.sql.test_tables import write
 from tests.e2e.gates import GATE
@@ -189,3 +192,20 @@ def test_table_of_a_gigabyte_in_tasks_of_400_megabytes(tmp_path: Path, query: st
         assert (
             duck.read_parquet(f"{tmp_path}/rows.parquet").fetchall() == duck.sql(query).fetchall()
         )
+
+
+def test_command_loads_neither_the_engine_nor_a_session() -> None:
+    program = """
+        import sys
+        import cli.commands.sql
+        from grid.data.sql import text
+
+        text.sources("FROM 'a.csv'")
+        print(*{"pyarrow", "datafusion", "grid.api.session.session"} & sys.modules.keys())
+    """
+    assert subprocess.check_output([sys.executable, "-c", textwrap.dedent(program)]).split() == []
+
+
+@pytest.mark.parametrize("name", [*command.SCRIPT_MODULES, *command.WORKER_MODULES])
+def test_modules_that_the_command_loads_early_exist(name: str) -> None:
+    assert importlib.util.find_spec(name)
