@@ -21,6 +21,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterable, Iterator
+from os import access  # This is the function without the grid's patches.
 from typing import Final, NamedTuple
 
 from grid.platform.signals import open_raw
@@ -159,7 +160,7 @@ def parse(data: bytes) -> Iterator[Entry]:
 
 def read(log: str, remove: bool) -> Iterator[Entry]:
     """Return the entries of a log, which may be absent, and optionally remove the log."""
-    if not os.access(log, os.F_OK):
+    if not access(log, os.F_OK):
         return iter(())
     with open_raw(log) as file:
         if remove:

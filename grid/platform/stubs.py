@@ -31,6 +31,7 @@ import stat
 import struct
 import zlib
 from collections.abc import Iterator
+from os import lstat  # This is the function without the grid's patches.
 from typing import Final, NamedTuple
 
 from grid.platform.features import c_function
@@ -179,7 +180,7 @@ class Table:
 
         Raises FileNotFoundError unless the file is a regular one.
         """
-        status = os.fstat(file) if isinstance(file, int) else os.lstat(file)
+        status = os.fstat(file) if isinstance(file, int) else lstat(file)
         if not stat.S_ISREG(status.st_mode):
             raise FileNotFoundError(file)
         if status.st_dev != self._device:

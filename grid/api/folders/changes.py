@@ -25,7 +25,7 @@ import stat
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from io import BufferedReader
+from io import BufferedWriter, FileIO
 from os import lstat  # This is the function without the grid's patches.
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -34,6 +34,7 @@ from grid.api.errors import GridError
 from grid.api.folders import large_files, sqlite_wal
 from grid.platform import stubs
 from grid.platform.files import open_files
+from grid.platform.signals import open_raw
 
 WHOLE, APPENDED, EDIT, FOLDER, LINK, REMOVED, DEFERRED = range(7)
 """The kinds of change within the job's folder. Their numbers are pickled, so keep the order.
@@ -220,6 +221,17 @@ def state_of(path: str) -> State | None:
     return None
 
 
+def _mode_of(path: str) -> int:
+    """Return the mode of `path` itself, or 0 if there is nothing.
+
+    The tests of `os.path` call patched functions, which take ten times as long.
+    """
+    try:
+        return lstat(path).st_mode
+    except OSError:
+        return 0
+
+
 def explicit_mtime_ns(path: str, since_ns: int) -> int:
     """Return a file's modification time if a program has set it explicitly, and 0 otherwise.
 
@@ -311,15 +323,15 @@ def target_of(path: str, root: str, folder: int | None = None) -> str:
     )
 
 
-def _opened(path: str) -> BufferedReader:
+def _opened(path: str) -> FileIO:
     """Open a file for reading, even if the job has removed the file's read permission."""
     try:
-        return open(path, "rb")
+        return open_raw(path)
     except PermissionError:
         mode = os.stat(path).st_mode
     os.chmod(path, mode | stat.S_IRUSR)
     try:
-        return open(path, "rb")
+        return open_raw(path)
     finally:
         os.chmod(path, mode)
 
@@ -411,7 +423,7 @@ def _links_out(root: str, name: str) -> bool:
 def is_behind_link(root: str, name: str) -> bool:
     """Return whether one of the folders on the way from `root` to a name is a symbolic link."""
     while name := name.rpartition("/")[0]:
-        if os.path.islink(f"{root}/{name}"):
+        if stat.S_ISLNK(_mode_of(f"{root}/{name}")):
             return True
     return False
 
@@ -425,11 +437,11 @@ def make(root: str, change: Change | FileChange) -> None:
         if not sqlite_wal.empty(path):
             remove(path)
         return
-    if not os.path.isdir(parent := os.path.dirname(path)):
+    if not stat.S_ISDIR(_mode_of(parent := os.path.dirname(path))):
         os.makedirs(parent, exist_ok=True)
     permissions = stat.S_IMODE(change.mode)
     if change.kind == FOLDER:
-        if os.path.islink(path) or not os.path.isdir(path):
+        if not stat.S_ISDIR(_mode_of(path)):
             remove(path)
             os.mkdir(path)
         # Avoid a needless chmod, because the resulting inotify event would cause the folder to be
@@ -452,10 +464,11 @@ def make(root: str, change: Change | FileChange) -> None:
         make(root, change._replace(kind=WHOLE, data=read_blob(change.data)))
     else:
         # Writing would follow a link, and would fail on a read-only file, so replace those.
-        if os.path.islink(path) or (os.path.exists(path) and not os.access(path, os.W_OK)):
+        old_mode = _mode_of(path)
+        if stat.S_ISLNK(old_mode) or (old_mode and not os.access(path, os.W_OK)):
             remove(path)
         descriptor = os.open(path, _FLAGS[change.kind] | os.O_CREAT | os.O_CLOEXEC, 0o666)
-        with open(descriptor, "wb") as file:
+        with BufferedWriter(FileIO(descriptor, "w")) as file:
             # A task that has taken its append back has still changed the file's time.
             if not file.write(change.data):
                 os.utime(descriptor)
@@ -494,7 +507,7 @@ def _keep_order(path: str, time_ns: int) -> None:
     """
     global _made_ns
     if not time_ns:
-        mtime_ns = os.stat(path).st_mtime_ns
+        mtime_ns = lstat(path).st_mtime_ns
         _made_ns = max(mtime_ns, _made_ns + STEP_NS)
         if mtime_ns == _made_ns:
             return
@@ -505,7 +518,7 @@ def _keep_order(path: str, time_ns: int) -> None:
 def remove(path: str) -> None:
     """Remove the file, link or whole folder at `path`, if it exists."""
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-        if os.path.isdir(path) and not os.path.islink(path):
+        if stat.S_ISDIR(_mode_of(path)):
             import shutil
 
             shutil.rmtree(path, ignore_errors=True)

@@ -467,17 +467,14 @@ class Folder:
         """Return True if a file takes room, and `_restore` would make it a stub again."""
         # `content_of` is true for a stub. The file's source must be a blob or a stub, while the
         # file itself is no stub any more.
-        source = os.path.join(self.copy.base_snapshot, name)
-        return bool(
-            (
-                self._is_in_blob(name)
-                if name in self._layer_versions
-                else large_files.content_of(source)
-            )
-            and name in self._start_states
-            and name not in self._left_open
-            and not large_files.content_of(self.copy.path(name))
+        if name not in self._start_states or name in self._left_open:
+            return False
+        is_deferred = (
+            self._is_in_blob(name)
+            if name in self._layer_versions
+            else large_files.content_of(f"{self.copy.base_snapshot}/{name}")
         )
+        return bool(is_deferred) and not large_files.content_of(self.copy.path(name))
 
     def _is_in_blob(self, name: str) -> bool:
         """Return True if the file comes from a layer that refers to a blob for its contents."""

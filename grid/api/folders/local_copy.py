@@ -40,6 +40,7 @@ import os
 import pickle
 import stat
 from collections.abc import Callable, Iterable
+from os import lstat  # This is the function without the grid's patches.
 from typing import Final, TypeAlias
 
 from grid.api.folders import changes, large_files, observer, opens, outside_writes, watcher
@@ -267,7 +268,7 @@ class LocalCopy:
 
     def path(self, name: str) -> str:
         """Return the path of the file or folder that has this name within the copy."""
-        return os.path.join(self.root, name)
+        return f"{self.root}/{name}"
 
     def changed(self, events: Events, before: States) -> Changed:
         """Return the current state of each name that has changed, or None if it was removed.
@@ -412,7 +413,7 @@ class LocalCopy:
         A shared file always has several. The user is warned if the job has given it a further one.
         """
         try:
-            status = os.lstat(self.path(name))
+            status = lstat(self.path(name))
         except OSError:
             return False
         if large_files.is_shared(status.st_ino):

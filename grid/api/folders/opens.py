@@ -313,7 +313,7 @@ def note_missing(path: str) -> None:
 
 def has_news() -> bool:
     """Return True if a lookup may have been recorded since the last `forget`."""
-    return bool(seen) or (sees_programs and os.access(_log, os.F_OK))
+    return bool(seen) or (sees_programs and exists(_log))
 
 
 def complete() -> None:
@@ -397,7 +397,7 @@ def origins() -> dict[str, str]:
 
 def forget() -> None:
     """Clear all records at the end of a task."""
-    if _root and _script_log is None and os.access(_log, os.F_OK):
+    if _root and _script_log is None and exists(_log):
         os.unlink(_log)
     for records in (opened, missing, read_first, seen):
         records.clear()

@@ -51,6 +51,7 @@ import stat
 import time
 import zlib
 from collections.abc import Callable, Iterator
+from os import listdir, lstat  # These are the functions without the grid's patches.
 from typing import Final, NamedTuple
 
 from grid.api.folders import changes
@@ -181,18 +182,21 @@ class Private:
         self.roots = {
             path: path[1:] if path in ("/tmp", "/var/tmp") else "home" for path in sandbox.private
         }
+        self._longest_first = sorted((*self.roots, *sandbox.mounted), key=len, reverse=True)
         self._claimed: set[str] = set()
         """The hidden names that this process has marked with `claim`. A claim is not a hold."""
         self.warn: Callable[[str], None] = lambda text: None
         self._cache_due_s = 0.0
         self._omitted: dict[str, bool] = {}
         """The paths that `files` has passed over, each with True once it has been named."""
+        self._empty_trees: dict[str, dict[str, int]] = {}
+        """For each omitted folder without results, the ctimes of itself and of its subfolders."""
 
     def name(self, path: str) -> str:
         """Return the portable name for an absolute path, or "" if it isn't in a private folder."""
         # `mounted` has the paths that are mounted within a private folder, and so are not private
         # themselves. The longest folder that contains `path` decides.
-        for folder in sorted((*self.roots, *self.sandbox.mounted), key=len, reverse=True):
+        for folder in self._longest_first:
             if f"{path}/".startswith(f"{folder}/"):
                 return self.roots[folder] + path[len(folder) :] if folder in self.roots else ""
         return ""
@@ -245,13 +249,35 @@ class Private:
         """
         names = []
         for path, is_named in list(self._omitted.items()):
-            # The job may have claimed the folder since it was passed over.
-            if is_named or (not os.path.islink(path) and self._is_returned(path)):
+            if is_named or not self._holds_results(path):
                 continue
-            if any(_walk(path, self._may_hold_results)):
+            # The job may have claimed the folder since it was passed over.
+            if os.path.islink(path) or not self._is_returned(path):
                 self._omitted[path] = True
                 names.append(self.name(path))
         return names
+
+    def _holds_results(self, path: str) -> bool:
+        """Return True if a file at or below `path` may be a result.
+
+        A worker asks after each task, so an empty tree is searched again only if it has changed.
+        """
+        with contextlib.suppress(KeyError, OSError):
+            known = self._empty_trees[path]
+            if all(lstat(folder).st_ctime_ns == known[folder] for folder in known):
+                return False
+        began_ns = changes.now_ns()
+        times: dict[str, int] = {}
+
+        def note(folder: str) -> None:
+            times[folder] = lstat(folder).st_ctime_ns
+
+        if any(_walk(path, self._may_hold_results, note)):
+            return True
+        # A folder that has changed in this tick of the clock may change again without a new time.
+        if times and max(times.values()) < began_ns:
+            self._empty_trees[path] = times
+        return False
 
     def has_files(self) -> bool:
         """Return True if the job has a file in a private folder, in `TMPDIR` or in shared memory.
@@ -286,9 +312,10 @@ class Private:
         name = os.path.basename(path)
         if path in self.sandbox.mounted or re.fullmatch(CACHES, name):
             return False
-        if re.match(_EDITOR_FILES, self.name(path)):
+        portable = self.name(path)
+        if re.match(_EDITOR_FILES, portable):
             return False
-        if self.name(path).startswith("home/"):
+        if portable.startswith("home/"):
             return not re.fullmatch(HISTORIES, name) or os.path.isdir(path)
         return not re.fullmatch(_RUNTIME_FILES, name)
 
@@ -350,10 +377,10 @@ def _walk(
     pending_paths = [path] if accepts(path) else []
     while pending_paths:
         with changes.skipping_unreadable():
-            mode = os.lstat(path := pending_paths.pop()).st_mode
+            mode = lstat(path := pending_paths.pop()).st_mode
             if stat.S_ISDIR(mode):
                 enter(path)
-                pending_paths += filter(accepts, (f"{path}/{name}" for name in os.listdir(path)))
+                pending_paths += filter(accepts, (f"{path}/{name}" for name in listdir(path)))
             else:
                 yield path, mode
 

@@ -238,7 +238,7 @@ class Watch:
         if mask & WATCH_ENDED:
             del self._folders[watch_id]
             return
-        path = os.path.join(self._folders[watch_id], name).rstrip("/")
+        path = f"{self._folders[watch_id]}/{name}".strip("/")
         if mask & ATTRIB and not path:
             # The root's own attributes, such as its permissions, can affect every file.
             masks[RESCAN_ALL] = 0

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from grid.api.errors import GridError
-from grid.api.folders import private
+from grid.api.folders import changes, private
 from grid.api.folders.leftovers import Leftovers
 from grid.api.folders.private import Leftover
 from grid.api.folders.watcher import Watch
@@ -148,6 +148,17 @@ def test_all_that_stays_is_named_once_except_for_caches(workers: list[Worker]) -
     assert sorted(worker.private.take_omitted()) == ["home/.runs", "home/latest", "home/repo/.git"]
     worker.task(".later/a", ".runs/c")
     assert worker.private.take_omitted() == ["home/.later"]
+
+
+def test_a_file_deep_in_a_tree_that_was_long_empty_is_named(workers: list[Worker]) -> None:
+    worker = workers[0]
+    (deep := worker.home / ".runs/a/b").mkdir(parents=True)
+    while changes.now_ns() <= deep.stat().st_ctime_ns:
+        pass
+    worker.task("other")
+    assert worker.private.take_omitted() == []
+    worker.task(".runs/a/b/c")
+    assert worker.private.take_omitted() == ["home/.runs"]
 
 
 def test_a_large_data_set_is_named_and_displaces_no_result(
