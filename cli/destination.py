@@ -92,13 +92,14 @@ def written_whole(path: str | Path) -> Iterator[BinaryIO]:
         with open(path, "wb") as file:
             yield file
         return
-    temporary = Path(os.path.dirname(path), f".grid-{os.urandom(6).hex()}")
+    temporary = os.path.join(os.path.dirname(path), f".grid-{os.urandom(6).hex()}")
     try:
         with open(temporary, "wb") as file:
             yield file
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
+        os.replace(temporary, path)
+    except BaseException:
+        Path(temporary).unlink(missing_ok=True)
+        raise
 
 
 class Destination:

@@ -616,10 +616,10 @@ class _Download:
 
         A logger or TensorBoard may have the file open, and would never see a replacement.
         """
+        if not os.path.isfile(path) or os.path.getsize(path) >= file.size:
+            return False
         is_early_copy = comparison.shared and comparison.shared.kind == Kind.EARLY_COPY
         if not (comparison.is_appended or is_early_copy) or stat.S_ISLNK(_mode(file)):
-            return False
-        if not os.path.isfile(path) or os.path.getsize(path) >= file.size:
             return False
         is_extended = destination.extend(path, file.time_ns or 0, self._packs.bodies(file))
         if is_extended:
@@ -718,21 +718,21 @@ class Packs:
 
     def bodies(self, file: File) -> Iterable[bytes]:
         """Return the file's content as an iterable of chunks."""
-        blob = file.blob
-        start = file.start
-        size = file.size
-        blob_size = file.whole
-        if not size:
+        if not file.size:
             return []
-        if self._staging and _is_staged(file) and (path := self._staging.path(blob)):
+        end = file.start + file.size
+        # Only an intact pack of a moderate size is cached. Otherwise, stream the file's range.
+        if file.size == file.whole or not end <= file.whole <= PACK_BYTES_MAX:
+            return self._chunks(file, file.start, file.size)
+        if self._blob != file.blob:
+            self._blob, self._data = file.blob, b"".join(self._chunks(file, 0, file.whole))
+        return [self._data[file.start : end]]
+
+    def _chunks(self, file: File, start: int, size: int) -> Iterator[bytes]:
+        """Return a range of a file's blob, from the staging folder or else from the peer."""
+        if self._staging and _is_staged(file) and (path := self._staging.path(file.blob)):
             return _read(path, start, size)
-        request = {"name": file.name, "blob": blob, "start": 0, "whole": blob_size}
-        # Stream only the file's range if the blob is no pack, or is too large to cache.
-        if size == blob_size or blob_size > PACK_BYTES_MAX:
-            return self._fetch(**request | {"start": start}, size=size)
-        if self._blob != blob:
-            self._blob, self._data = blob, b"".join(self._fetch(**request, size=blob_size))
-        return [self._data[start : start + size]]
+        return self._fetch(name=file.name, blob=file.blob, start=start, size=size, whole=file.whole)
 
     def _fetch(self, **where: Any) -> Iterator[bytes]:
         for _, _, body in self._client.stream("result_file", job=self._job, **where):

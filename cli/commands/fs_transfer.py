@@ -51,7 +51,7 @@ PACKED_FROM = 1_000
 their own, whose space is freed as soon as each is removed.
 """
 
-_Download = tuple[Path, fs.Info]
+_Download = tuple[str, fs.Info]
 """A local path, and the file to save there."""
 
 
@@ -264,8 +264,12 @@ def _walk(local: str, grid_path: str, ancestors: tuple[str, ...]) -> Iterator[tu
                 "Remove the link, or name the other files instead",
                 local,
             )
-        for name in sorted(os.listdir(local)):
-            yield from _walk(os.path.join(local, name), f"{grid_path}/{name}", (*ancestors, real))
+        for entry in sorted(os.scandir(local), key=lambda entry: entry.name):
+            # The listing has each entry's type, which spares two system calls for each file.
+            if entry.is_file(follow_symlinks=False):
+                yield entry.path, fs.normal(f"{grid_path}/{entry.name}")
+            else:
+                yield from _walk(entry.path, f"{grid_path}/{entry.name}", (*ancestors, real))
     elif os.path.isfile(local):
         yield local, fs.normal(grid_path)
     else:
@@ -298,7 +302,8 @@ def get(
         urls = paths[:-1]
         dest = paths[-1]
     # 1. Choose a local path for each file. The matches of a wildcard always go into a folder.
-    files: dict[Path, fs.Info] = {}
+    # The keys are relative to `dest`. They are plain strings, because there may be millions.
+    files: dict[str, fs.Info] = {}
     for url in urls:
         for matched_path, matched_files in matches(url).items():
             is_into_folder = (
@@ -307,23 +312,26 @@ def get(
                 or len(urls) > 1
                 or matched_path != remote(url)
             )
+            # If the match is `data/sales`, the file `data/sales/a.csv` goes into a folder as
+            # `DEST/sales/a.csv`. Otherwise `dest` is the match's new name, giving `DEST/a.csv`.
+            prefix = posixpath.dirname(matched_path) if is_into_folder else matched_path
             for info in matched_files:
-                # If the match is `data/sales`, the file `data/sales/a.csv` goes into a folder as
-                # `DEST/sales/a.csv`. Otherwise `dest` is the match's new name, giving `DEST/a.csv`.
-                prefix = posixpath.dirname(matched_path) if is_into_folder else matched_path
-                local = Path(dest, fs.normal(info.path[len(prefix) :]))
-                if files.setdefault(local, info) != info:
+                name = fs.normal(info.path[len(prefix) :])
+                if files.setdefault(name, info) != info:
                     raise UsageError(
-                        f"{files[local].url} and {info.url} would both be saved as {local}",
+                        f"{files[name].url} and {info.url} would both be saved as "
+                        f"{Path(dest, name)}",
                         "download a folder that contains both files",
                     )
     # 2. Replace the names that this disk refuses or can't tell apart. `root` is the folder that
     # receives the files, which is the parent of `dest` if that is a single file's new name.
-    root = Path(dest).parent if Path(dest) in files else Path(dest)
+    root = Path(dest)
+    if "" in files:
+        files = {str(Path(root.name, name)): info for name, info in files.items()}
+        root = root.parent
     names = LocalNames(root)
-    safe_names = names.choose([str(local.relative_to(root)) for local in files])
-    files = {root / name: info for name, info in zip(safe_names, files.values(), strict=True)}
-    for folder in {local.parent for local in files}:
+    safe_names = names.choose(list(files))
+    for folder in map(root.joinpath, dict.fromkeys(map(os.path.dirname, safe_names))):
         # Any member of the grid can choose file names, so a name must not lead through a local
         # symbolic link to a place outside the destination.
         if not Path(real := os.path.realpath(folder)).is_relative_to(os.path.realpath(root)):
@@ -334,8 +342,9 @@ def get(
     progress = _Progress(len(files), sum(info.size for info in files.values()))
     # 3. Download in parallel, with one call of `_fetch` for each blob.
     by_blob: dict[str, list[_Download]] = {}
-    for local, info in files.items():
-        by_blob.setdefault(info.blob, []).append((local, info))
+    root_prefix = os.path.join(root, "").removeprefix("./")
+    for name, info in zip(safe_names, files.values(), strict=True):
+        by_blob.setdefault(info.blob, []).append((root_prefix + name, info))
     pool = ThreadPoolExecutor(GETS_AT_ONCE)
     # This flag stops the running threads after an error or Ctrl-C, since `shutdown` waits for them.
     stopped: list[bool] = []
@@ -347,7 +356,7 @@ def get(
         pool.shutdown(cancel_futures=True)
         # Note on disk which names were replaced, and warn the user of them.
         names.finish()
-    progress.end(f"fetched to {os.path.commonpath(list(files) or [Path(dest)]) or dest}")
+    progress.end(f"fetched to {root / os.path.commonpath(safe_names or [''])}")
 
 
 def _fetch(files: list[_Download], stopped: list[bool]) -> tuple[int, int]:
@@ -359,8 +368,9 @@ def _fetch(files: list[_Download], stopped: list[bool]) -> tuple[int, int]:
     # Open the whole blob, as if it were one file. A pack holds each file at its `offset`. For a
     # file that is a blob of its own, `pack_size` and `offset` are 0.
     with fs.Info(first.path, first.pack_size or first.size, first.blob).open() as source:
+        for folder in dict.fromkeys(os.path.dirname(local) for local, _ in files):
+            Path(folder).mkdir(parents=True, exist_ok=True)
         for local, info in files:
-            local.parent.mkdir(parents=True, exist_ok=True)
             source.seek(info.offset)
             with written_whole(local) as file:
                 while not stopped and (data := _read(source, info, info.offset)):

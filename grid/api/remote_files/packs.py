@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
-from pathlib import Path
 from typing import IO, Any, Final, TypeAlias
 
 import msgspec
@@ -33,9 +32,10 @@ def write(
     index = []
     with open(pack, "xb") as out:
         for source, path in files:
-            data = Path(source).read_bytes()
+            with open(source, "rb", buffering=0) as file:
+                data = file.read()
             parts[path] = out.tell(), len(data)
-            index.append((out.tell(), len(data), digest(data)))
+            index.append((*parts[path], digest(data)))
             out.write(data)
         # The inner call writes the index and returns its length, which the outer call appends.
         out.write(out.write(msgspec.msgpack.encode(index)).to_bytes(LENGTH_BYTES))
