@@ -36,4 +36,5 @@ also answers the user's commands. A *blob* is a stored file that is named by its
 - `machine.py` is the peer's interface to the real machine. Tests that simulate a whole grid in one
   process can replace it.
 - `embedded.py` is a separate program. It serves `python job.py` without a peer or a network.
+  `embedded_job.py` builds its parts.
 """

@@ -11,9 +11,10 @@ answer must be compressed. It never decompresses more than the requested length.
 from __future__ import annotations
 
 import zlib
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from grid.transport.noise import Buffer
+if TYPE_CHECKING:
+    from grid.transport.noise import Buffer
 
 SLOW_BYTES_PER_S: Final = 15e6
 """Data is compressed on connections that are slower than this speed.

@@ -29,9 +29,9 @@ CONNECTIONS_MAX: Final = 64
 """The most processes in one shell that use the grid at once."""
 # fmt: off
 SCHEDULER_MODULES: Final = (
-    "_cffi_backend", "attr", "attrs", "blake3", "cloudpickle", "cryptography", "dht", "fsspec",
-    "grid", "idna", "msgspec", "nacl", "outcome", "psutil", "sniffio", "sortedcontainers",
-    "sqlglot", "trio", "typing_extensions",
+    "_cffi_backend", "attr", "attrs", "blake3", "cloudpickle", "dht", "fsspec", "grid", "idna",
+    "msgspec", "nacl", "outcome", "psutil", "sniffio", "sortedcontainers", "sqlglot", "trio",
+    "typing_extensions",
 )
 """The embedded grid imports these. A shell gets them, and none of the peer's other packages."""
 # fmt: on
