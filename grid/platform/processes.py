@@ -20,6 +20,10 @@ from os import close  # The grid patches `os.close`, to check a worker's streams
 from grid.platform import ENVIRONMENT_AT_IMPORT
 from grid.platform.features import c_function, libc, optional, read_kernel_file
 
+NOT_FOUND = 127
+NOT_RUNNABLE = 126
+TIMED_OUT = 124
+"""These exit statuses have the same meanings as in a shell and in timeout(1)."""
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _IONBF = 2
 _waitid = optional(os, "waitid")

@@ -33,7 +33,7 @@ The task replaces such an argument with the local path of that copy.
 JOB_PYTHON: Final = ""
 """As the first word of a command, this stands for the job's own Python interpreter."""
 NOTICE_FIELD: Final = 6
-"""The position of `notice` among the fields of a `slurm.Batch`."""
+"""The position of `notice` among the fields of a `Batch`."""
 
 
 class Settings(NamedTuple):
@@ -56,6 +56,23 @@ class Pace(NamedTuple):
     """True if the first command that fails stops all others."""
 
 
+class Batch(NamedTuple):
+    """The facts about a Slurm script that are the same for all of its commands."""
+
+    variables: dict[str, str]
+    directory: str = "."
+    """The folder in which the script starts. The following patterns are relative to it."""
+    output: str = os.devnull
+    error: str = ""
+    """The pattern of the file for stderr, or "" if stderr joins stdout."""
+    input: str = ""
+    appends: bool = False
+    notice: Sequence[Any] = ()
+    """If the script has `--signal` and a time limit, the fields of a `process.Notice`. They say
+    which signal to send, and how long before the limit.
+    """
+
+
 class Call(NamedTuple):
     """One command. Paths are relative to the working folder."""
 
@@ -67,7 +84,7 @@ class Call(NamedTuple):
     folders: list[str]
     """The folders that must exist when the command starts."""
     slurm: Sequence[Any] = ()
-    """The fields of a `slurm.Batch`, if the command is to run as it would under Slurm."""
+    """The fields of a `Batch`, if the command is to run as it would under Slurm."""
 
     @property
     def has_notice(self) -> bool:

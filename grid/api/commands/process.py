@@ -38,6 +38,9 @@ from grid.ipc import patterns, wire
 from grid.ipc.masking import MaskedStream, own_forms
 from grid.platform import holding, processes, shutdown
 from grid.platform.pipes import READ_BYTES, Pipes
+from grid.platform.processes import NOT_FOUND as NOT_FOUND
+from grid.platform.processes import NOT_RUNNABLE
+from grid.platform.processes import TIMED_OUT as TIMED_OUT
 from grid.platform.termination import Termination
 
 MEMORY_BYTES_MAX: Final = 1 << 20
@@ -70,10 +73,6 @@ NOTICE_DELAY_S_MAX: Final = 10.0
 """A notice that is due at the command's start waits for this long, or for half of the time limit.
 The command could not have set its handler before.
 """
-NOT_FOUND: Final = 127
-NOT_RUNNABLE: Final = 126
-TIMED_OUT: Final = 124
-"""These exit statuses have the same meanings as in a shell and in timeout(1)."""
 SIGILL_STATUS: Final = 128 + signal.SIGILL
 """The status of a command that has died of SIGILL, and of a shell that passes that on."""
 SIGNALLED_STATUSES: Final = -signal.SIGTERM, -signal.SIGHUP

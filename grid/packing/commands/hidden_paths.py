@@ -24,8 +24,7 @@ from collections.abc import Callable
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 
-from grid.api.commands.plan import Call
-from grid.api.commands.slurm import Batch
+from grid.api.commands.plan import Batch, Call
 from grid.ipc import patterns
 from grid.ipc.advice import contains
 from grid.ipc.errors import PackError

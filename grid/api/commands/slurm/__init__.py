@@ -23,12 +23,12 @@ import shlex
 import shutil
 import sys
 import tempfile
-from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import IO, Any, Final, NamedTuple
+from typing import IO, Final
 
 from grid.api.commands import plan, process
+from grid.api.commands.plan import Batch
 from grid.api.commands.slurm.srun import formats, step
 from grid.api.commands.slurm.srun.formats import Variables
 from grid.api.folders import effects, outside_writes
@@ -66,23 +66,6 @@ REQUEUE_HINT: Final = (
     "the script has called scontrol, which the grid lacks. In place of scontrol requeue, submit it "
     "with --resumable --retries N, which runs it again from the files that it has left"
 )
-
-
-class Batch(NamedTuple):
-    """The facts about a Slurm script that are the same for all of its commands."""
-
-    variables: Variables
-    directory: str = "."
-    """The folder in which the script starts. The following patterns are relative to it."""
-    output: str = os.devnull
-    error: str = ""
-    """The pattern of the file for stderr, or "" if stderr joins stdout."""
-    input: str = ""
-    appends: bool = False
-    notice: Sequence[Any] = ()
-    """If the script has `--signal` and a time limit, the fields of a `process.Notice`. They say
-    which signal to send, and how long before the limit.
-    """
 
 
 def execute(

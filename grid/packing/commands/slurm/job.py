@@ -25,8 +25,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from grid.api.commands.plan import Call
-from grid.api.commands.slurm import Batch
+from grid.api.commands.plan import Batch, Call
 from grid.api.commands.slurm.srun import formats
 from grid.ipc import script_header
 from grid.ipc.answers.machines import Machine

@@ -23,13 +23,13 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
-from grid.api.commands.process import NOT_FOUND, NOT_RUNNABLE, TIMED_OUT
 from grid.api.folders import opens
 from grid.api.settings import locales
 from grid.ipc import frames, terminal, umask, wire
 from grid.ipc.channel import Channel
 from grid.ipc.phrases import first_few, format_duration
 from grid.platform import background, holding, open_filter, processes, shutdown, termination
+from grid.platform.processes import NOT_FOUND, NOT_RUNNABLE, TIMED_OUT
 from grid.worker.child import import_path
 from grid.worker.child.shell import file_calls, transfers, variables
 from grid.worker.child.shell.calls.entrance import Entrance
