@@ -266,7 +266,8 @@ class _Builder:
 
     def hold(self, environment: Environment) -> None:
         """Protect the environment from eviction until the job ends, and while a spare has it."""
-        if environment.lease is not None and self._services.trusts(self._spec):
+        is_unusual = environment.lease is not None or Trait.SHELLS in self._spec.needs
+        if is_unusual and self._services.trusts(self._spec):
             latest = {Kind(self._sandbox_spec, _software(self._spec)): environment}
             self._leases.callback(self._services.slots.pool.spares.expect, latest)
         else:
@@ -660,12 +661,12 @@ async def _choose_sandbox(
     )
     # A cache could make honest machines disagree about a result.
     has_cache = Trait.CACHE in spec.needs and not spec.options.verify
-    if has_cache and sandbox_spec and services.caches:
-        sandbox_spec = replace(sandbox_spec, cache=services.caches.path_of(spec.owner))
+    cache = services.caches.path_of(spec.owner) if has_cache and services.caches else None
+    lent: tuple[str, ...] = ()
     if sandbox_spec and Trait.SHELLS in spec.needs:
         python, *packages = shell_calls.scheduler_files()
         lent = uv_program(), *visible.program(python), *packages
-        sandbox_spec = replace(sandbox_spec, readable=(*sandbox_spec.readable, *lent))
+    sandbox_spec = sandbox_spec and sandbox_spec.extended(cache, lent)
     spares = services.slots.pool.spares
     spare = None if caller else spares.take(Kind(sandbox_spec, _software(spec)))
     return sandbox_spec if spare is None else spare.sandbox_spec, spare

@@ -191,6 +191,26 @@ def test_jobs_with_and_without_the_network_find_their_sandbox_waiting(grid: Grid
 
 
 @pytest.mark.slow
+def test_shell_finds_its_sandbox_waiting_unless_its_cache_was_replaced(grid: Grid) -> None:
+    peer = grid.home().start()
+
+    def shell(line: str) -> str:
+        return peer("shell", "--", "sh", "-c", line, VIRTUAL_ENV="").out
+
+    # The first shell creates the cache.
+    assert shell("echo old >~/.cache/note") == ""
+    assert shell("cat ~/.cache/note") == "old\n"
+    waiting = waiting_sandboxes(peer, 2)
+    assert shell("readlink /proc/self/ns/mnt").strip() in waiting
+    waiting_sandboxes(peer, 2)
+    [cache] = peer.home.glob("caches/*")
+    cache.rename(peer.folder.parent / "evicted")
+    cache.mkdir()
+    (cache / "note").write_text("new")
+    assert shell("cat ~/.cache/note") == "new"
+
+
+@pytest.mark.slow
 def test_share_that_was_replaced_while_the_peer_was_idle_is_seen_as_it_is_now(
     grid: Grid, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

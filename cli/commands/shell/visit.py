@@ -39,7 +39,9 @@ from grid.peer.home import Home
 from grid.protocol.traits import Trait
 
 RETRY_S: Final = 0.2
-"""The pause between attempts to enter a job that isn't running or can't be reached."""
+"""The longest pause between attempts to enter a job that isn't running or can't be reached."""
+FIRST_RETRY_S: Final = 0.02
+"""The first pause is short, because a new shell usually starts in a moment."""
 UNATTENDED_S: Final = 60.0
 """Without a terminal, a lost connection is tried again for this long. A laptop can't tell a dead
 host from its own cut cable, and a script can't decide to stop waiting.
@@ -127,6 +129,7 @@ class Visit:
         self._has_told_doubt = False
         is_unattended = self._is_main and not keyboard.has_terminal()
         give_up_at_s = time.monotonic() + (UNATTENDED_S if is_unattended else math.inf)
+        pause_s = FIRST_RETRY_S
         while time.monotonic() < give_up_at_s:
             try:
                 with Client.open(self.home.path) as client:
@@ -140,7 +143,8 @@ class Visit:
                 is_passing = isinstance(error, NoPeer | ConnectionLost) or error.code in PASSING
                 if not (self._is_main and is_passing):
                     raise
-            time.sleep(RETRY_S)
+            time.sleep(pause_s)
+            pause_s = min(1.25 * pause_s, RETRY_S)
         raise ControlError(
             "connection-lost",
             f"the shell's machine has been out of reach for {format_duration(UNATTENDED_S)}",

@@ -12,7 +12,7 @@ import functools
 import importlib.util
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -79,6 +79,20 @@ class SandboxSpec:
     """True if the job may set the setgid bit although it can write to a share."""
     cache: Path | None = None
     """The folder that the job gets as `~/.cache`, and that outlives it."""
+    lent: tuple[str, ...] = ()
+    """The peer's own programs and packages that a shell may read."""
+
+    def extended(self, cache: Path | None, lent: tuple[str, ...]) -> SandboxSpec:
+        """Return these settings with a cache and with lent files.
+
+        A sandbox keeps showing a cache that has been evicted, so the cache's folder joins the
+        `identities`.
+        """
+        identities = self.identities
+        if cache is not None:
+            with contextlib.suppress(OSError):
+                identities += (cache.lstat().st_ino,)
+        return replace(self, cache=cache, lent=lent, identities=identities)
 
     def command(
         self, argv: Sequence[str], environment: Environment
@@ -121,7 +135,8 @@ class SandboxSpec:
             imported = [environment.prefix] if environment.prefix else []
         imported += [environment.conda.path] if environment.conda else []
         imported += environment.sqlglot.sites if environment.sqlglot else ()
-        readable = [path for path in (*imported, *self.readable) if not visible.is_personal(path)]
+        paths = *imported, *self.readable, *self.lent
+        readable = [path for path in paths if not visible.is_personal(path)]
         protected = [*libraries().values(), *_linked_libraries()]
         home_links = home.links(environment.conda.path) if environment.conda else {}
         # The link lies in the job's new home, so no mount passes through what earlier jobs wrote.

@@ -4,9 +4,9 @@ A fork server is the process from which a job's workers are forked. Starting one
 sandbox and importing modules, so the peer keeps one spare server for each kind of sandbox. A
 spare starts before its job is known, so it has none of the packages that a job may declare.
 
-People submit one project again and again, so one more spare has the packages of the latest job.
-Packages can run code in a fork server, and no limit applies to a spare. Only a job that this
-machine trusts therefore leaves one.
+People submit one project again and again, so one more spare is like the latest job that had
+packages or was a shell. Packages can run code in a fork server, and no limit applies to a spare.
+Only a job that this machine trusts therefore leaves one.
 
 A sandbox's mounts can't change after it starts. Each spare therefore comes with the folder that its
 future job will use. A job gets a spare only if the spare's sandbox has exactly the settings that
@@ -50,6 +50,12 @@ class Kind(NamedTuple):
     software: Hashable = None
     """A value that identifies the job's Python and packages, or None if it has no packages."""
 
+    def within(self, usual: SandboxSpec | None) -> Kind:
+        """Return a kind with this software, cache and lent files, in one of the usual sandboxes."""
+        if usual and self.sandbox_spec:
+            usual = usual.extended(self.sandbox_spec.cache, self.sandbox_spec.lent)
+        return Kind(usual, self.software)
+
 
 class Spares:
     """The spare fork servers of this peer. There are none until `run` is started."""
@@ -65,7 +71,7 @@ class Spares:
         """The spare for each kind of sandbox. Setting `_asked` makes `run` update them."""
         self._asked = trio.Event()
         self._latest: dict[Kind, Environment] = {}
-        """The kind and the environment of the latest job with packages, if there is one."""
+        """The kind and the environment of the latest shell or job with packages, if any."""
 
     def expect(self, latest: dict[Kind, Environment]) -> None:
         """Keep a spare like the job that has just ended, and take over its environment's lease."""
@@ -102,8 +108,9 @@ class Spares:
             for latest, environment in [(None, Environment.bare()), *self._latest.items()]:
                 # Each call of `kinds` gives the sandboxes new folders.
                 for sandbox_spec in await kinds() if self._is_wanted else []:
-                    if latest is None or latest.sandbox_spec == sandbox_spec:
-                        wanted[Kind(sandbox_spec, latest and latest.software)] = environment
+                    kind = Kind(sandbox_spec) if latest is None else latest.within(sandbox_spec)
+                    if latest in (None, kind):
+                        wanted[kind] = environment
             while outdated := [kind for kind in self._servers if kind not in wanted]:
                 await _discard(self._servers.pop(outdated[0]))
             for kind, environment in wanted.items():
