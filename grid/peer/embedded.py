@@ -20,6 +20,7 @@ The driver then writes a JSON description of itself (the `origin`) to this proce
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import json
 import socket
@@ -42,7 +43,7 @@ def serve(connection: socket.socket) -> None:
     import trio
 
     from grid.ipc import script_header, wire
-    from grid.ipc.channel import Channel
+    from grid.ipc.channel import Channel, ChannelClosed
     from grid.platform import descriptors
     from grid.worker.processes.environment import Environment
     from grid.worker.processes.fork_server import ForkServer, WorkerStartError
@@ -57,7 +58,8 @@ def serve(connection: socket.socket) -> None:
     try:
         server = ForkServer.start(environment)
     except WorkerStartError as error:
-        Channel(connection, wire.to_child_decoder).send(wire.Broken(str(error)))
+        with contextlib.suppress(ChannelClosed):
+            Channel(connection, wire.to_child_decoder).send(wire.Broken(str(error)))
         return
     from grid.peer import embedded_job
 
