@@ -46,6 +46,7 @@ import trio
 from msgspec.structs import replace
 
 from dht.core.identity import PeerId
+from dht.core.rates import Buckets
 from grid.ipc import wire
 from grid.ipc.segment_format import CALL, MAGIC, MANY, ONE
 from grid.protocol import codec, limits
@@ -161,6 +162,11 @@ It was measured with a range whose results were 5,000 integers.
 """
 OUTPUT_BYTES_MAX: Final = 64 << 10
 """One event holds at most this much of the script's output."""
+URGENT_OUTPUTS_PER_S: Final = 10
+URGENT_OUTPUTS_BURST: Final = 50
+"""Output beyond this rate of events is patient (see `PATIENT`). Otherwise a script that prints fast
+would keep every replica busy with small entries, each of which costs a message and an fsync.
+"""
 OUTPUT_CHECK_BYTES: Final = 1 << 20
 """The disk's free space is checked each time that the output has grown by this much. The output
 must leave enough room to record how the job ended.
@@ -328,6 +334,7 @@ class EventRecorder(Recorder):
         """The name under which the blob store pins this job's blobs, so that they stay."""
         self.length = dict(replica.job_state.output_length)
         """The number of bytes recorded for stdout (key 1) and stderr (key 2)."""
+        self._urgent_outputs = Buckets(URGENT_OUTPUTS_PER_S, URGENT_OUTPUTS_BURST)
         self._is_mid_line = replica.job_state.is_mid_line
         """True if the recorded stderr ends in an unfinished line, such as a progress bar."""
         self.keep: Callable[[BlobSizes], Awaitable[None]] | None = None
@@ -391,7 +398,11 @@ class EventRecorder(Recorder):
         """Propose the event to the log at once, or queue it if it or an earlier one must wait."""
         self.appended += 1
         if not self._queue and not isinstance(event, _PLACEHOLDERS):
-            self._propose([event], not is_urgent and type(event) in PATIENT)
+            if type(event) is Output:
+                is_patient = not self._urgent_outputs.allows(event.fd, trio.current_time())
+            else:
+                is_patient = not is_urgent and type(event) in PATIENT
+            self._propose([event], is_patient)
             return
         was_empty = not self._queue
         self._queue.append(event)

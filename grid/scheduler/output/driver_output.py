@@ -46,6 +46,13 @@ if TYPE_CHECKING:
     from grid.storage.job_output import JobOutput
 
 READ_BYTES: Final = 64 << 10
+READ_INTERVAL_S: Final = 0.003
+"""The average time between small reads of a pipe. Each read becomes an event in the log, which
+costs as much as printing hundreds of lines, so a script that prints fast has its lines gathered in
+the pipe. A longer pause would let such a script fill the pipe, and make it wait.
+"""
+BURST_S: Final = 0.1
+"""Unused intervals add up to at most this time, so a few lines in a row are all read at once."""
 PIPE_BYTES_MAX: Final = 1 << 20
 """The maximum capacity of a pipe. One read of this size therefore empties the pipe."""
 TAIL_BYTES: Final = 2 << 10
@@ -209,8 +216,13 @@ class DriverOutput(Extension):
                 # An adopted filter may have been interrupted in the middle of a comparison.
                 if stream_filter.is_busy:
                     await self._compare(fd, b"")
+                read_at_s = -math.inf
                 while data := await self._receive(fd, pipe):
+                    now_s = trio.current_time()
                     await self._compare(fd, data)
+                    if len(data) < READ_BYTES // 2:
+                        read_at_s = max(read_at_s, now_s - BURST_S) + READ_INTERVAL_S
+                        await trio.sleep_until(read_at_s)
                 if not self._tails[fd].has_ended:
                     await self._compare(fd, b"", releases=True)
                     self._tails[fd].has_ended = True
