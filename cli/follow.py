@@ -11,6 +11,7 @@ grid, which is a temporary grid that ends with the command.
 
 from __future__ import annotations
 
+import io
 import signal
 import sys
 import time
@@ -23,7 +24,7 @@ from cli.display.progress import Prints, Progress
 from cli.display.text import short
 from cli.errors import GRID_FAILED, Failure
 from cli.interrupts import handled
-from grid.ipc.answers.following import Accepted, Ending, Piece, Printed
+from grid.ipc.answers.following import Accepted, Ending, Piece, Printed, PrintedTexts
 from grid.ipc.control_client import (
     Client,
     ConnectionLost,
@@ -103,8 +104,11 @@ class OutputStream:
         if name in ("stdout", "stderr"):
             write = console.raw if name == "stdout" else console.raw_stderr
             write(self._unseen(name, typed(Piece, data).offset, body))
-        elif name == "print":
-            self._show_print(typed(Printed, data), body)
+        elif name == "prints":
+            prints, unread = typed(PrintedTexts, data), io.BytesIO(body)
+            for text in prints.texts:
+                self._show_print(text, unread.read(text.size))
+            self._print_at = {"from_print": prints.next, "by": prints.by}
         elif name == "accepted":
             self.job = typed(Accepted, data).job
             self._prints = Prints(self.job)
@@ -119,7 +123,6 @@ class OutputStream:
         # the script's stdout. On a terminal, showing this event too would print the text twice.
         if event.fd != 1 or not sys.stdout.isatty():
             self._prints.show(event.stage, event.index, body)
-        self._print_at = {"from_print": event.next, "by": event.by}
 
     def _unseen(self, name: str, offset: int, body: bytes) -> bytes:
         """Return the part of an output event's `body` that has not been shown yet."""

@@ -146,8 +146,12 @@ def test_peer_that_comes_back_is_asked_from_where_the_output_stopped(
     made._show("stdout", {"offset": 0}, b"five\n", lambda job: None)
     made._show("stderr", {"offset": 0}, b"seven!\n", lambda job: None)
     made._show(
-        "print",
-        {"stage": 0, "index": 1, "fd": 2, "peer": "cc", "next": 9, "by": "cc:2"},
+        "prints",
+        {
+            "texts": [{"stage": 0, "index": 1, "fd": 2, "peer": "cc", "size": 5}],
+            "next": 9,
+            "by": "cc:2",
+        },
         b"line\n",
         lambda job: None,
     )

@@ -69,12 +69,19 @@ class Piece(Struct):
 
 
 class Printed(Struct):
-    """The event "print", whose body is text that a task wrote to the descriptor `fd`."""
+    """A text of `size` bytes that a task wrote to the descriptor `fd`."""
 
     stage: int
     index: int
     fd: int
     peer: str
+    size: int
+
+
+class PrintedTexts(Struct):
+    """The event "prints", whose body has the bytes of its texts, one after another."""
+
+    texts: list[Printed]
     next: int = 0
     """The position from which a later request should ask for prints."""
     by: str = ""

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec import UNSET
 
-from grid.ipc.answers.following import Ending, Piece, Printed, Progress, Waiting
+from grid.ipc.answers.following import Ending, Piece, Printed, PrintedTexts, Progress, Waiting
 from grid.ipc.answers.jobs import Reason
 from grid.ipc.control_client import ControlError
 from grid.protocol import limits
@@ -135,10 +135,10 @@ class OutputStream:
             if has_new_leader and self._next_print >= 0:
                 self._next_print = 0
                 continue
-            for stage, index, fd, peer, length in answer.prints:
-                details = Printed(stage, index, fd, peer, answer.print_next, self._by)
-                await self._call.event("print", details, body[body_offset : body_offset + length])
-                body_offset += length
+            if answer.prints:
+                texts = [Printed(*each) for each in answer.prints]
+                prints = PrintedTexts(texts, answer.print_next, self._by)
+                await self._call.event("prints", prints, body[body_offset:])
             self._next_print = answer.print_next
             # `final` means that the job has ended, and that this answer has the last of its output.
             if answer.final:

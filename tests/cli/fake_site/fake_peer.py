@@ -191,11 +191,9 @@ class FakePeer:
                     await call.event("stderr", {"offset": error_at}, text.encode())
                     error_at += len(text)
                 case ["print", stage, index, text]:
-                    await call.event(
-                        "print",
-                        {"stage": stage, "index": index, "fd": 1, "peer": PEER},
-                        text.encode(),
-                    )
+                    body = text.encode()
+                    where = {"stage": stage, "index": index, "fd": 1, "peer": PEER}
+                    await call.event("prints", {"texts": [where | {"size": len(body)}]}, body)
                 case ["progress", stages]:
                     await call.event("progress", {"stages": stages, "peers": 2})
                 case ["note", text]:
