@@ -848,6 +848,10 @@ class Print(FromChild, tag=29, frozen=True):
     stage: int
     index: int
     fd: int
+    earlier: tuple[tuple[int, int, int, bytes], ...] = ()
+    """The texts that precede this one, each as (stage, index, fd, text). They share the message,
+    because a message costs far more than a short task does.
+    """
 
 
 class Waiting(FromChild, tag=30, frozen=True):

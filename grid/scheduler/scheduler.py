@@ -370,6 +370,8 @@ class Scheduler(Dispatcher):
 
     def printed(self, message: wire.Print, data: bytes) -> None:
         """Take a task's output from a worker on this machine."""
+        for piece in message.earlier:
+            self.print_from(self.me, *piece)
         self.print_from(self.me, message.stage, message.index, message.fd, data)
 
     def print_from(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:

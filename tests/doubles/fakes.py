@@ -202,6 +202,7 @@ class FakeScheduler:
         self.failures.append((stage, failure))
 
     def printed(self, message: wire.Print, data: bytes) -> None:
+        self.prints += [text for *_, text in message.earlier]
         self.prints.append(data)
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:

@@ -146,6 +146,7 @@ class Tasks:
         elif isinstance(message, wire.Failed):
             self.failures[message.index] = message, serialize.load_exception(body)
         elif isinstance(message, wire.Print):
+            self.prints += message.earlier
             self.prints.append((message.stage, message.index, message.fd, body))
 
 

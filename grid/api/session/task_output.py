@@ -44,7 +44,14 @@ def arrive(effects: TaskEffects, key: Key) -> None:
         _kept.setdefault(key, []).append((_write, text))
     for warning in effects.warnings:
         _kept.setdefault(key, []).append((warning_hooks.show, warning))
-    folder.arrive(effects, key)
+    if (
+        effects.files
+        or effects.reads
+        or effects.notices
+        or effects.leftovers
+        or effects.temporaries
+    ):
+        folder.arrive(effects, key)
 
 
 class Trail(list[Any]):

@@ -10,8 +10,9 @@ that C code and subprocesses write to stderr bypasses this module, through a pip
 reads. Secrets are masked on both ways of stderr (see `grid.ipc.masking`).
 
 The stdout that has not been taken yet is `_held`, followed by the file from offset `_base` on.
-`size`, `_copied_bytes` and marks are positions in that sequence. Normally `_held` is empty and
-`_base` is 0, because `take` empties the file. Subprocesses cause both exceptions:
+`size`, `_copied_bytes` and marks are positions in that sequence. Writing and emptying the file
+costs more than a short task does, so Python's text goes straight to `_held` while the file is
+empty. Normally `_base` is 0, because `take` empties the file. Subprocesses need two precautions:
 
 - A subprocess may truncate the file, as `echo x > /dev/stdout` does. The text so far is therefore
   moved to `_held` before one starts.
@@ -42,7 +43,11 @@ from grid.ipc import masking, wire
 from grid.platform import processes
 
 PRINT_FLUSH_BYTES: Final = 8 << 10
-"""Buffered stderr output is sent once it reaches this size."""
+"""The live copies are sent once they reach this size."""
+PIECES_MAX: Final = 256
+"""They are also sent once they have this many pieces, which bounds the size of a message."""
+HELD_BYTES_MAX: Final = 64 << 10
+"""A task's stdout goes to the file once it exceeds this size, to spare the task's memory."""
 TASK_PRINT_BYTES_MAX: Final = 1 << 20
 """The most output that is copied for one task. More would drown out the other tasks' output."""
 
@@ -83,9 +88,10 @@ class Prints:
         # The lock is reentrant, because a finalizer that prints may run while we hold it.
         self._lock = threading.RLock()
         self._tag = running()
-        """The task to which `_pending` and `_allowance` belong."""
-        self._pending = bytearray()
-        """The stderr output that has not been sent yet."""
+        """The task to which `_allowance` belongs."""
+        self._pending: list[tuple[int, int, int, bytes]] = []
+        """The live copies that have not been sent yet, as (stage, index, fd, text)."""
+        self._pending_bytes = 0
         self._masked_stderr = masking.MaskedStream(masking.own_forms)
         self._allowance = TASK_PRINT_BYTES_MAX
         """The number of bytes, of both streams together, that may still be copied to the peer."""
@@ -95,8 +101,10 @@ class Prints:
         """True if `_on_write` has been called since the last `take`, so that the worker will
         collect the text when the running task ends. C code writes without setting this flag.
         """
-        self._held = b""
-        """The output that was moved from the stdout file to memory before a subprocess started."""
+        self._held = bytearray()
+        """The output in memory, which precedes that in the stdout file. Any thread may append to it
+        without the lock, so that a signal handler can always print.
+        """
         self._shared = False
         """True if a subprocess has started since the file was last emptied."""
         self._base = 0
@@ -111,9 +119,11 @@ class Prints:
         )
         os.unlink(path)
         os.dup2(self._file, 1)
+        self._empty_file: tuple[int, int, int] | None = _state_of(1)
+        """The state that descriptor 1 has while it refers to the file, and that is empty."""
         # If the C library buffered stdout, one task's output could appear during a later task.
         processes.unbuffer_c_stdout()
-        os.register_at_fork(before=self._before_subprocess)
+        os.register_at_fork(before=self._before_subprocess, after_in_child=self._in_fork)
         for name in ("os.system", "subprocess.Popen._execute_child"):
             patches.observe(name, before=lambda _: self._before_subprocess())
 
@@ -155,7 +165,11 @@ class Prints:
     def write_out(self, data: bytes) -> None:
         """Append a task's output to stdout, after that of its subprocesses. Raises OSError."""
         self._note_write()
-        _write_all(1, data)
+        # The state differs if C code has written, or if the task has redirected the descriptor.
+        if _state_of(1) == self._empty_file and len(self._held) + len(data) <= HELD_BYTES_MAX:
+            self._held.extend(data)
+        else:
+            _write_all(1, data)
 
     def _note_write(self) -> None:
         if not self.noted:
@@ -171,17 +185,25 @@ class Prints:
             return
         self._note_write()
         with self._lock:
-            self._held = self._cut(self.size)
+            self._held.extend(self._cut())
             self._shared = True
+
+    def _in_fork(self) -> None:
+        """Make a fork write to the file, because the worker can't see the fork's memory."""
+        self._empty_file = None
 
     @property
     def size(self) -> int:
         """The number of bytes on stdout that have not been taken yet."""
+        return len(self._held) + self._file_size()
+
+    def _file_size(self) -> int:
+        """Return the number of bytes in the file that have not been taken yet."""
         end = os.lseek(self._file, 0, os.SEEK_END)
         # A subprocess may have truncated the file.
         if end < self._base:
             self._base = 0
-        return len(self._held) + end - self._base
+        return end - self._base
 
     def is_quiet(self) -> bool:
         """Return True if `take` has nothing to do. This check needs no lock."""
@@ -204,6 +226,7 @@ class Prints:
         """
         with self._lock:
             self._copy_new_stdout()
+            self.flush()
             return self._read(mark, self.size)
 
     def repeat(self, data: bytes) -> None:
@@ -222,27 +245,27 @@ class Prints:
         with self._lock:
             self.noted = False
             if self._masked_stderr.undecided:
-                self._pending += self._allowed(self._masked_stderr.feed(b"", releases=True))
-            size = self.size
-            if not size:
-                return b""
-            data = self._cut(size)
+                self._queue(2, self._masked_stderr.feed(b"", releases=True))
+            data = bytes(self._held)
+            del self._held[: len(data)]
+            data += self._cut()
             if self._logged:
                 self._copy(data[self._copied_bytes :])
-            self._held = b""
             self._copied_bytes = 0
             self._seen = 0
             return data
 
-    def _cut(self, size: int) -> bytes:
-        """Return the first `size` untaken bytes, and count those from the file as taken.
+    def _cut(self) -> bytes:
+        """Return the file's untaken bytes, and count them as taken.
 
-        The file is emptied, or `_base` advances if a subprocess may still write to it. The result
-        begins with `_held`, so the caller must replace or clear `_held`.
+        The file is emptied, or `_base` advances if a subprocess may still write to it.
         """
-        data = self._read(0, size)
+        size = self._file_size()
+        if not size and not self._base:
+            return b""
+        data = self._read_file(0, size)
         if self._shared and processes.may_have_children():
-            self._base += size - len(self._held)
+            self._base += size
         else:
             os.ftruncate(self._file, 0)
             self._base = 0
@@ -251,20 +274,24 @@ class Prints:
 
     def _read(self, start: int, end: int) -> bytes:
         """Return a range of the untaken stdout: `_held`, followed by the file from `_base` on."""
-        data = self._held[start:end]
-        offset, stop = (self._base + max(0, place - len(self._held)) for place in (start, end))
+        held = len(self._held)
+        return bytes(self._held[start:end]) + self._read_file(max(0, start - held), end - held)
+
+    def _read_file(self, start: int, end: int) -> bytes:
+        """Return a range of the file, counted from `_base`."""
+        data = b""
+        offset, stop = self._base + start, self._base + end
         while offset < stop and (piece := os.pread(self._file, stop - offset, offset)):
             data += piece
             offset += len(piece)
         return data
 
     def _copy(self, data: bytes) -> None:
-        """Send the peer a copy of new output on stdout."""
+        """Queue a copy of new output on stdout for the peer."""
         if data:
-            self.flush()
             self._switch_task()
             self._copied_bytes += len(data)
-            self._send_copy(1, self._allowed(data))
+            self._queue(1, data)
 
     def tick(self) -> None:
         """Send copies of pending output. The worker's background thread calls this regularly.
@@ -294,43 +321,48 @@ class Prints:
             self._switch_task()
             # Earlier stdout goes first, so that the log has both streams in the order of writing.
             self._copy_new_stdout()
-            self._pending += self._allowed(self._masked_stderr.feed(data))
+            self._queue(2, self._masked_stderr.feed(data))
             # What may be the beginning of a secret is released by `take`, when the task has ended.
             if self._masked_stderr.undecided:
                 self._note_write()
-            if len(self._pending) >= PRINT_FLUSH_BYTES:
-                self.flush()
-
-    def flush(self) -> None:
-        """Send the buffered stderr output."""
-        if self._pending:
-            with self._lock:
-                data = bytes(self._pending)
-                self._pending = bytearray()
-                self._send_copy(2, data)
 
     # ---- both streams ----
 
+    def _queue(self, fd: int, data: bytes) -> None:
+        """Add a live copy to `_pending`, within the task's allowance. The caller has the lock."""
+        if not data or self._allowance <= 0:
+            return
+        self._allowance -= len(data)
+        if self._allowance <= 0:
+            # A negative allowance is the number of bytes to cut from the end.
+            data = data[: self._allowance or None] + TOO_MUCH
+        self._pending_bytes += len(data)
+        stage, index, _ = self._tag
+        # `print` writes a line in several parts, and viewers would show each piece as a line.
+        if self._pending and self._pending[-1][:3] == (stage, index, fd):
+            data = self._pending.pop()[3] + data
+        self._pending.append((stage, index, fd, data))
+        if self._pending_bytes >= PRINT_FLUSH_BYTES or len(self._pending) >= PIECES_MAX:
+            self.flush()
+
+    def flush(self) -> None:
+        """Send the live copies that are pending."""
+        with self._lock:
+            if not self._pending:
+                return
+            pieces, self._pending, self._pending_bytes = self._pending, [], 0
+            # Only the last piece can be large, because a large one is sent at once.
+            stage, index, fd, data = pieces.pop()
+            for start in range(0, len(data), wire.INLINE_BYTES_MAX):
+                message = wire.Print(stage, index, fd, () if start else tuple(pieces))
+                self._send(message, data[start : start + wire.INLINE_BYTES_MAX])
+
     def _switch_task(self) -> None:
-        """If a new task is running, flush the previous task's output and reset the allowance."""
+        """If a new task is running, reset the allowance."""
         tag = self._running_task()
         if tag != self._tag:
-            self.flush()
             self._tag = tag
             self._allowance = TASK_PRINT_BYTES_MAX
-
-    def _allowed(self, data: bytes) -> bytes:
-        """Return the part of `data` that fits the task's allowance, with a notice if it is cut."""
-        if self._allowance <= 0:
-            return b""
-        self._allowance -= len(data)
-        # A negative allowance is the number of bytes to cut from the end.
-        return data if self._allowance > 0 else data[: self._allowance or None] + TOO_MUCH
-
-    def _send_copy(self, fd: int, data: bytes) -> None:
-        stage, index, _ = self._tag
-        for start in range(0, len(data), wire.INLINE_BYTES_MAX):
-            self._send(wire.Print(stage, index, fd), data[start : start + wire.INLINE_BYTES_MAX])
 
 
 class _Raw(io.BufferedIOBase):
@@ -375,6 +407,12 @@ def errors_of(fd: int) -> str:
         if locale in _BYTES_PASS or os.environ.get("PYTHONUTF8") == "1"
         else "strict"
     )
+
+
+def _state_of(fd: int) -> tuple[int, int, int]:
+    """Return the device, the inode and the size of a descriptor's file. Raises OSError."""
+    status = os.fstat(fd)
+    return status.st_dev, status.st_ino, status.st_size
 
 
 def _write_all(fd: int, data: bytes) -> None:

@@ -374,22 +374,27 @@ class Reporter:
             text = paths.relocatable_text(data)
             if len(data) >= OUT_OF_BAND_BYTES and text is data:
                 text = pickle.PickleBuffer(data)
-            self.attach(index, TaskEffects(printed=[text]))
+            self._effects_for(index, len(data)).printed.append(text)
             return True
 
     def attach(self, index: int, found: TaskEffects) -> None:
         """Attach effects to the result of task `index`, or else of the first unreported task."""
         if found:
             with self._lock:
-                self._effects.setdefault(max(index, self._first_unreported), TaskEffects()).extend(
-                    found
-                )
-                self._effects_bytes += found.size
-                # A message for each small file would cost more than the file does, so effects
-                # wait. A file of `MAP_BYTES` or more is memory-mapped and not copied, so the next
-                # task could change its data. A flush is then due at once.
-                if self._effects_bytes >= changes.MAP_BYTES:
-                    self.flush_at_ns = 0
+                self._effects_for(index, found.size).extend(found)
+
+    def _effects_for(self, index: int, size: int) -> TaskEffects:
+        """Return the effects of task `index`, or else of the first unreported task.
+
+        The caller holds the lock, and is about to add `size` bytes to them.
+        """
+        self._effects_bytes += size
+        # A message for each small file would cost more than the file does, so effects wait. A file
+        # of `MAP_BYTES` or more is memory-mapped and not copied, so the next task could change its
+        # data. A flush is then due at once.
+        if self._effects_bytes >= changes.MAP_BYTES:
+            self.flush_at_ns = 0
+        return self._effects.setdefault(max(index, self._first_unreported), TaskEffects())
 
     def _pop_effects(self, end: int) -> dict[int, TaskEffects]:
         """Remove and return the effects that are attached to tasks before `end`, by task index."""
@@ -454,6 +459,7 @@ class Reporter:
             # is collected anyway when the running task ends.
             if printed and not self._prints.noted:
                 self.take_prints(self._first_unreported)
+                self._prints.flush()
             try:
                 self._make_done(count, now_ns)
             finally:

@@ -125,7 +125,6 @@ class SeparateReporter(Reporter):
         if found and self._session.setup.is_remote:
             self._print_error(index, LEFT_BEHIND)
 
-    def attach(self, index: int, found: TaskEffects) -> None:
-        """Attach effects to task `index`, or to the next task if its result is written already."""
-        with self._lock:
-            super().attach(max(index, self._first_unreported + self._writer.count), found)
+    def _effects_for(self, index: int, size: int) -> TaskEffects:
+        """Return the effects of task `index`, or of the next one if its result is written."""
+        return super()._effects_for(max(index, self._first_unreported + self._writer.count), size)

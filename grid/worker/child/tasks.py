@@ -73,6 +73,8 @@ because the worker's background thread also sends them.
 """
 GROUP_GROWTH: Final = 4
 GROUP_TASKS_MAX: Final = 1024
+PRINTED: Final = "its prints"
+"""The label in `TaskLoop._cleanup_reasons` for a task that may have written to stdout."""
 
 
 class TaskLoop:
@@ -148,7 +150,7 @@ class TaskLoop:
         self.prints = Prints(
             channel.send,
             lambda: self.session.task,
-            lambda: self._cleanup_reasons.append("its prints"),
+            lambda: self._cleanup_reasons.append(PRINTED),
             note_process_change,
             setup,
         )
@@ -496,6 +498,11 @@ class TaskLoop:
         """
         if current.is_forked():
             self._exit_fork(error)
+        # Printing changes no setting, so it needs no more than the periodic check of the process.
+        if error is None and self._cleanup_reasons == [PRINTED] and self.prints.installed:
+            self._cleanup_reasons.remove(PRINTED)
+            self.reporter.take_prints(self._cell[0])
+            return
         try:
             # Wait for the task's threads. With a copy of the job's folder, also warn of
             # subprocesses that are still running, whose files would come too late.

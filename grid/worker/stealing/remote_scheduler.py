@@ -468,12 +468,15 @@ class RemoteScheduler:
         """Queue a task's output for the leader. Output above the rate limit is dropped, and only
         its size is reported.
         """
-        if self._print_bytes + len(data) > limits.PRINT_BYTES_PER_S * limits.HEARTBEAT_S:
-            self._print_dropped += len(data)
-            return
-        self._print_bytes += len(data)
-        self._prints.append((message.stage, message.index, message.fd, data))
-        self.completions.filled.unpark_all()  # Wake `_send_completions`, which sends output too.
+        for piece in (*message.earlier, (message.stage, message.index, message.fd, data)):
+            size = len(piece[-1])
+            if self._print_bytes + size > limits.PRINT_BYTES_PER_S * limits.HEARTBEAT_S:
+                self._print_dropped += size
+            else:
+                self._print_bytes += size
+                self._prints.append(piece)
+        if self._prints:
+            self.completions.filled.unpark_all()  # Wake `_send_completions`, which sends them.
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
         """Forward a worker's message about its nested calls to the leader."""

@@ -112,6 +112,52 @@ def test_detached_job_has_the_prints_of_its_tasks(three: list[Peer]) -> None:
     assert three[1]("logs", job, "--task", "0:2").out == "task 2\n"
 
 
+QUICK = """
+import os, sys
+import grid
+
+def work(x):
+    print("task", x)
+    if x % 7 == 0:
+        os.write(1, b"descriptor\\n")
+        print("after the descriptor")
+    if x % 100 == 1:
+        print("error", x, file=sys.stderr)
+    if x == 500:
+        with open("/dev/stdout", "a") as again:
+            print("opened again", file=again)
+        print("long" * 20_000)
+    if x == 600:
+        if (child := os.fork()) == 0:
+            print("fork")
+            os._exit(0)
+        os.waitpid(child, 0)
+        print("after the fork")
+    if x == 700:
+        saved = os.dup(1)
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+        print("hidden")
+        os.dup2(saved, 1)
+    return x
+
+for x in grid.options(pure=False).map(work, range(1000)):
+    print("result", x)
+"""
+
+
+def test_quick_tasks_keep_their_own_prints(three: list[Peer]) -> None:
+    plain = QUICK.replace("grid.options(pure=False).map", "map")
+    serial = subprocess.run(
+        [sys.executable, "-u", "-c", plain], capture_output=True, text=True, check=True
+    )
+    peer = three[0]
+    job = peer.detached(QUICK, "--script-on", "here")
+    assert peer("wait", job).status == 0
+    assert peer("logs", job).out == serial.stdout
+    assert peer("logs", job, "--task", "0:2").out == "task 2\n"
+    assert peer("logs", job, "--task", "0:101").out == "task 101\nerror 101\n"
+
+
 FAILS = """
 import grid
 
