@@ -82,6 +82,7 @@ class _Job:
         )
         setup.home = str(path)
         setup.spool, setup.code, setup.workdir = str(self._spool), str(self._root), str(self._root)
+        setup.scratch = ""
         self._session = SimpleNamespace(
             setup=setup,
             task=(0, 0, 0),
