@@ -305,6 +305,11 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
         return kind_of(self) is JobKind.SCRIPT
 
     @property
+    def needs_special_machine(self) -> bool:
+        """True if the job asks for GPUs or tags."""
+        return bool(self.gpus or self.options.tags)
+
+    @property
     def is_placed_script(self) -> bool:
         """True if the job is a script for which the queue chooses a machine."""
         return self.placement is not None and self.is_script

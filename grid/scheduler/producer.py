@@ -58,6 +58,7 @@ from grid.storage.payload import FileSlice, Payload, SpoolFile
 if TYPE_CHECKING:
     from grid.scheduler.replay.record import First
     from grid.scheduler.replay.replayer import Replayer
+    from grid.worker.slots import Slots
 
 PROTOCOL_HINT: Final = (
     "Unless that names a limit or a file, this is a bug in peergrid: please report it"
@@ -594,6 +595,17 @@ def merged(
         per_machine=options.per_machine,
         gpus=min(gpus, float(gpus_max)) if gpus > 0 else 0.0,
     )
+
+
+def exceeds_shell(options: wire.Options, setup: wire.Setup, slots: Slots) -> bool:
+    """Return True if a call asks for GPUs or tags that its shell lacks."""
+    has_tags = {*gpu_memory.other_tags(options.tags)} <= {*setup.tags}
+    return merged(StageOptions(), options).gpus > len(slots.gpus.devices) or not has_tags
+
+
+def may_use_card_unasked(options: wire.Options, setup: wire.Setup) -> bool:
+    """Return True if a shell has a GPU, and its call doesn't say whether it needs one."""
+    return setup.has_gpus and options.gpus is None and not merged(StageOptions(), options).gpus
 
 
 def post_body(

@@ -43,6 +43,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 import trio
+from msgspec.structs import replace
 
 from dht.core.rates import Buckets
 from grid.ipc import gpu_memory, wire
@@ -312,6 +313,18 @@ class TaskRunner:
     def is_command(self, stage: int) -> bool:
         """Return True if a stage's tasks are commands, and not the calls that a shell has made."""
         return self.runs_commands and not self.store.stages[stage].options.pure
+
+    def setup_for_caller(self, shell: WorkerHandle) -> wire.Setup:
+        """Return the first message to a process in a shell, which says what that shell has."""
+        sees_a_gpu = shell.sees_gpus and bool(self.slots.gpus.devices)
+        return replace(
+            self.supervisor.processes.setup,
+            role="driver",
+            slots=shell.cpus,
+            shell_task=shell.child.running(),
+            tags=tuple(sorted(self.slots.tags)),
+            has_gpus=shell.lease is not None or sees_a_gpu,
+        )
 
     def worker_of(self, task: tuple[int, int]) -> WorkerHandle | None:
         """Return the worker that is running the task with this stage and number, if any."""

@@ -15,7 +15,6 @@ import socket
 from typing import TYPE_CHECKING, Final
 
 import trio
-from msgspec.structs import replace
 
 from grid.ipc import terminal
 from grid.worker.processes.environment import base_python
@@ -84,15 +83,7 @@ def _admit(
     child.on_fork(0, disconnect, lambda grace_s: None)
     caller = WorkerHandle(child, next(runner.supervisor.tokens))
     caller.blocked = caller.has_nested_calls = True
-    setup = replace(
-        runner.supervisor.processes.setup,
-        role="driver",
-        slots=shell.cpus,
-        shell_task=shell.child.running(),
-        tags=tuple(sorted(runner.slots.tags)),
-        has_gpus=shell.lease is not None or (shell.sees_gpus and bool(runner.slots.gpus.devices)),
-    )
-    child.post(setup)
+    child.post(runner.setup_for_caller(shell))
     nursery.start_soon(child.write)
     nursery.start_soon(runner.supervisor.serve_worker, caller, None)
     return caller

@@ -42,7 +42,7 @@ async def place(placer: Placer, spec: JobSpec, submission: dict[str, Any]) -> Jo
         placed = await placer.place(spec, choice, may_wait=False)
         if placement := placed.placement:
             # Without its GPUs or tags, the job's tasks would have to wait anyway.
-            is_preference = not (spec.gpus or spec.options.tags)
+            is_preference = not spec.needs_special_machine
             return replace(spec, placement=replace(placement, is_preference=is_preference))
     return spec
 
@@ -70,7 +70,7 @@ def _why_tied(spec: JobSpec, submission: dict[str, Any]) -> str:
     if choice := script_on(submission):
         return "it has --script-on here" if choice == "here" else ""
     if spec.options.distrusts_leaders:
-        return "it has --verify" if spec.options.verify else "it has --replicas 1"
+        return "it has --replicas 1" if spec.options.replicas == 1 else "it has --verify"
     if spec.options.network:
         return f"with --network it may need this machine's localhost. {ANYWHERE}"
     if not (submission.get("makes_no_calls") or Trait.AS_IS in spec.needs):

@@ -22,20 +22,20 @@ from functools import partial
 from typing import Any, Final
 
 import trio
+from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from grid.api.calls import Options
 from grid.api.errors import GridError
 from grid.api.pickling.functions import unwrap
 from grid.api.session.function_table import STORED
-from grid.ipc import gpu_memory, wire
+from grid.ipc import wire
 from grid.ipc.phrases import plural
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.peer.shell_calls.export import Export
 from grid.peer.shell_calls.link import Link
-from grid.protocol.signed import StageOptions
 from grid.scheduler.ledger import StageState
-from grid.scheduler.producer import merged
+from grid.scheduler.producer import exceeds_shell, may_use_card_unasked
 from grid.scheduler.scheduler import Scheduler
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BlobId
@@ -122,14 +122,11 @@ class Overflow:
     def opened(self, stage: StageState, options: wire.Options) -> None:
         """Decide where the tasks of a new stage may run. `options` are as the call gave them."""
         runner = self._scheduler.runner
-        own_gpus = len(runner.slots.gpus.devices)
-        gpus = merged(StageOptions(), options).gpus
-        tags = gpu_memory.other_tags(options.tags)
-        is_foreign = gpus > own_gpus or not {*tags} <= {*self._setup.tags}
+        is_foreign = exceeds_shell(options, self._setup, runner.slots)
         self._woken.set()
         if not stage.options.pure:
             return
-        if self._setup.has_gpus and options.gpus is None and not (gpus or is_foreign):
+        if may_use_card_unasked(options, self._setup) and not is_foreign:
             advice = "to use other machines too, say grid.options(gpus=0) or grid.options(gpus=1)"
             self._tell_staying(stage, f"may use the shell's GPU ({advice})")
             return
@@ -305,12 +302,16 @@ class Overflow:
         self._export.check_paths(arguments)
         first, threads = segment.segment.first, state.options.cpus
         run = wire.Run(0, state.index, 0, first, work.lo, work.hi, attempt, threads=threads)
-        options = wire.Options(
+        # The shell itself retries its calls, and keeps the limits of its executors.
+        options = replace(
+            stage.options,
+            retries=0,
+            limit=None,
+            pool=(),
+            per_machine=None,
             task_timeout_s=state.options.task_timeout_s,
             cpus=state.options.cpus,
             memory_bytes=state.options.memory_bytes,
-            tags=stage.options.tags,
-            gpus=stage.options.gpus,
         )
         bundle = Bundle(range(work.lo, work.hi), run, arguments, blobs)
         return partial(Options(options).submit, stage.runner, bundle)
