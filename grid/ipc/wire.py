@@ -386,13 +386,13 @@ class Setup(ToChild, tag=1, frozen=True):
     draws: bytes | None = None
     """The body of the job's latest `SaveDraws`, or None if the peer doesn't answer that request."""
     shell_task: tuple[int, int] = (-1, -1)
-    """For a connection from inside a shell job, the stage and the index of the shell's own task.
-    `slots` is then the number of the shell's cores.
+    """The stage and the index of a shell job's own task. This field and the next two are set only
+    for a process that connects from inside that shell. Its `slots` are the shell's cores.
     """
     tags: tuple[str, ...] = ()
-    """For such a connection, the tags of the shell's machine."""
+    """The tags of the machine on which the shell runs."""
     has_gpus: bool = False
-    """For such a connection, True if the shell may use a GPU."""
+    """True if the shell may use a GPU."""
     scratch: str = ""
     """The parent of the folders for `grid.scratch`, if the spool has other users too."""
 

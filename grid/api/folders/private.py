@@ -190,7 +190,7 @@ class Private:
         self._omitted: dict[str, bool] = {}
         """The paths that `files` has passed over, each with True once it has been named."""
         self._empty_trees: dict[str, dict[str, int]] = {}
-        """For each omitted folder without results, the ctimes of itself and of its subfolders."""
+        """Maps each omitted folder that holds no results to the ctimes of the folders in it."""
 
     def name(self, path: str) -> str:
         """Return the portable name for an absolute path, or "" if it isn't in a private folder."""
