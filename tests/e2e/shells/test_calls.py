@@ -241,6 +241,10 @@ def test_a_secret_of_the_job_is_read_elsewhere_but_not_returned_from_there(grid:
         def whole(n):
             return os.environ["API_TOKEN"]
 
+        def printed(n):
+            print(os.environ["API_TOKEN"], file=sys.stderr)
+
+        offered_first(printed, range(4))
         with core_taken():
             print(grid.submit(lambda: len(os.environ["API_TOKEN"])).result())
         print(*set(offered_first(whole, range(4))))

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from grid.api.errors import GridError
 from grid.api.session.current import current
 from grid.api.settings import withheld
-from grid.ipc import terminal, wire
+from grid.ipc import frames, terminal, wire
 from grid.ipc.channel import Channel, ChannelClosed
 from grid.ipc.masking import forms_of
 from grid.platform.memory import anonymous_file
@@ -92,10 +92,8 @@ class _InnerWorker:
         self._host = process.host
         self._stderr = (mirror.top / "stderr").open("a+b")
         self._stderr_bytes = 0
-        # A result must name nothing that exists only here, and is kept in the job's log.
         sealed = (own_setup.env[name] for name in own_setup.sealed)
         self._secrets = [os.fsencode(text) for text in forms_of(sealed)]
-        self._private = [os.fsencode(mirror.top), *self._secrets]
         env = self._environment(process)
         blobs_folder = own_setup.loans_folder or os.path.join(own_setup.home, "blobs")
         ours, theirs = socket.socketpair()
@@ -177,25 +175,33 @@ class _InnerWorker:
         if text := self._stderr.read():
             self._stderr_bytes += len(text)
             outcome.reports.insert(0, (wire.Print(run.stage, run.lo, 2), text))
+        # A traceback is in the message itself, and a printed secret may span several bodies.
+        messages = (frames.encode(message, 0) for message, _ in outcome.reports)
+        self._check_secrets(b"".join([*messages, *(body for _, body in outcome.reports)]))
         return outcome
 
-    def _checked(self, message: wire.Done | wire.Failed | wire.Put, body: bytes) -> bytes:
-        """Return a message's body, which may be in a file. Raises StaysError if it is private."""
-        data = body
-        if path := getattr(message, "path", ""):
-            data = Path(path).read_bytes()
-            os.unlink(path)
-        # A traceback names the mirror's modules.
-        private = self._secrets if isinstance(message, wire.Failed) else self._private
-        if any(text in data for text in private):
-            raise StaysError("return a secret or a path in the shell")
-        return data
+    def _check_secrets(self, data: bytes) -> None:
+        """Raise StaysError if data has a secret of the job, which its leader would get to see."""
+        if any(secret in data for secret in self._secrets):
+            raise StaysError("return or print a secret")
+
+    def _value_of(self, message: wire.Done | wire.Put, body: bytes) -> bytes:
+        """Return a result or a blob. Raises StaysError if it has a path that exists only here."""
+        if message.path:
+            body = Path(message.path).read_bytes()
+            os.unlink(message.path)
+        if os.fsencode(self._mirror.top) in body:
+            raise StaysError("return a path in the shell")
+        return body
 
     def _take(self, message: wire.Message, body: bytes, bundle: Bundle, outcome: Outcome) -> bool:
         """Act on a message from the inner worker, and return True if the bundle has ended."""
         match message:
-            case wire.Done() | wire.Failed():
-                outcome.reports.append((message, self._checked(message, body)))
+            case wire.Done():
+                outcome.reports.append((message, self._value_of(message, body)))
+                return message.final
+            case wire.Failed():
+                outcome.reports.append((message, body))
                 return message.final
             case wire.Print(fd=inner.WRITE_FD):
                 raise StaysError(f"write {os.fsdecode(body)}")
@@ -206,7 +212,8 @@ class _InnerWorker:
             case wire.Print():
                 outcome.reports.append((message, body))
             case wire.Put():
-                data = self._checked(message, body)
+                data = self._value_of(message, body)
+                self._check_secrets(data)
                 name = current().requests.put([data], len(data))
                 outcome.blobs[name] = wire.Fetch(0, name, len(data), (current().setup.peer,))
                 self._channel.send(wire.Reply(message.id, text=name))
