@@ -116,15 +116,11 @@ class Export:
                 if not is_code:
                     raise StaysError(f"name {path}")
 
-    def check_lookups(self, sizes: dict[str, int]) -> None:
-        """Make sure that tasks elsewhere have found what they would find outside the folder here.
-
-        A file of the same size counts as the same, since it then belongs to installed software.
-        """
-        for path, size in sizes.items():
+    def check_lookups(self, paths: list[str]) -> None:
+        """Make sure that the shell has no files at the paths that tasks have sought elsewhere."""
+        for path in paths:
             here = path.format(home=self._home, temporary=self._temporary)
-            is_different = os.path.isfile(here) and os.path.getsize(here) != size
-            if is_different or any(files for _, _, files in os.walk(here)):
+            if os.path.isfile(here) or any(files for _, _, files in os.walk(here)):
                 raise StaysError(f"use {here}")
 
     def scan(self, requests: Requests) -> Scan:
@@ -133,6 +129,10 @@ class Export:
             raise StaysError(f"need the packages in {self._origin['prefix']}")
         self.check_secrets(self.process.setup.inherited)
         listing = _list(self._root)
+        # Nothing would see what a task reads or writes through such a link on another machine.
+        for link in (Path(self._root, name) for name, entry in listing.items() if entry.target):
+            if not Path(os.path.realpath(link)).is_relative_to(os.path.realpath(self._root)):
+                raise StaysError(f"may use the link {link.name}, which leads out of the folder")
         modules = {
             name: entry
             for name, entry in listing.items()

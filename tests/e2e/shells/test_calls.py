@@ -204,6 +204,26 @@ def test_calls_that_use_the_shells_files_have_the_results_of_a_serial_run(desk: 
     assert (desk.laptop.folder / "log.txt").read_text() == "012345"
 
 
+def test_calls_stay_in_a_folder_with_a_link_that_leads_out(desk: Desk) -> None:
+    out, _ = run(
+        desk.laptop,
+        """
+        import shutil, tempfile
+
+        def append(n):
+            with open("linked/log.txt", "a") as log:
+                log.write(str(n))
+
+        os.symlink(tempfile.mkdtemp(), "linked")
+        offered_first(append, range(6))
+        print(open("linked/log.txt").read())
+        shutil.rmtree(os.readlink("linked"))
+        os.remove("linked")
+        """,
+    )
+    assert out == "012345\n"
+
+
 def test_secrets_reach_the_tasks_but_no_machines_disk(desk: Desk) -> None:
     typed, later = "typed-" + "7f3a9c1e", "later-" + "5b8d2e4f"
     out, _ = run(

@@ -1,8 +1,8 @@
 """The start of an inner worker, and its watch on the paths outside the mirror.
 
 The shell's own /tmp, home folder and other absolute paths have no mirror. A write there ends this
-process before it happens. A lookup is noted, so that the shell can tell whether it has another
-file at that path. Both are sent as a `wire.Print` with a descriptor that no output uses.
+process before it happens. A lookup is noted, so that the shell can tell whether it has a file
+at that path. Both are sent as a `wire.Print` with a descriptor that no output uses.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ import os
 import socket
 import stat
 import sys
+import sysconfig
 from collections.abc import Sequence
-from os import readlink
 from os import stat as unpatched_stat
 from typing import Final, NoReturn
 
@@ -57,7 +57,9 @@ class _Watch:
         self._top = top
         self._stand_ins = {home: "{home}", temporary: "{temporary}"}
         packages = [entry for entry in sys.path if entry.endswith("-packages")]
-        self._shared = *SYSTEM, sys.prefix, sys.base_prefix, *packages, *grid.__path__, *shared
+        time_zones = filter(None, (sysconfig.get_config_var("TZPATH") or "").split(os.pathsep))
+        python = sys.prefix, sys.base_prefix, *packages, *grid.__path__, *time_zones
+        self._shared = *SYSTEM, *python, *shared
         self._noted: set[str] = set()
 
     def install(self) -> None:
@@ -65,22 +67,15 @@ class _Watch:
             observer.subscribe(action, self._before_open, self._after_lookup)
         for action in WRITES:
             observer.subscribe(action, self._before_write)
-        observer.subscribe(Action.LIST, after=lambda event: self._note(self._real(event.path), -1))
+        observer.subscribe(Action.LIST, after=lambda event: self._note(event.path))
         observer.subscribe(Action.START, self._before_start)
-
-    def _real(self, path: str) -> str:
-        """Follow the link that a path names, which may lead out of the mirror."""
-        try:
-            return os.path.normpath(os.path.join(os.path.dirname(path), readlink(path)))
-        except (OSError, ValueError):
-            return path
 
     def _is_outside(self, path: str) -> bool:
         return bool(path) and not _is_in(path, [self._top, *self._shared])
 
     def _before_open(self, event: Event) -> None:
         if event.flags & WRITE_FLAGS:
-            self._refuse_write(self._real(event.path))
+            self._refuse_write(event.path)
 
     def _before_write(self, event: Event) -> None:
         self._refuse_write(event.path)
@@ -97,16 +92,15 @@ class _Watch:
             os._exit(0)
 
     def _after_lookup(self, event: Event) -> None:
-        path = self._real(event.path)
         if event.call.error is not None:
-            self._note(path, -1)
-        elif self._is_outside(path):
+            self._note(event.path)
+        elif self._is_outside(event.path):
             # The folders above the mirror exist everywhere, and prove nothing.
             with contextlib.suppress(OSError):
-                if stat.S_ISREG((status := unpatched_stat(path)).st_mode):
-                    self._note(path, status.st_size)
+                if stat.S_ISREG(unpatched_stat(event.path).st_mode):
+                    self._note(event.path)
 
-    def _note(self, path: str, size: int) -> None:
+    def _note(self, path: str) -> None:
         if path in self._noted or _is_in(path, [f"{home}/.cache" for home in self._stand_ins]):
             return
         template = path.replace("{", "{{").replace("}", "}}")
@@ -118,12 +112,12 @@ class _Watch:
             if not self._is_outside(path):
                 return
         self._noted.add(path)
-        self._report(LOOKUP_FD, template, size)
+        self._report(LOOKUP_FD, template)
 
-    def _report(self, fd: int, path: str, size: int = 0) -> bool:
+    def _report(self, fd: int, path: str) -> bool:
         """Send a path to the runner, and return True, unless this process is still starting."""
         if (session := current.attached()) is not None:
-            session.channel.send(wire.Print(0, size, fd), os.fsencode(path))
+            session.channel.send(wire.Print(0, 0, fd), os.fsencode(path))
         return session is not None
 
 

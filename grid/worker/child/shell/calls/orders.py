@@ -73,10 +73,8 @@ class Outcome:
     """The inner worker's messages, each with its body."""
     blobs: dict[str, wire.Fetch] = field(default_factory=dict)
     """The request that fetches each blob that the tasks have stored, by the blob's name."""
-    lookups: dict[str, int] = field(default_factory=dict)
-    """The size of the file that tasks have found at each path outside the mirror, or -1 if there
-    was none. The paths are templates for `format`.
-    """
+    lookups: list[str] = field(default_factory=list)
+    """The paths outside the mirror that tasks have looked up, as templates for `format`."""
     missing_blob: str = ""
     """The name of a blob that a task has asked for, and that was not sent."""
     stays_because: str = ""

@@ -87,7 +87,7 @@ class _InnerWorker:
         mirror = self._mirror = Mirror(own_setup.spool, process, scan)
         self._function = b""
         self._function_number = 0
-        self._lookups: dict[str, int] = {}
+        self._lookups: list[str] = []
         """All paths that this process has sought. A module may keep what its import has found."""
         self._host = process.host
         self._stderr = (mirror.top / "stderr").open("a+b")
@@ -205,8 +205,8 @@ class _InnerWorker:
                 return message.final
             case wire.Print(fd=inner.WRITE_FD):
                 raise StaysError(f"write {os.fsdecode(body)}")
-            case wire.Print(index=size, fd=inner.LOOKUP_FD):
-                self._lookups[os.fsdecode(body)] = size
+            case wire.Print(fd=inner.LOOKUP_FD):
+                self._lookups.append(os.fsdecode(body))
                 if len(self._lookups) > LOOKUPS_MAX:
                     raise StaysError("use many files outside the job's folder")
             case wire.Print():
