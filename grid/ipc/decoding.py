@@ -9,6 +9,7 @@ in any job that has it.
 
 from __future__ import annotations
 
+import codecs
 from typing import Final
 
 WINDOWS: Final = "windows-1252"
@@ -23,6 +24,9 @@ def decoded(data: bytes) -> tuple[str, str]:
     Raises UnicodeError if it is not text in UTF-8, Windows-1252, or an encoding that a byte order
     mark names.
     """
+    # The library misses a byte order mark that nothing follows.
+    if data in (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):
+        return "", "utf-8"
     if data.isascii():
         # The import below takes longer than the whole start of some commands.
         text, encoding = data.decode(), "utf-8"

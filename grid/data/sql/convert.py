@@ -165,10 +165,8 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
     # 3. Word the warnings. They come from the tasks' notes, from columns that only some files have
     # (`drift`), and from doubtful readings.
     notes = [note for result in results for note in result.notes]
-    evidence_by_name = (
-        (share[0].file.name, result.evidence) for share, result in zip(shares, results, strict=True)
-    )
-    notes += drift.notes(chunks[0].kind, evidence_by_name)
+    file_columns = (each for result in results for each in result.file_columns)
+    notes += drift.notes(chunks[0].kind, file_columns, is_partial=bool(chunks[0].columns))
     # The second round will repeat notes of these kinds, which must not be reported twice.
     noted_kinds = {note.kind for note in notes}
     if union_by_name:

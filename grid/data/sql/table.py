@@ -59,6 +59,7 @@ class Remark(NamedTuple):
     - "compared": those that depend on its order, or compare it with a number.
     - "matched": those that test it for equality or group by it.
     - "unparsed": those that do more with it than to select it or to parse it.
+    - "computed": those that do more than to show, sort, group, match or count it.
     - "identified": those that may use it as an identifier, and not only as an amount.
     - "refused": only DESCRIBE. For a query that uses `column`, it is an error (`files/drift.py`).
     """

@@ -123,7 +123,7 @@ def register(
         # A partition column that is a gap gets no folders, because it is scanned under a mark.
         folder_gaps = drift.recorded_gaps(table, table.partitions)
         levels_by_partition = {
-            key: _folder_levels(key, values)
+            key: _folder_levels(f"{key}_0_" if _may_be_stored(table, key) else key, values)
             for key, values in table.partitions.items()
             if key not in folder_gaps
         }
@@ -223,12 +223,18 @@ def register(
     return Registered(size, huge_columns, check)
 
 
+def _may_be_stored(table: Table, key: str) -> bool:
+    """Return whether files without a folder for the partition column `key` supply its values."""
+    return table.mixes and None in table.partitions.get(key, ())
+
+
 def _has_nulls(table: Table, links: list[Path], column: str) -> bool:
     """Return whether `table` has a column of this lower-case name that may have a null."""
     for key, values in table.partitions.items():
         if key.lower() == column:
             return None in values or NULL_PARTITION in values
-    counts = [footers.null_counts(_footer(table, links, at), column) for at in range(len(links))]
+    all_footers = (_footer(table, links, at) for at in range(len(links)))
+    counts = [footers.null_counts(each, column) for each in all_footers if each.num_rows]
     # A file that lacks the column has no counts.
     return any(counts) and any(each != {0} for each in counts)
 
@@ -414,7 +420,10 @@ def _scan(
 
     # First read the raw columns. Each folder level is one column of text.
     scan_schema = pa.schema(
-        as_scanned(each) for each in schema if each.name not in levels_by_partition
+        as_scanned(each)
+        for each in schema
+        if each.name not in levels_by_partition
+        or (_may_be_stored(table, each.name) and not pa.types.is_null(each.type))
     )
     partition_columns = [
         (key, pa.string()) for each in levels_by_partition.values() for key in each
@@ -440,6 +449,8 @@ def _scan(
             stored = column(text.quoted(mark_by_column.get(name, name)))
             return stored.cast(pa.string()) if name in string_view_columns else stored
         kind = type_of(name)
+        if name in nulls and name in scan_schema.names:
+            return column(text.quoted(name)).cast(kind)
         if name in nulls:
             return literal(pa.scalar(None, pa.string())).cast(kind)
         # `nullif` hides the column's statistics from the optimizer. They are in text order, where
@@ -510,8 +521,8 @@ def _rewrite_request(
             column
             for column in table_layout.schema.names
             if (not read_columns or column.lower() in read_columns)
-            and column
-            not in {*table_layout.unfit, *table_layout.conflicts, *tables[name].partitions}
+            and column not in {*table_layout.unfit, *table_layout.conflicts}
+            and (column not in tables[name].partitions or _may_be_stored(tables[name], column))
         ]
         order = refit.Order(
             table_layout.schema,

@@ -30,12 +30,16 @@ _QUOTED_FIELD = re.compile(r"[\[,]\s*'([^']*)'\s*[\])]")
 """Matches the field's name in `item['price']` and in `get_field(item, 'price')`."""
 
 
-def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Note]:
+def notes(
+    kind: str, files: Iterable[tuple[str, Iterable[str]]], *, is_partial: bool = False
+) -> Iterator[Note]:
     """Yield one note for each column that some file lacks.
 
     `kind` is the files' format, and `files` pairs each file's name with the names of its columns.
     JSON writers often omit keys that have no value. A JSON file is therefore reported only if it
     also has a key that the file with the column lacks, which suggests a renaming.
+
+    With `is_partial`, only some columns were read, so the notes name no possible renaming.
     """
     # One file stands for all that have the same columns. `reversed` makes it the first of them.
     file_by_columns = {tuple(names): file for file, names in reversed([*files])}
@@ -52,7 +56,11 @@ def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Not
             # A column that this file has and the owner lacks may be the same one, renamed.
             extra = next((name for other, name in file_columns.items() if other not in names), "")
             if extra or kind != "json":
-                instead = f". It has the column {extra}, which that file lacks" if extra else ""
+                instead = (
+                    f". It has the column {extra}, which that file lacks"
+                    if extra and not is_partial
+                    else ""
+                )
                 yield Note(
                     KIND + names[key],
                     file,

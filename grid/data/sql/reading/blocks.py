@@ -36,6 +36,9 @@ def read(chunk: Chunk, schema: Any) -> Iterator[Any]:
             if chunk.kind not in ("json", "arrow") and len(block):
                 ends = foreign_rows.ends(ends, block)
             for key, value in chunk.constants.items():
+                # A file outside the partition's folders may store the column itself.
+                if value is None and key in block.schema.names:
+                    continue
                 block = block.drop_columns([key] if key in block.schema.names else [])
                 block = block.append_column(key, pa.repeat(value, len(block)))
             yield block

@@ -100,7 +100,9 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
         """Mark the columns as text to be typed, and drop those with neither a name nor values."""
         names = [n for n in kept_names if n not in unnamed or table[n].null_count < len(table)]
         names = names or kept_names
-        return pa.table([table[n] for n in names], pa.schema(map(columns.guessed, names)))
+        # The metadata lists the columns without a name, which other files may lack (`share.py`).
+        schema = pa.schema(map(columns.guessed, names), dict.fromkeys(unnamed, ""))
+        return pa.table([table[n] for n in names], schema)
 
     # 3. Parse the rows. The notes so far precede each table, because the caller may stop once it
     # has enough rows. Only one note of each kind is printed.

@@ -165,10 +165,12 @@ def _top_comments(head: bytes, file_format: str, options: Options) -> bytes:
     lines = marked.splitlines(keepends=True)
     narrow = [*itertools.takewhile(lambda line: len(syntax.fields(line)) != len(first), lines)]
     if narrow != lines and options.get("header", True) and all(is_header(first, body, ())):
-        if any(map(_holds_values, _cells_below(first, body))):
+        wide_line = lines[len(narrow)]
+        has_values = any(map(_holds_values, _cells_below(first, body)))
+        if has_values and wide_line.startswith(b"# "):
             return marked
-        if lines[len(narrow)].startswith(b"# "):
-            raise comment_or_data(lines[len(narrow)])
+        if has_values or wide_line.startswith(b"# "):
+            raise comment_or_data(wide_line)
     return b"".join(narrow)
 
 

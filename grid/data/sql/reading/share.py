@@ -36,7 +36,6 @@ from grid.data.sql import formats
 from grid.data.sql.arrow import pa
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
-from grid.data.sql.files import drift
 from grid.data.sql.readers import Chunk, Note
 from grid.data.sql.reading import blocks, columns, schemas
 from grid.data.sql.reading.columns import Evidence, Readings, TableEvidence
@@ -58,6 +57,8 @@ class Share(NamedTuple):
     file: grid.File | None
     """The Parquet file, or None if later rows overturned `readings`."""
     notes: list[Note]
+    file_columns: tuple[tuple[str, tuple[str, ...]], ...] = ()
+    """The file's name and the names of the columns, for each chunk. One without rows has none."""
 
 
 def read_share(
@@ -92,7 +93,9 @@ def read_share(
                 "If the file is valid, report this as a bug of peergrid"
             ) from None
         file = grid.store(folder / "rows.parquet", move=True) if reader.is_whole else None
-        return Share(reader.outcome(), dict(reader.readings or {}), file, [*reader.notes.values()])
+        notes = [*reader.notes.values()]
+        file_columns = tuple((name, (*names,)) for name, names in reader.file_columns)
+        return Share(reader.outcome(), dict(reader.readings or {}), file, notes, file_columns)
 
 
 class _Block(NamedTuple):
@@ -152,6 +155,8 @@ class _Reader:
         first = chunks[0]
         self.file = first.file.name
         """The name of the file that is being parsed, for error messages."""
+        self.file_columns = [(chunk.file.name, dict[str, None]()) for chunk in chunks]
+        """Each chunk's file name, and an ordered set of the columns in which it has rows."""
         self._chunks = chunks
         self._input_schema = input_schema
         self._is_second_pass = decided is not None
@@ -249,11 +254,7 @@ class _Reader:
         return schemas.respelled(rows.schema.names, self.evidence or self.readings or ())
 
     def _blocks(self) -> Iterator[_Block]:
-        """Yield the blocks of all chunks, and then add notes about columns that some files lack."""
-        # Each chunk has its file's name, and an ordered set of the column names seen in it.
-        files_and_columns: list[tuple[str, dict[str, None]]] = [
-            (c.file.name, {}) for c in self._chunks
-        ]
+        """Yield the blocks of all chunks, and record their notes and their columns."""
         for index, chunk in enumerate(self._chunks):
             row = 1
             for block in blocks.read(chunk, self._input_schema):
@@ -263,10 +264,9 @@ class _Reader:
                 # Row numbers are unknown in a chunk that starts in the middle of its file.
                 yield _Block(block, chunk.file.name, None if chunk.start else row, index)
                 row += len(block)
-                files_and_columns[index][1].update(dict.fromkeys(block.schema.names))
-        self.notes |= {
-            (n.kind, n.file): n for n in drift.notes(self._chunks[0].kind, files_and_columns)
-        }
+                unnamed = block.schema.metadata or ()
+                names = (name for name in block.schema.names if name.encode() not in unnamed)
+                self.file_columns[index][1].update(dict.fromkeys(names if len(block) else ()))
 
     def _examine_and_parse(self, block: _Block) -> Any:
         """Add a block to the evidence, and return its rows parsed by `readings`.
