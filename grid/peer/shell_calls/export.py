@@ -22,6 +22,7 @@ from grid.ipc import terminal, wire
 from grid.ipc.control_client import PLACE_VARIABLE
 from grid.ipc.masking import SECRET_CHARS_MIN, forms_of, secret_forms
 from grid.ipc.phrases import format_size
+from grid.platform.files import SHARED_MEMORY
 from grid.worker.child.shell.calls.orders import Entry, Listing, Process, Scan, StaysError
 from grid.worker.child.shell.layer import SITES
 
@@ -32,7 +33,7 @@ CODE_BYTES_MAX: Final = 2 << 30
 WITH_HINT: Final = "Name large packages with --with when you open a shell"
 MODULE_SUFFIXES: Final = ".py", ".so", ".dylib"
 UNLISTED: Final = "__pycache__", ".venv"
-"""No task on another machine could use these folders, and they are large or change all the time."""
+"""The contents of these folders are left out, because they are large or change all the time."""
 OWN_VARIABLES: Final = (
     "PYTHONPATH",
     terminal.CALLS,
@@ -61,6 +62,9 @@ class Export:
         self._secrets = [
             *forms_of(value for value in sealed if len(value) >= SECRET_CHARS_MIN),
             *secret_forms(self._variables, self._variables),
+            *forms_of(
+                each for each in self._variables.values() if withheld.has_login(os.fsencode(each))
+            ),
         ]
         self._later_secrets = Path(origin["shell"], terminal.SECRETS)
         self._archives: dict[str, tuple[Listing, wire.Fetch]] = {}
@@ -109,7 +113,7 @@ class Export:
     def check_paths(self, data: bytes) -> None:
         """Make sure that a pickle has no absolute path of the shell, which C code could use."""
         own_folders = (*filter(None, self._origin["path"]), self._origin["prefix"])
-        for folder in {self._root, self._home, self._temporary, "/tmp"} - {"", "/"}:
+        for folder in {self._root, self._home, self._temporary, "/tmp", SHARED_MEMORY} - {"", "/"}:
             for match in re.finditer(re.escape(os.fsencode(folder)) + rb"/[\w./-]*", data):
                 path = os.fsdecode(match[0])
                 is_code = path.endswith(MODULE_SUFFIXES) or path in own_folders
@@ -205,7 +209,6 @@ def _walk(root: str) -> Iterator[os.DirEntry[str]]:
         except FileNotFoundError:
             continue
         for entry in entries:
-            if entry.name not in UNLISTED:
-                yield entry
-                if entry.is_dir(follow_symlinks=False):
-                    folders.append(entry.path)
+            yield entry
+            if entry.is_dir(follow_symlinks=False) and entry.name not in UNLISTED:
+                folders.append(entry.path)

@@ -224,6 +224,29 @@ def test_calls_stay_in_a_folder_with_a_link_that_leads_out(desk: Desk) -> None:
     assert out == "012345\n"
 
 
+@ON_LINUX
+def test_calls_stay_if_they_write_shared_memory_or_carry_a_login(desk: Desk) -> None:
+    out, _ = run(
+        desk.laptop,
+        """
+        def save(n):
+            with open(os.path.join("/dev", "shm", f"{name}-{n}"), "w") as file:
+                file.write(str(n))
+        def connect(n):
+            return len(url)
+
+        name = f"part-{os.urandom(8).hex()}"
+        offered_first(save, range(4))
+        for n in range(4):
+            os.remove(f"/dev/shm/{name}-{n}")
+        url = os.environ["DATABASE_URL"]
+        print(set(offered_first(connect, range(4))))
+        """,
+        before="export DATABASE_URL=postgresql://ann$(echo :)tulip42@db/x",
+    )
+    assert out == "{29}\n"
+
+
 def test_secrets_reach_the_tasks_but_no_machines_disk(desk: Desk) -> None:
     typed, later = "typed-" + "7f3a9c1e", "later-" + "5b8d2e4f"
     out, _ = run(

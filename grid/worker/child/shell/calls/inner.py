@@ -24,11 +24,12 @@ from grid.api.folders.observer import Action, Event
 from grid.api.session import current
 from grid.api.settings import withheld
 from grid.ipc import wire
+from grid.platform.files import SHARED_MEMORY
 from grid.worker.child import worker
 
 LOOKUP_FD, WRITE_FD = -1, -2
 SYSTEM: Final = "/usr", "/lib", "/lib64", "/bin", "/sbin", "/etc", "/proc", "/sys", "/dev"
-"""No shell has files of its own in these folders."""
+"""No shell has files of its own in these folders, except in `SHARED_MEMORY`."""
 WRITE_FLAGS: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 LOOKUPS: Final = Action.OPEN, Action.OPEN_DESCRIPTOR, Action.TEST, Action.PROBE, Action.ENTER
 WRITES: Final = (
@@ -71,7 +72,8 @@ class _Watch:
         observer.subscribe(Action.START, self._before_start)
 
     def _is_outside(self, path: str) -> bool:
-        return bool(path) and not _is_in(path, [self._top, *self._shared])
+        is_shared = _is_in(path, [self._top, *self._shared])
+        return bool(path) and (not is_shared or _is_in(path, [SHARED_MEMORY]))
 
     def _before_open(self, event: Event) -> None:
         if event.flags & WRITE_FLAGS:
