@@ -26,6 +26,10 @@ if TYPE_CHECKING:
 
 CONNECTIONS_MAX: Final = 64
 """The most processes in one shell that use the grid at once."""
+IN_TRANSIT_S: Final = 5.0
+"""We keep the far end of a connection open for this long, because macOS may flush a socket in
+transit that no process has open. Until we close it, we can't notice that its caller has died.
+"""
 # fmt: off
 SCHEDULER_MODULES: Final = (
     "_cffi_backend", "attr", "attrs", "blake3", "cloudpickle", "dht", "fsspec", "grid", "idna",
@@ -65,6 +69,9 @@ async def _offer(
             ours, theirs = socket.socketpair()
             with ours, theirs:
                 await server.order(terminal.OFFER_CALLS, 0, [theirs.fileno()])
+                with trio.move_on_after(IN_TRANSIT_S):
+                    await trio.lowlevel.wait_readable(ours)
+                theirs.close()
                 await trio.lowlevel.wait_readable(ours)
                 callers[:] = [caller for caller in callers if not caller.gone]
                 if len(callers) < CONNECTIONS_MAX:
@@ -83,7 +90,7 @@ def _admit(
     child.on_fork(0, disconnect, lambda grace_s: None)
     caller = WorkerHandle(child, next(runner.supervisor.tokens))
     caller.blocked = caller.has_nested_calls = True
-    child.post(runner.setup_for_caller(shell))
+    caller.post(runner.setup_for_caller(shell))
     nursery.start_soon(child.write)
     nursery.start_soon(runner.supervisor.serve_worker, caller, None)
     return caller

@@ -247,6 +247,23 @@ def test_calls_stay_if_they_write_shared_memory_or_carry_a_login(desk: Desk) -> 
     assert out == "{29}\n"
 
 
+def test_a_process_that_dies_before_its_greeting_blocks_no_other(desk: Desk) -> None:
+    out, _ = run(
+        desk.laptop,
+        """
+        import socket
+        from grid.ipc.control_client import socket_address
+
+        with socket.socket(socket.AF_UNIX) as server:
+            with socket_address(os.environ["GRID_SHELL_CALLS"]) as address:
+                server.connect(address)
+            os.close(socket.recv_fds(server, 1, 1)[1][0])
+        print(grid.submit(abs, -3).result())
+        """,
+    )
+    assert out == "3\n"
+
+
 def test_secrets_reach_the_tasks_but_no_machines_disk(desk: Desk) -> None:
     typed, later = "typed-" + "7f3a9c1e", "later-" + "5b8d2e4f"
     out, _ = run(
