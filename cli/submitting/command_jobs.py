@@ -220,21 +220,17 @@ class BatchOutputStream(OutputStream):
         """The bytes that were shown live, and have not yet arrived as the job's output."""
 
     def _show_print(self, event: Printed, body: bytes) -> None:
-        """Show a live copy, and remember it in `_ahead`.
-
-        The base class must see every event, because it tracks the position in the stream. It gets
-        an empty body if it must print nothing. On a terminal, it skips copies of stdout by itself.
-        """
+        """Show a live copy, and remember it in `_ahead`."""
         if not self._is_live:
-            body = b""
-        elif event.fd != 1:
+            return
+        if event.fd != 1:
             self._ahead["stderr"] += body
             console.raw_stderr(body)
-            body = b""
         elif is_terminal(sys.stdout):
             self._ahead["stdout"] += body
             console.raw(body)
-        super()._show_print(event, body)
+        else:
+            super()._show_print(event, body)
 
     def _unseen(self, name: str, offset: int, body: bytes) -> bytes:
         """Return the part of the job's output `body` that was not shown already as a live copy."""
