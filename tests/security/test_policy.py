@@ -126,7 +126,7 @@ def test_nor_do_large_arguments_hold_values_or_the_peers_paths(
     paths.set_secrets(["open sesame"])
     try:
         for value in ("x" * OUT_OF_BAND_BYTES + text, (bytearray(OUT_OF_BAND_BYTES), text)):
-            item = pickle_value(value, ClassTable(), large=True)
+            item = pickle_value(value, ClassTable())
             data = b"".join(item.parts) if isinstance(item, Pickled) else item
             assert data.count(text.encode()) == 0
             assert pickle.loads(data) == value

@@ -40,7 +40,8 @@ class ClassTable:
         self, script: main_module.Script | None = None, capture: Callable[[type], Any] | None = None
     ) -> None:
         self._script = script
-        self._keys: dict[type, bytes] = {}
+        self.keys: dict[type, bytes] = {}
+        """The key of each class in the table."""
         self._rows: dict[bytes, tuple[str, bytes]] = {}
         """The identifier (see `classes.py`) and the pickle of each class, by its key."""
         self._dumped: tuple[tuple[bytes, ...], bytes] = ((), b"")
@@ -50,10 +51,7 @@ class ClassTable:
         The next value probably does too, so `pickle_value` tries cloudpickle first.
         """
         self.saw_instances = False
-        """True if the previous value held objects other than built-in data. The next value probably
-        does too, and one of its objects could be an exception. `pickle_value` therefore skips the
-        fastest pickler, which would lose parts of an exception.
-        """
+        """True if the standard pickler has met anything other than built-in data in a value."""
         self._capture = capture
         self._watched: list[tuple[type, Any]] = []
         """Each class with the snapshot that `capture` took of it."""
@@ -79,12 +77,12 @@ class ClassTable:
 
     def key(self, class_: type) -> bytes:
         """Add a class to the table if it is new, and return its key."""
-        digest = self._keys.get(class_)
+        digest = self.keys.get(class_)
         if digest is None:
             data = cloud_dumps(class_)
             digest = hashlib.blake2b(data, digest_size=16).digest()
             self._rows[digest] = (identify(class_), data)
-            digest = self._keys.setdefault(class_, digest)
+            digest = self.keys.setdefault(class_, digest)
             if self._capture is not None:
                 self._watched.append((class_, self._capture(class_)))
         return digest

@@ -45,9 +45,10 @@ from grid.api.pickling.cloudpickle_private import (
 )
 from grid.api.pickling.module_origin import MADE_BY_IMPORTS, is_own_module
 
-_namespace = ""
-_occurrences: dict[str, int] = {}
-"""The number of classes with each module and name that have got an identifier in `_namespace`."""
+_naming: tuple[tuple[object, ...], dict[str, int]] = (("",), {})
+"""The parts of the current namespace, and the number of classes with each module and name that have
+got an identifier in it. The pair is replaced as a whole, so `set_namespace` needs no lock.
+"""
 _names_lock = threading.Lock()
 _own: weakref.WeakSet[Any] = weakref.WeakSet()
 """The classes that were defined in this process. Loading a pickle never modifies them."""
@@ -57,19 +58,17 @@ after_creation: list[Callable[[], None]] = []
 """The functions that are called whenever a pickle has created an empty class."""
 
 
-def set_namespace(namespace: str) -> None:
-    """Set the string from which the identifiers of new classes are derived.
+def set_namespace(*parts: object) -> None:
+    """Set the name from which the identifiers of new classes are derived.
 
     The script's process passes the job's id, and a worker passes a name for the current task. Two
     runs that pickle the same classes in the same order then assign the same identifiers. If the
     script is restarted after a failure, the grid can thus match its calls with those of the earlier
     run, and reuse their results.
     """
-    global _namespace
-    with _names_lock:
-        if namespace != _namespace:
-            _namespace = namespace
-            _occurrences.clear()
+    global _naming
+    if parts != _naming[0]:
+        _naming = parts, {}
 
 
 def identify(thing: Any) -> str:
@@ -79,14 +78,16 @@ def identify(thing: Any) -> str:
     if thing not in CLASS_TRACKER_BY_CLASS:
         for key in [key for key, class_ in list(MADE_BY_IMPORTS.items()) if class_ is thing]:
             _adopt(key)
+    parts, occurrences = _naming
+    namespace = "/".join(map(str, parts))
     with _names_lock:
         with CLASS_TRACKER_LOCK:
             identifier: str | None = CLASS_TRACKER_BY_CLASS.get(thing)
-            if identifier is None and _namespace:
+            if identifier is None and namespace:
                 name = f"{thing.__module__}\0{getattr(thing, '__qualname__', thing.__name__)}"
-                occurrence = _occurrences.get(name, 0)
-                _occurrences[name] = occurrence + 1
-                hash_input = f"{_namespace}\0{name}\0{occurrence}".encode("utf-8", "surrogatepass")
+                occurrence = occurrences.get(name, 0)
+                occurrences[name] = occurrence + 1
+                hash_input = f"{namespace}\0{name}\0{occurrence}".encode("utf-8", "surrogatepass")
                 identifier = hashlib.blake2b(hash_input, digest_size=16).hexdigest()
                 CLASS_TRACKER_BY_CLASS[thing] = identifier
                 class_tracker_by_id()[identifier] = thing

@@ -91,7 +91,10 @@ objects of these types, the pickler doesn't search `__main__` for a name.
 """
 _METHODS = frozenset({types.MethodType, types.BuiltinFunctionType})
 _BUILTIN = frozenset({*BUILTIN_TYPE_NAMES, type(None), type(...), type(NotImplemented)})
+_RECORD_BASES = (object, tuple)
+"""The bases of records, such as dataclasses and named tuples. No array has such a simple class."""
 _HOOKS = (
+    classes.class_at,
     main_module.define,
     main_module.settle_function,
     make_function,
@@ -255,6 +258,8 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         # A `Place` is the source position of one frame of a traceback.
         if type(obj) is exceptions.Place or type(obj) is paths.PortablePath:
             return obj.__reduce_ex__(5)
+        if self._table is not None and (reduced := self._reduce_record(obj)):
+            return reduced
         # This is a bound method that a library offers as a function, such as `random.randint`.
         if type(obj) in _METHODS and is_library_function(obj):
             return reducers.reduce_library_function(obj)
@@ -301,6 +306,20 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if obj in _BUILTIN or self.is_importable(obj):
             return super().reducer_override(obj)
         return foreign.reduce_type(obj) or self._reduce_class(obj)
+
+    def _reduce_record(self, obj: Any) -> Any:
+        """Reduce a class that the table has already, or an ordinary instance of such a class.
+
+        Return None for any other object. A map may have millions of such records.
+        """
+        kind = type(obj)
+        if kind is type and (key := self._table.keys.get(obj)):
+            self.used[key] = None
+            return classes.class_at, (key,)
+        is_record = kind.__module__ == "__main__" and kind.__base__ in _RECORD_BASES
+        if is_record and kind not in copyreg.dispatch_table and not main_module.name_of(obj):
+            return obj.__reduce_ex__(5)
+        return None
 
     def _reduce_class(self, obj: type[Any]) -> Any:
         """Reduce a class that other processes can't import, as this module's docstring lays out.

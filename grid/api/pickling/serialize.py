@@ -80,7 +80,6 @@ costs as much as copying a few megabytes.
 """
 
 GENERATORS = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
-_CONTAINERS = frozenset({dict, list, tuple})
 _RESULT_LOAD_ERROR = "the task's result", UnpicklableResult
 _ARGUMENT_LOAD_ERROR = "the task's input", TypeError
 """These pairs hold the wording and the error type for an item that fails to load."""
@@ -145,23 +144,15 @@ class SegmentWriter:
 
     def add(self, value: Any) -> None:
         """Add one value in its current state. If pickling raises an exception, nothing is added."""
-        if type(value) in _CONTAINERS and self.count and self.size < OUT_OF_BAND_BYTES:
-            # Records are the most common values, and need not ask `_pickle` whether they are large.
+        kind = type(value)
+        if kind not in SCALARS or is_large(value):
             self.add_pickled(pickle_value(value, self._table))
-        elif type(value) in SCALARS and not is_large(value):
-            self._pending_scalars.append(value)
-            self.count += 1
-            if type(value) is str or type(value) is bytes:
-                self._pending_scalar_bytes += len(value)
-                self.size += len(value)
-        else:
-            self.add_pickled(self._pickle(value))
-
-    def _pickle(self, value: Any) -> bytes | Pickled:
-        # `may_be_large` only helps `pickle_value` to choose the faster pickler. Nothing is known
-        # about the first value, and a large value is likely to be followed by more.
-        may_be_large = not self.count or self.size >= OUT_OF_BAND_BYTES or is_large(value)
-        return pickle_value(value, self._table, may_be_large)
+            return
+        self._pending_scalars.append(value)
+        self.count += 1
+        if kind is str or kind is bytes:
+            self._pending_scalar_bytes += len(value)
+            self.size += len(value)
 
     def add_scalars(self, values: list[Any]) -> None:
         """Add a list of numbers. They are pickled with the scalars before and after them."""
@@ -523,7 +514,7 @@ class ResultWriter(SegmentWriter):
         if isinstance(value, GENERATORS) or (type(value) in SCALARS and not is_large(value)):
             self.add(value)
             return None
-        item = self._pickle(value)
+        item = pickle_value(value, self._table)
         if (item.size if isinstance(item, Pickled) else len(item)) < size_min:
             self.add_pickled(item)
             return None

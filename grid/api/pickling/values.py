@@ -21,7 +21,7 @@ import sys
 import threading
 import types
 import weakref
-from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from grid.api.call_types import Args, BlobNames, Kwargs
@@ -45,12 +45,12 @@ OUT_OF_BAND_BYTES = 64 << 10
 _LARGE_TYPES = frozenset({str, bytes, bytearray})
 # Protocol 5 writes these bytes as the module name of anything that the script itself defines.
 _MAIN = b"\x8c\x08__main__"
-_ANY_GLOBAL = pickle.STACK_GLOBAL + pickle.MEMOIZE
-"""A pickle without these two opcodes refers to no class or function. The first alone would also
-match one float in thirty.
-"""
 _FRAME_BYTES = 64 << 10
 """The size at which the pickler ends a frame and writes it."""
+_REUSE_BYTES_MAX = 1 << 10
+"""A pickler is used again only after a pickle of at most this size. Its table of the objects that
+it has seen never shrinks, and clearing a large one would slow down every later value.
+"""
 _PICKLING_ERRORS = (
     pickle.PicklingError,
     TypeError,
@@ -146,7 +146,7 @@ class Pickled:
         self.refs = refs
         self.classes = classes
         self.length = size_of(parts)
-        self.size = self.length + sum(view.nbytes for view in buffers)
+        self.size = self.length + size_of(buffers) if buffers else self.length
 
     def freeze(self) -> None:
         """Copy the parts and buffers that may share memory with the original object."""
@@ -174,12 +174,19 @@ class _PlainPickler(pickle.Pickler):
     registered to be pickled by value, of which it would write only the names.
     """
 
-    saw_instances = False
-    """True if the value held anything other than built-in data."""
-    arrays: Arrays
+    def __init__(self) -> None:
+        self.parts: list[Any] = []
+        """The pieces of the pickle. Collecting them in a list avoids copying large bytes."""
+        self.buffers: list[memoryview] = []
+        self.arrays: Arrays | None = None
+        """This stays None as long as the value has held only built-in data."""
+        sink = types.SimpleNamespace(write=self.parts.append)
+        super().__init__(sink, 5, buffer_callback=partial(_keep_in_band, self.buffers))
 
     def reducer_override(self, obj: Any) -> Any:
-        self.saw_instances = True
+        if self.arrays is None:
+            self.arrays = Arrays()
+            _state.refs.clear()
         if isinstance(obj, BaseException) or type(obj) is object:
             raise pickle.PicklingError(f"a {type(obj).__name__} needs CloudPickler")
         if (
@@ -196,99 +203,83 @@ class _PlainPickler(pickle.Pickler):
         return reduce_path(obj) or self.arrays.reduce(obj) or reduce_constant(obj) or NotImplemented
 
 
-def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | Pickled:
+_idle_picklers: list[_PlainPickler] = []
+"""Creating a pickler takes longer than pickling a small record, so picklers are reused. The list
+holds at most as many as were ever in use at once, in threads or in nested calls.
+"""
+
+
+def _keep_in_band(buffers: list[memoryview], buffer: pickle.PickleBuffer) -> bool:
+    """Return True if a buffer belongs into the pickle. Otherwise add it to `buffers`."""
+    view = buffer.raw()
+    if view.nbytes < OUT_OF_BAND_BYTES and type(view.obj) is not FutureBuffer:
+        return True
+    buffers.append(view)
+    return False
+
+
+def pickle_value(value: Any, table: ClassTable, joined: Arrays | None = None) -> bytes | Pickled:
     """Pickle one value. If it uses classes that the script defines, add them to `table`.
 
     The result is plain bytes in the common case of a small value without buffers, blobs or such
-    classes. Otherwise it is a `Pickled`. Pass `large=True` for a value that may hold long strings
-    or bytes, to avoid copying them. That costs a small value a few microseconds.
+    classes. Otherwise it is a `Pickled`.
 
-    Up to three picklers are tried, from the fastest to the most capable:
-
-    1. `pickle.dumps`. Its result stands if it names no class or function.
-    2. `_PlainPickler`, which examines each instance. Its result stands unless it names `__main__`.
-    3. `CloudPickler`, which includes the script's code. It also takes over if the others fail.
-
-    The values of a stage tend to be alike, so `table` remembers which pickler the previous value
-    needed, and we start there.
-
-    Errors from pickling propagate. They may be a TypeError, a PicklingError, or anything that the
-    object's own methods raise.
-    """
-    if not (large or table.saw_instances or table.prefers_cloudpickle):
-        try:
-            data = pickle.dumps(value, 5, buffer_callback=_refuse_buffer)
-            # `find` is faster than `in`, which first tries to take its operand for a number.
-            if data.find(_ANY_GLOBAL) < 0:
-                return relocatable(data)
-        except _PICKLING_ERRORS:
-            pass
-    return _pickle_objects(value, table)
-
-
-def _refuse_buffer(buffer: pickle.PickleBuffer) -> bool:
-    raise pickle.PicklingError("a buffer needs _PlainPickler")
-
-
-def _pickle_objects(value: Any, table: ClassTable, joined: Arrays | None = None) -> bytes | Pickled:
-    """Take steps 2 and 3 of `pickle_value`.
-
-    Each attempt fills `buffers` and `refs` as a side effect, so both are cleared before the next.
+    `_PlainPickler` is tried first. If it fails or names `__main__`, `CloudPickler` takes over,
+    which includes the script's code. The values of a stage tend to be alike, so we start with
+    `CloudPickler` if the previous value needed it.
 
     Only the recursive call passes `joined`. Arrays that share memory are discovered while they are
     pickled (see `arrays.py`). If `table.joins_arrays` asks to preserve the sharing, the value is
     pickled again, and `joined` holds what the first pass has found.
+
+    Errors from pickling propagate. They may be a TypeError, a PicklingError, or anything that the
+    object's own methods raise.
     """
-    buffers: list[memoryview] = []
-
-    def keep_in_band(buffer: pickle.PickleBuffer) -> bool:
-        view = buffer.raw()
-        if view.nbytes < OUT_OF_BAND_BYTES and type(view.obj) is not FutureBuffer:
-            return True
-        buffers.append(view)
-        return False
-
-    refs = _state.refs
-    if refs:
-        refs.clear()
     if table.prefers_cloudpickle:
-        item = _pickle_by_value(value, table, keep_in_band, buffers, joined)
+        item = _pickle_by_value(value, table, joined)
+        # If this value uses none of the script's classes, we must try the plain pickler too.
+        # Otherwise the bytes would depend on the previous value.
         if item.classes:
             return item
-        # cloudpickle was tried first only because the previous value needed it. This value uses
-        # none of the script's classes, so we must try the plain pickler too. Otherwise the bytes
-        # would depend on the previous value.
         table.prefers_cloudpickle = False
-        buffers.clear()
-        refs.clear()
     try:
-        # Step 2. Collecting the output in a list avoids copying large bytes.
-        table.saw_instances = True
-        parts: list[Buffer] = []
-        sink = types.SimpleNamespace(write=parts.append)
-        pickler = _PlainPickler(sink, 5, buffer_callback=keep_in_band)
-        pickler.arrays = joined or Arrays()
+        pickler = _idle_picklers.pop()
+    except IndexError:
+        pickler = _PlainPickler()
+    if joined:
+        pickler.arrays = joined
+        _state.refs.clear()
+    try:
         pickler.dump(value)
-        # `join` returns True if some of the arrays overlap, which takes a second pass.
-        if table.joins_arrays and not joined and pickler.arrays.join():
-            return _pickle_objects(value, table, pickler.arrays)
-        # Plain data gets here too, so record whether the pickler really saw an instance.
-        table.saw_instances = pickler.saw_instances
+    except _PICKLING_ERRORS:
+        pass
+    else:
+        parts, buffers, arrays = pickler.parts, pickler.buffers, pickler.arrays
+        refs: BlobNames = ()
+        if arrays:
+            table.saw_instances = True
+            refs = tuple(_state.refs)
+            # `join` returns True if some of the arrays overlap, which takes a second pass.
+            if table.joins_arrays and not joined and arrays.join():
+                return pickle_value(value, table, arrays)
         # A large pickle stays in parts, unless one names `__main__` or has a string for
         # `relocatable`. `map` passes each part together with the one before it.
         if len(parts) > 1 and not any(map(_needs_attention, [b"", *parts], parts)):
-            return Pickled(parts, buffers, tuple(refs))
+            return Pickled(parts, buffers, refs)
         data = b"".join(parts)
-        if _MAIN not in data:
+        if not arrays or _MAIN not in data:
             # Take the job's folder and secrets out of the strings. The loader inserts its own.
-            data = relocatable(data)
-            return Pickled([data], buffers, tuple(refs)) if buffers or refs else data
-    except _PICKLING_ERRORS:
-        pass
-    # Step 3.
-    buffers.clear()
-    refs.clear()
-    item = _pickle_by_value(value, table, keep_in_band, buffers, joined)
+            if needs_rewriting(data):
+                data = relocatable(data)
+            if buffers or refs:
+                return Pickled([data], buffers, refs)
+            if len(data) <= _REUSE_BYTES_MAX:
+                parts.clear()
+                pickler.clear_memo()
+                pickler.arrays = None
+                _idle_picklers.append(pickler)
+            return data
+    item = _pickle_by_value(value, table, joined)
     table.prefers_cloudpickle = bool(item.classes)
     return item
 
@@ -307,16 +298,12 @@ def _needs_attention(previous: Any, part: Any) -> bool:
     return not is_content and (_MAIN in part or needs_rewriting(part))
 
 
-def _pickle_by_value(
-    value: Any,
-    table: ClassTable,
-    keep_in_band: Callable[[pickle.PickleBuffer], bool],
-    buffers: list[memoryview],
-    joined: Arrays | None,
-) -> Pickled:
+def _pickle_by_value(value: Any, table: ClassTable, joined: Arrays | None) -> Pickled:
     """Pickle a value with `CloudPickler`, which can include the code of functions and classes."""
     out = io.BytesIO()
-    pickler = CloudPickler(out, keep_in_band, table)
+    buffers: list[memoryview] = []
+    _state.refs.clear()
+    pickler = CloudPickler(out, partial(_keep_in_band, buffers), table)
     pickler.arrays = joined or pickler.arrays
     try:
         pickler.dump(value)
@@ -329,15 +316,11 @@ def _pickle_by_value(
         # again with a limit.
         limit.part_bytes = sys.maxsize
         try:
-            buffers.clear()
-            _state.refs.clear()
-            return _pickle_by_value(value, table, keep_in_band, buffers, joined)
+            return _pickle_by_value(value, table, joined)
         finally:
             limit.part_bytes = None
     if table.joins_arrays and not joined and pickler.arrays.join():
-        buffers.clear()
-        _state.refs.clear()
-        return _pickle_by_value(value, table, keep_in_band, buffers, pickler.arrays)
+        return _pickle_by_value(value, table, pickler.arrays)
     return Pickled([relocatable(out.getvalue())], buffers, tuple(_state.refs), tuple(pickler.used))
 
 
@@ -346,21 +329,18 @@ def pickle_call(args: Args, kwargs: Kwargs | None, table: ClassTable) -> bytes |
 
     This is the format of an item in a segment of kind `segment_format.CALL`.
     """
-    has_large_value = False
-    has_only_scalars = not kwargs
     for value in args:
-        if type(value) not in SCALARS:
-            has_only_scalars = False
-        if type(value) in _LARGE_TYPES and len(value) >= OUT_OF_BAND_BYTES:
-            has_large_value = True
-    # Small scalars need none of the checks in `pickle_value`.
-    if has_only_scalars and not has_large_value:
-        return relocatable(pickle.dumps((args, None), 5))
-    if kwargs and not has_large_value:
-        has_large_value = any(map(is_large, kwargs.values()))
+        if type(value) not in SCALARS or (
+            type(value) in _LARGE_TYPES and len(value) >= OUT_OF_BAND_BYTES
+        ):
+            break
+    else:
+        # Small scalars need none of the checks in `pickle_value`.
+        if not kwargs:
+            return relocatable(pickle.dumps((args, None), 5))
     _state.in_call = True
     try:
-        return pickle_value((args, kwargs or None), table, has_large_value)
+        return pickle_value((args, kwargs or None), table)
     except Exception as error:
         numbered = {f"args[{index}]": value for index, value in enumerate(args)}
         note_argument(error, numbered | (kwargs or {}))

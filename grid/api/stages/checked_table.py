@@ -37,7 +37,7 @@ class CheckedTable(ClassTable):
 
     def key(self, class_: type) -> bytes:
         """Return the key of a class, and check if the class had to be pickled for it."""
-        is_new = class_ not in self._keys
+        is_new = class_ not in self.keys
         key = super().key(class_)
         if is_new:
             self._check()

@@ -58,9 +58,9 @@ class SeparateReporter(Reporter):
     def add_result(self, index: int, value: Any) -> None:
         with self._lock:
             self.take_prints(index)
-            # Pickled classes get identifiers that derive from this string, so they depend only on
+            # Pickled classes get identifiers that derive from this name, so they depend only on
             # the task, and not on what this worker has pickled before.
-            set_namespace(f"{self._session.setup.job}/{self._run.stage}/{index}")
+            set_namespace(self._session.setup.job, self._run.stage, index)
             # `item` becomes the value's pickle, and `table` collects the classes that it contains.
             # `item` stays None for a large value, which the base class pickles.
             item, table = None, ClassTable()

@@ -357,6 +357,7 @@ class TaskLoop:
         bundle = run.bundle
         scalars = reporter.scalars
         scalar_types = reporter.scalar_types
+        open_files = self._open_files
         arguments = iter(items)
         # The peer enforces a time limit from `cell[1]`, so each timed task needs its own group.
         one_at_a_time = run.timed
@@ -365,6 +366,10 @@ class TaskLoop:
             # Write the start time before the index. If the peer reads between the two writes, it
             # then underestimates the task's age, and never kills a task too early.
             cell[1] = began_ns = stopwatch.start(group.start, len(group))
+            # Looking for changed files costs more than a trivial task. Within a group, the loop
+            # therefore looks only after a task that has opened a file for writing, unless each
+            # result must be comparable by itself.
+            always_looks = len(group) == 1 or self.session.setup.verify
             # This is the hot loop, so every line adds to each task's cost.
             for index, item in zip(group, arguments, strict=False):
                 cell[0] = index
@@ -390,7 +395,8 @@ class TaskLoop:
                 if type(value) in scalar_types:
                     scalars.append(value)
                 else:
-                    self._take_files(index)
+                    if always_looks or open_files.may_have_data:
+                        self._take_files(index)
                     reporter.add_result(index, value)
                     del value
             now_ns = stopwatch.ended(group.stop)
@@ -419,7 +425,7 @@ class TaskLoop:
 
     def _take_files(self, index: int) -> bool:
         """Attach any changed files to the result of task `index`. Return True if there were any."""
-        if self._open_files.files:
+        if self._open_files.may_have_data:
             self._open_files.flush()
         return (
             self._job_folder is not None

@@ -316,7 +316,7 @@ def test_classes_and_secrets_are_found_beside_large_bytes(
             data = joined(serialize.dump_results([value]))
             assert b"a secret value" not in data
             assert serialize.load_results(data) == [value]
-    item = pickle_value((content, script.Point(1), content + b"x"), ClassTable(), large=True)
+    item = pickle_value((content, script.Point(1), content + b"x"), ClassTable())
     assert isinstance(item, Pickled)
     assert item.classes
 
@@ -374,24 +374,53 @@ def test_refs_of_a_segment_are_named() -> None:
     assert serialize.dump_segment([(1,)], segment_format.MANY)[1] == ()
 
 
-def test_number_that_looks_like_a_class_leaves_later_values_plain() -> None:
+def test_table_notes_whether_a_value_held_more_than_built_in_data() -> None:
     table = ClassTable()
-    pickle_value((147,), table)
+    pickle_value(({"a": [147]}, "__main__"), table)
     assert not table.saw_instances
-    pickle_value((Pickled,), table)
-    pickle_value((ValueError("x"),), table)
+    pickle_value((Counter("ab"),), table)
     assert table.saw_instances
 
 
 @given(VALUES)
-def test_value_has_the_same_pickle_whichever_pickler_is_tried_first(part: Any) -> None:
-    # A replay recognizes a call by these bytes. 0x9493 looks like a reference to a class.
-    for extra in (None, 0x93, 0x9493, "__main__", pickle.PickleBuffer(b"abc"), Counter("ab")):
+def test_value_has_the_same_pickle_whatever_was_pickled_before(part: Any) -> None:
+    # A replay recognizes a call by these bytes.
+    for extra in (None, part, "__main__", pickle.PickleBuffer(b"abc"), Counter("ab")):
         value = {"part": part, "extra": extra}
-        for is_large in (False, True):
-            item = pickle_value(value, ClassTable(), is_large)
+        with pytest.raises(TypeError):
+            pickle_value([value, threading.Event()], ClassTable())
+        for _ in range(2):
+            item = pickle_value(value, ClassTable())
             data = b"".join(item.parts) if isinstance(item, Pickled) else item
             assert data == pickle.dumps(value, 5)
+
+
+def test_later_records_of_a_class_have_the_pickle_of_a_first_one(script: types.ModuleType) -> None:
+    def pickles(table: ClassTable) -> list[Any]:
+        item = pickle_value([script.Point(1), script.Point, script.Colour.RED], table)
+        assert isinstance(item, Pickled)
+        return [item.parts, item.classes]
+
+    table = ClassTable()
+    assert pickles(table) == pickles(table)
+
+
+def test_records_that_share_an_object_get_copies_of_their_own() -> None:
+    shared = [1]
+    data = joined(serialize.dump_segment([{"list": shared} for _ in range(3)])[0])
+    loaded = serialize.load_segment(data).items
+    assert len({id(record["list"]) for record in loaded}) == 3
+
+
+def test_value_may_pickle_another_while_it_is_pickled() -> None:
+    class Nested:
+        def __reduce__(self) -> Any:
+            return pickle.loads, (pickle_value(["inner"], ClassTable()),)
+
+    pickle_value([], ClassTable())
+    data = pickle_value(["outer", Nested()], ClassTable())
+    assert isinstance(data, bytes)
+    assert pickle.loads(data) == ["outer", ["inner"]]
 
 
 def test_large_buffer_in_a_later_record_stays_outside_the_pickle() -> None:
