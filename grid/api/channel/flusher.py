@@ -3,7 +3,7 @@
 A stage buffers calls for a moment, so that many calls can share one message. If the script makes no
 further call, nothing would send the buffered calls. The stage therefore registers with the
 `Flusher` of its session (the process's connection to the peer). The flusher calls the stage's
-`flush` method about `FLUSH_S` later.
+`flush_if_due` method about `FLUSH_S` later.
 """
 
 from __future__ import annotations
@@ -66,4 +66,4 @@ class Flusher:
             for stage in list(self._stages):
                 del self._stages[stage]
                 with contextlib.suppress(GridError):
-                    stage.flush()
+                    stage.flush_if_due()

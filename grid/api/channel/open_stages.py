@@ -57,6 +57,10 @@ class Stage:
     def flush(self) -> None:
         """Send the buffered calls, unless the peer has asked for a pause."""
 
+    def flush_if_due(self) -> None:
+        """Do the same as `flush`, unless the calls may wait longer. The flusher calls this."""
+        self.flush()
+
     def fail(self, error: GridError) -> None:
         """End all unfinished calls with `error`, because the session has failed."""
 

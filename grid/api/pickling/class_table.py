@@ -47,8 +47,8 @@ class ClassTable:
         self._dumped: tuple[tuple[bytes, ...], bytes] = ((), b"")
         """The sorted keys and the result of the latest `dump`."""
         self.prefers_cloudpickle = False
-        """True if the previous value used a class from this table. Such a value needs cloudpickle.
-        The next value probably does too, so `pickle_value` tries cloudpickle first.
+        """True if the previous value used a class from this table, or a function of the script.
+        Such a value needs cloudpickle. The next probably does too, so `pickle_value` starts there.
         """
         self.saw_instances = False
         """True if the standard pickler has met anything other than built-in data in a value."""

@@ -231,6 +231,8 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         self.arrays = arrays.Arrays()
         self.used: dict[bytes, None] = {}
         """The keys of the table's classes that the pickle refers to."""
+        self.has_script_function = False
+        """True if the pickler has met a function of `__main__`."""
         self.exceptions = False
         """True if the pickler has met an exception object."""
         self.part = main_module.CALLED
@@ -413,6 +415,8 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
         If the receiver's `__main__` already has the object, the pickle holds only its name.
         """
+        if type(obj) is types.FunctionType and obj.__module__ == "__main__":
+            self.has_script_function = True
         name = main_module.name_of(obj)
         if name and (
             self.part is main_module.DATA

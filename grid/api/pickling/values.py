@@ -237,11 +237,10 @@ def pickle_value(value: Any, table: ClassTable, joined: Arrays | None = None) ->
     """
     if table.prefers_cloudpickle:
         item = _pickle_by_value(value, table, joined)
-        # If this value uses none of the script's classes, we must try the plain pickler too.
-        # Otherwise the bytes would depend on the previous value.
-        if item.classes:
+        # If this value didn't need it, we must try the plain pickler too. Otherwise the bytes would
+        # depend on the previous value.
+        if table.prefers_cloudpickle:
             return item
-        table.prefers_cloudpickle = False
     try:
         pickler = _idle_picklers.pop()
     except IndexError:
@@ -279,9 +278,7 @@ def pickle_value(value: Any, table: ClassTable, joined: Arrays | None = None) ->
                 pickler.arrays = None
                 _idle_picklers.append(pickler)
             return data
-    item = _pickle_by_value(value, table, joined)
-    table.prefers_cloudpickle = bool(item.classes)
-    return item
+    return _pickle_by_value(value, table, joined)
 
 
 def _needs_attention(previous: Any, part: Any) -> bool:
@@ -321,6 +318,7 @@ def _pickle_by_value(value: Any, table: ClassTable, joined: Arrays | None) -> Pi
             limit.part_bytes = None
     if table.joins_arrays and not joined and pickler.arrays.join():
         return _pickle_by_value(value, table, pickler.arrays)
+    table.prefers_cloudpickle = bool(pickler.used) or pickler.has_script_function
     return Pickled([relocatable(out.getvalue())], buffers, tuple(_state.refs), tuple(pickler.used))
 
 

@@ -10,7 +10,7 @@ the calls of one function, therefore sends an isolated call at once and batches 
 
 The *session* is this process's connection to the grid. Its *reader* thread receives the results and
 *settles* the futures, which means that it marks them as done. Its *flusher* thread sends a page
-that has waited for `FLUSH_S`.
+that has waited for `FLUSH_S`, or for longer behind many unfinished calls (see `LONG_QUEUE_CALLS`).
 
 - While the stage is `held`, the peer has asked for a pause, and calls are only buffered.
 - The arguments are copied before `submit` returns, so the caller may change them afterwards.
@@ -64,6 +64,14 @@ OWN_SEGMENT_BYTES = 4 << 10
 script runs again (a *replay*), and its calls are matched with those in the log. Such a call is
 recognized by its segment's hash, so the job need not keep a copy of its arguments, for which it has
 only limited room.
+"""
+LONG_QUEUE_CALLS = 256
+BUFFERED_SHARE = 1 / 16
+LONG_FLUSH_S = 0.05
+"""A program such as joblib makes one new call whenever an old one ends. Each call would get a page,
+a bundle and an entry in the log to itself. While a stage has `LONG_QUEUE_CALLS` unfinished calls,
+up to `BUFFERED_SHARE` of them therefore stay buffered for up to `LONG_FLUSH_S`. The workers are
+probably busy with the others, and otherwise lose at most that share of their time.
 """
 
 
@@ -195,14 +203,14 @@ class SubmitStage(Stage):
             if writer.count == 1:
                 self._segment_began_at = now
                 is_isolated = len(self._futures) == 1 or now - self._flushed_at > FLUSH_S
-                is_due = gets_own_segment or (is_isolated and not future.more_follow)
+                is_due = is_isolated and not future.more_follow
             else:
-                is_due = (
-                    gets_own_segment
-                    or writer.size >= SEGMENT_BYTES
-                    or now - self._segment_began_at > FLUSH_S
-                )
-            if is_due:
+                is_due = now - self._segment_began_at > FLUSH_S
+            if (
+                gets_own_segment
+                or writer.size >= SEGMENT_BYTES
+                or (is_due and not self._may_wait())
+            ):
                 if self.held:
                     self._cut()
                 else:
@@ -212,6 +220,22 @@ class SubmitStage(Stage):
         if needs_flusher:
             self.session.flusher.soon(self)
         return True
+
+    def _may_wait(self) -> bool:
+        """Return True if the buffered calls may wait for more (see `LONG_QUEUE_CALLS`)."""
+        unfinished = len(self._futures)
+        return (
+            unfinished >= LONG_QUEUE_CALLS
+            and 0 < self._writer.count < unfinished * BUFFERED_SHARE
+            and time.monotonic() - self._segment_began_at < LONG_FLUSH_S
+            and self.session.dependents is None
+        )
+
+    def flush_if_due(self) -> None:
+        if self._may_wait():
+            self.session.flusher.soon(self)
+        else:
+            self.flush()
 
     # ---- dependent calls ----
 

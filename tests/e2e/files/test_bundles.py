@@ -19,3 +19,29 @@ list(map(os.remove, names))
 """)
     runs(done, "{1048576}\n")
     assert "read or looked for" not in done.err
+
+
+def test_rare_files_of_quick_tasks_arrive_before_their_records(one):
+    done = one.job("""
+import os, grid
+def work(n):
+    name = f"rare{n}"
+    if n % 2000 == 999:
+        with open(name, "w") as file:
+            file.write(name)
+    # This opens no file, and is followed by a result that is large or can't be pickled.
+    elif n % 2000 == 1990:
+        os.mkdir(name)
+    elif n % 2000 == 1991:
+        return bytes(200_000) if n % 4000 == 1991 else (x for x in ())
+    else:
+        name = ""
+    return {"name": name}
+found = [
+    os.path.exists(result["name"])
+    for result in grid.map(work, range(40_000), return_exceptions=True)
+    if type(result) is dict and result["name"]
+]
+print(len(found), all(found))
+""")
+    runs(done, "40 True\n")
