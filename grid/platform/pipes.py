@@ -25,6 +25,19 @@ READ_BYTES: Final = 64 << 10
 """The size of one read. No page is larger, which matters because a short read cuts a packet off."""
 
 
+def enlarge(pipe: int, size: int) -> int:
+    """Try to give a pipe this capacity in bytes. Return the capacity, or 0 if that has failed.
+
+    Linux limits the total for each user, so enlarge only a pipe that needs it.
+    """
+    if (command := features.optional(fcntl, "F_SETPIPE_SZ")) is None:
+        return 0
+    try:
+        return fcntl.fcntl(pipe, command, size)
+    except OSError:
+        return 0
+
+
 class Pipes:
     """A pipe for stdout and one for stderr, which are closed with `stack`."""
 

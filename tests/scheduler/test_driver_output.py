@@ -193,3 +193,26 @@ async def test_replay_continues_masked_stderr_where_it_ended(tmp_path: Path, sho
         await run.write(1, SECRET.encode())
         await run.write(2, b"yuiop\nnext\nqwe")
     assert run.added == {1: SECRET.encode(), 2: whole[shown:]}
+
+
+async def test_last_output_is_kept_if_the_log_is_slow_when_the_script_ends(tmp_path: Path) -> None:
+    class Slow(Run):
+        async def output(self, fd: int, data: bytes) -> None:
+            await super().output(fd, data)
+            if data == b"first\n":
+                await trio.sleep_forever()
+
+    run = Slow(tmp_path)
+    async with run.running() as scope:
+        await run.write(1, b"first\n")
+        await run.write(1, b"last\n")
+        scope.cancel()
+    assert run.added[1] == b"first\nlast\n"
+
+
+async def test_flood_of_output_arrives_whole_and_in_order(tmp_path: Path) -> None:
+    data = b"".join(b"line %d\n" % number for number in range(300_000))
+    run = Run(tmp_path)
+    async with run.running(), trio.lowlevel.FdStream(os.dup(run.ends[1])) as pipe:
+        await pipe.send_all(data)
+    assert run.added[1] == data

@@ -36,6 +36,7 @@ import trio
 
 from grid.ipc.errors import FRESH_LINE
 from grid.ipc.masking import MaskedStream
+from grid.platform.pipes import enlarge
 from grid.scheduler.extension import Extension
 from grid.scheduler.replay.output import ReplayedOutput
 from grid.scheduler.replay.shown_lines import clock_readings
@@ -45,12 +46,15 @@ if TYPE_CHECKING:
     from grid.scheduler.recorder import EventRecorder
     from grid.storage.job_output import JobOutput
 
-READ_BYTES: Final = 64 << 10
 READ_INTERVAL_S: Final = 0.003
 """The average time between small reads of a pipe. Each read becomes an event in the log, which
 costs as much as printing hundreds of lines, so a script that prints fast has its lines gathered in
-the pipe. A longer pause would let such a script fill the pipe, and make it wait.
+the pipe.
 """
+FLOOD_BYTES: Final = 16 << 10
+"""A read of this size shows that the script prints faster than anybody reads."""
+FLOOD_INTERVAL_S: Final = 0.02
+"""The pause after such a read. The pipe is first enlarged, so that the script needn't wait."""
 BURST_S: Final = 0.1
 """Unused intervals add up to at most this time, so a few lines in a row are all read at once."""
 PIPE_BYTES_MAX: Final = 1 << 20
@@ -220,20 +224,24 @@ class DriverOutput(Extension):
                 while data := await self._receive(fd, pipe):
                     now_s = trio.current_time()
                     await self._compare(fd, data)
-                    if len(data) < READ_BYTES // 2:
+                    if len(data) < FLOOD_BYTES:
                         read_at_s = max(read_at_s, now_s - BURST_S) + READ_INTERVAL_S
                         await trio.sleep_until(read_at_s)
+                    elif len(data) < enlarge(pipe.fileno(), PIPE_BYTES_MAX) // 2:
+                        await trio.sleep_until(now_s + FLOOD_INTERVAL_S)
                 if not self._tails[fd].has_ended:
                     await self._compare(fd, b"", releases=True)
                     self._tails[fd].has_ended = True
                     await self._record(fd, stream_filter.end())
             except trio.Cancelled:
-                # Comparing line by line can be slow, so the last output of an ended script may
+                # Comparing and replicating can be slow, so the last output of an ended script may
                 # still be in the pipe. Record it, unless this peer has `lost` the leadership.
-                has_rest = stream_filter.differs or self._masked_stderr.undecided
-                if has_rest and not self._recorder.lost:
+                if self._recorder.lost:
+                    raise
+                rest = self._read_pipe(fd)
+                if rest or stream_filter.differs or self._masked_stderr.undecided:
                     with trio.CancelScope(relative_deadline=FINISH_S, shield=True):
-                        await self._compare(fd, self._read_pipe(fd), releases=True)
+                        await self._compare(fd, rest, releases=True)
                     await self._record(fd, stream_filter.flush())
                 raise
 
@@ -282,12 +290,12 @@ class DriverOutput(Extension):
         stream_filter = self._filters[fd]
         while stream_filter.pending:
             with trio.move_on_at(self._held_since_s[fd] + HOLD_S):
-                return bytes(await pipe.receive_some(READ_BYTES))
+                return bytes(await pipe.receive_some(PIPE_BYTES_MAX))
             # This peer may have been too busy to read the end of the line in time.
             await self._compare(fd, self._read_pipe(fd))
             if trio.current_time() >= self._held_since_s[fd] + HOLD_S:
                 await self._record(fd, stream_filter.flush())
-        return bytes(await pipe.receive_some(READ_BYTES))
+        return bytes(await pipe.receive_some(PIPE_BYTES_MAX))
 
     def _read_pipe(self, fd: int) -> bytes:
         """Return all that is in the pipe, without waiting."""
