@@ -45,6 +45,7 @@ import fcntl
 import functools
 import os
 import stat
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
@@ -149,8 +150,9 @@ class Folder:
         """The names that each applied layer changes. They are needed to undo the layer."""
         self._left_open: set[str] = set()
         """The names of the files that tasks have left open, and of their parent folders."""
-        self._filled_sizes: dict[str, int] = {}
+        self._filled_sizes: OrderedDict[str, int] = OrderedDict()
         """The sizes of the stubs that tasks have filled, least recently read first."""
+        self._filled_bytes = 0
         self._digests: dict[str, bytes] = {}
         """The latest known digest of each file that is updated in place and may stay open."""
         self._stored_states: Changed = {}
@@ -447,19 +449,19 @@ class Folder:
         """
         # Inserting a name again moves it to the end, as the most recently read.
         for name in filter(self._is_filled, accessed_names):
-            self._filled_sizes.pop(name, None)
+            self._filled_bytes -= self._filled_sizes.pop(name, 0)
             self._filled_sizes[name] = self._start_states[name].size
+            self._filled_bytes += self._filled_sizes[name]
         # `share_bytes` is this worker's part of the machine's room for copies of large files.
         # `may_defer` is true if this process can use stubs.
         kept_bytes_max = min(EAGER_BYTES_MAX, large_files.share_bytes)
-        excess_bytes = sum(self._filled_sizes.values()) - kept_bytes_max
         evicted_names = []
-        for name in (
-            list(self._filled_sizes) if excess_bytes > 0 and large_files.may_defer() else ()
-        ):
-            if excess_bytes > 0 and name not in accessed_names:
-                excess_bytes -= self._filled_sizes.pop(name)
-                evicted_names.append(name)
+        while self._filled_bytes > kept_bytes_max and large_files.may_defer():
+            name = next(iter(self._filled_sizes))
+            if name in accessed_names:
+                break
+            self._filled_bytes -= self._filled_sizes.pop(name)
+            evicted_names.append(name)
         self._restore(filter(self._is_filled, evicted_names))
         return bool(evicted_names)
 

@@ -112,7 +112,10 @@ def may_defer() -> bool:
 
 def content_of(path: str) -> Content | None:
     """Return the blob and the offset of a stub's real bytes, or None if `path` is no stub."""
-    return None if table is None else table.content_of(path)
+    # The lookup is slow, and a process that reads unwatched gets no stubs, unless it is unpaused.
+    if table is None or not (is_unpaused or open_filter.pauses(os.O_RDONLY)):
+        return None
+    return table.content_of(path)
 
 
 def is_unguarded_stub(path: str) -> bool:

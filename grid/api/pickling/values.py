@@ -187,6 +187,9 @@ class _PlainPickler(pickle.Pickler):
         if self.arrays is None:
             self.arrays = Arrays()
             _state.refs.clear()
+        # Named tuples come by the thousand, as records and as tasks' effects, and need no help.
+        if isinstance(obj, tuple) and len(obj):
+            return NotImplemented
         if isinstance(obj, BaseException) or type(obj) is object:
             raise pickle.PicklingError(f"a {type(obj).__name__} needs CloudPickler")
         if (

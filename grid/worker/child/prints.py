@@ -42,9 +42,9 @@ from grid.api.session import current
 from grid.ipc import masking, wire
 from grid.platform import processes
 
-PRINT_FLUSH_BYTES: Final = 8 << 10
+PRINT_FLUSH_BYTES: Final = 32 << 10
 """The live copies are sent once they reach this size."""
-PIECES_MAX: Final = 256
+PIECES_MAX: Final = 1024
 """They are also sent once they have this many pieces, which bounds the size of a message."""
 HELD_BYTES_MAX: Final = 64 << 10
 """A task's stdout goes to the file once it exceeds this size, to spare the task's memory."""
