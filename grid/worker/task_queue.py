@@ -1,7 +1,7 @@
 """The queue of tasks that one machine holds for one job.
 
 The machine's own workers take tasks from the head of the queue, and idle peers (thieves) steal from
-the tail. Tasks are stored as ranges of indices within a stage.
+the tail, unless the machine has no workers. Tasks are stored as ranges of indices within a stage.
 
 - The queue is a sequence of stages. Within a stage, tasks are ordered by index.
 - A stage that receives more tasks moves to the tail, so that an endless stage can't starve the
@@ -35,7 +35,7 @@ and this limit keeps the list's size to about a kilobyte.
 SECONDS_MIN = 1e-9
 """The least duration assumed for a task.
 
-`steal_tail` divides the queue by estimated run time. A stage that has not been timed yet has an
+`steal` divides the queue by estimated run time. A stage that has not been timed yet has an
 estimate of 0, so its tasks get this duration instead. If no stage has been timed, all tasks count
 equally, and the queue is divided by the number of tasks.
 """
@@ -61,7 +61,7 @@ class TaskQueue:
         """The tasks of some stages should run where their data is. This dictionary has a selection
         function for each such stage.
 
-        `steal_tail` skips these stages. `take_head` calls `placed[stage](stage, queued, count)`,
+        `steal` skips these stages. `take_head` calls `placed[stage](stage, queued, count)`,
         which returns the range to run next on this machine, or None.
         """
         self.limits: dict[int, Callable[[int], float]] = {}
@@ -120,11 +120,12 @@ class TaskQueue:
                 return TaskRange(stage, lo, hi)
         return None
 
-    def steal_tail(
+    def steal(
         self,
         share: float,
         seconds_of: Callable[[int], float | None],
         boundary: Callable[[int, int], int],
+        from_head: bool = False,
     ) -> list[TaskRange]:
         """Remove and return tasks from the tail. Together they make up about `share` of the queued
         run time.
@@ -138,6 +139,8 @@ class TaskQueue:
         - `boundary(stage, index)` is called when only a part of a range is stolen. It moves the
           split point `index` to a nearby edge of a segment (a block of pickled arguments). The
           moved point is used only if it lies inside the range.
+        - `from_head` is for a machine that runs no tasks itself. The first tasks would otherwise
+          run last, and the script could use no result of a map until nearly all had arrived.
         """
         # Placed stages are left out, unless they are limited too.
         stages = (
@@ -151,34 +154,30 @@ class TaskQueue:
         budget_s = share * sum(
             self._stages[stage].count * task_s for stage, task_s in task_s_by_stage.items()
         )
-        # The ranges are collected from the tail backwards.
         taken: list[TaskRange] = []
-        for stage, task_s in reversed(task_s_by_stage.items()):
-            ranges = self._stages[stage]
+        for stage in task_s_by_stage if from_head else reversed(task_s_by_stage):
+            ranges, task_s = self._stages[stage], task_s_by_stage[stage]
             while ranges and budget_s > 0 and len(taken) < STEAL_RANGES_MAX:
-                lo, hi = next(reversed(ranges))
-                # The thief gets [split, hi), which is the whole range if the budget allows.
-                split = lo
-                if (hi - lo) * task_s > budget_s:
-                    # Round to whole tasks, but take one if the thief would otherwise get none.
-                    count = max(round(budget_s / task_s), 0 if taken else 1)
-                    split = max(lo, hi - count)
-                    rounded = boundary(stage, split)
-                    split = rounded if lo < rounded < hi else split
                 if (room := self.room(stage)) <= 0:
                     break
-                if room < math.inf:
-                    # A limited stage runs in order, so take as many tasks from its first range
-                    # instead, up to its room. The budget of 0 ends the steal.
-                    lo, end = next(iter(ranges))
-                    wanted_end = lo + hi - split
-                    split, hi, budget_s = lo, min(end, wanted_end, lo + int(room)), 0
+                is_in_order = from_head or room < math.inf
+                lo, hi = next(iter(ranges) if is_in_order else reversed(ranges))
+                range_s = (hi - lo) * task_s
+                if range_s > budget_s:
+                    # Round to whole tasks, but take one if the thief would otherwise get none.
+                    count = max(round(budget_s / task_s), 0 if taken else 1)
+                    split = lo + count if is_in_order else hi - count
+                    rounded = boundary(stage, split)
+                    split = rounded if lo < rounded < hi else split
+                    lo, hi = (lo, split) if is_in_order else (split, hi)
                 # The whole range is charged, so taking only a part of one always ends the steal.
-                budget_s -= (hi - lo) * task_s
-                if split < hi:
-                    taken.append(TaskRange(stage, split, hi))
+                budget_s -= range_s
+                if room < math.inf:
+                    hi, budget_s = min(hi, lo + int(room)), 0
+                if lo < hi:
+                    taken.append(TaskRange(stage, lo, hi))
                     self.remove(*taken[-1])
-        return joined(taken[::-1])
+        return joined(taken if from_head else taken[::-1])
 
     def remove(self, stage: int, lo: int, hi: int) -> None:
         """Remove those of the tasks [lo, hi) of a stage that are queued."""

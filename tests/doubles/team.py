@@ -44,6 +44,7 @@ class Helper:
         self.place.runner.fetches._fetch = self._fetch
         self.remote.attach(self.place.runner)
         self.runner = self.place.runner
+        self.remote.granter.is_only_giving = False
 
     async def _fetch(self, held: Any) -> None:
         with contextlib.suppress(OSError):
@@ -78,6 +79,8 @@ class Team:
         self.helpers = Helpers(
             self.scheduler, cast(Any, self.data), identity, epoch, cast(Any, self.outgoing), nursery
         )
+        # Machines here have no slots only so that their tasks stay queued.
+        self.helpers.granter.is_only_giving = False
         self.driver = Driver(self.scheduler.spool)
         self.producer = Producer(self.scheduler, self.driver.post, nested=False)
         self.thieves = [

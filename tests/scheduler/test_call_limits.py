@@ -11,7 +11,7 @@ from tests.scheduler.test_scheduler import World
 
 
 def steal(world: World) -> list[TaskRange]:
-    return world.scheduler.runner.queue.steal_tail(1.0, lambda stage: 1.0, lambda stage, at: at)
+    return world.scheduler.runner.queue.steal(1.0, lambda stage: 1.0, lambda stage, at: at)
 
 
 async def test_other_machines_get_the_oldest_calls_up_to_the_limit(

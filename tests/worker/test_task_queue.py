@@ -80,18 +80,25 @@ class ListTwin(RuleBasedStateMachine):
         assert self.twin[at : at + len(got)] == got, "a range must not jump over others"
         self.forget(got)
 
-    @rule(share=st.floats(0.05, 1.0), rounded=st.booleans(), avoid=st.none() | stages)
-    def steal_tail(self, share: float, rounded: bool, avoid: int | None) -> None:
+    @rule(
+        share=st.floats(0.05, 1.0),
+        rounded=st.booleans(),
+        avoid=st.none() | stages,
+        from_head=st.booleans(),
+    )
+    def steal(self, share: float, rounded: bool, avoid: int | None, from_head: bool) -> None:
         candidates = [t for t in self.twin if t[0] != avoid]
         total_s = sum(SECONDS[s] for s, _ in candidates)
-        got = self.real.steal_tail(
+        got = self.real.steal(
             share,
             lambda stage: None if stage == avoid else SECONDS[stage],
             to_segment if rounded else anywhere,
+            from_head,
         )
         stolen = tasks(got)
         assert bool(stolen) == bool(candidates)
-        assert stolen == candidates[len(candidates) - len(stolen) :], "only from the tail, in order"
+        first = 0 if from_head else len(candidates) - len(stolen)
+        assert stolen == candidates[first : first + len(stolen)], "only from one end, in order"
         slack_s = max(SECONDS.values()) * (1 + (SEGMENT if rounded else 0))
         assert abs(sum(SECONDS[s] for s, _ in stolen) - share * total_s) <= slack_s
         self.forget(stolen)
@@ -126,43 +133,43 @@ def loaded(*parts: TaskRange) -> TaskQueue:
 
 def test_steal_is_half_of_the_time_not_of_the_count() -> None:
     held = loaded(TaskRange(0, 0, 100), TaskRange(1, 0, 100))
-    got = held.steal_tail(0.5, lambda stage: 9.0 if stage else 1.0, anywhere)
+    got = held.steal(0.5, lambda stage: 9.0 if stage else 1.0, anywhere)
     # Half of the total of 1000 s is 500 s, which is the time of 55.6 of the 9-second tasks.
     assert got == [TaskRange(1, 44, 100)]
 
 
 def test_steal_goes_on_into_the_next_range() -> None:
     held = loaded(TaskRange(0, 0, 100), TaskRange(1, 0, 100))
-    got = held.steal_tail(0.5, lambda stage: 1.0 if stage else 9.0, anywhere)
+    got = held.steal(0.5, lambda stage: 1.0 if stage else 9.0, anywhere)
     assert got == [TaskRange(0, 56, 100), TaskRange(1, 0, 100)]
     assert held.ranges() == [TaskRange(0, 0, 56)]
 
 
 def test_steal_splits_on_segments() -> None:
     held = loaded(TaskRange(0, 0, 100))
-    assert held.steal_tail(0.5, lambda _: 1.0, lambda stage, index: 64) == [TaskRange(0, 64, 100)]
+    assert held.steal(0.5, lambda _: 1.0, lambda stage, index: 64) == [TaskRange(0, 64, 100)]
 
 
 def test_steal_inside_one_segment_splits_it() -> None:
     held = loaded(TaskRange(0, 10, 20))
-    assert held.steal_tail(0.5, lambda _: 1.0, lambda stage, index: 0) == [TaskRange(0, 15, 20)]
+    assert held.steal(0.5, lambda _: 1.0, lambda stage, index: 0) == [TaskRange(0, 15, 20)]
 
 
 def test_steal_the_only_task() -> None:
     held = loaded(TaskRange(0, 7, 8))
-    assert held.steal_tail(0.5, lambda _: 0.0, anywhere) == [TaskRange(0, 7, 8)]
-    assert held.steal_tail(0.5, lambda _: 0.0, anywhere) == []
+    assert held.steal(0.5, lambda _: 0.0, anywhere) == [TaskRange(0, 7, 8)]
+    assert held.steal(0.5, lambda _: 0.0, anywhere) == []
 
 
 def test_steal_with_no_estimate_is_half_of_the_count() -> None:
-    assert loaded(TaskRange(0, 0, 100)).steal_tail(0.5, lambda _: 0.0, anywhere) == [
+    assert loaded(TaskRange(0, 0, 100)).steal(0.5, lambda _: 0.0, anywhere) == [
         TaskRange(0, 50, 100)
     ]
 
 
 def test_steal_is_bounded_in_ranges() -> None:
     held = loaded(*(TaskRange(0, 2 * i, 2 * i + 1) for i in range(200)))
-    assert len(held.steal_tail(0.5, lambda _: 1.0, anywhere)) == STEAL_RANGES_MAX
+    assert len(held.steal(0.5, lambda _: 1.0, anywhere)) == STEAL_RANGES_MAX
     assert held.total == 200 - STEAL_RANGES_MAX
 
 

@@ -9,7 +9,7 @@ that was never given the task.
 **The approach.** Tasks move in a grant, a list of task ranges that the giving peer signs. The
 transfer has three steps:
 
-1. The giver takes a share of the tasks from the tail of its queue, and records them as given.
+1. The giver takes a share of the tasks from its queue, and records them as given.
 2. It sends the grant, together with the functions and arguments that the thief lacks. Small ones
    are included in the message. Large ones are named by hash, and the thief downloads them. A giver
    that is not the leader also includes the grants through which it got the tasks. This chain of
@@ -106,6 +106,8 @@ class Granter:
         through which this peer got those tasks. The leader has none.
         """
         self.epoch = epoch
+        self.is_only_giving = not runner.slots.total
+        """True if this machine has no workers, so that the thieves must get the first tasks."""
         self._choose = choose
         self._chain = chain
         self._runner = runner
@@ -272,9 +274,8 @@ class Granter:
                 return None
             return held_stage.pace.per_task_s or 0.0
 
-        stolen = self._trim_to_room(
-            runner.queue.steal_tail(share, seconds_of, self._boundary), dict(room)
-        )
+        works = runner.queue.steal(share, seconds_of, self._boundary, self.is_only_giving)
+        stolen = self._trim_to_room(works, dict(room))
         if stolen or not steal.bare:
             return stolen
         return runner.fetches.take(steal.slots, lambda stage: seconds_of(stage) is not None)

@@ -146,3 +146,13 @@ def test_script_that_no_other_machine_can_start_runs_here(grid: Grid, tmp_path: 
     done = laptop.job(HELLO, "--with", str(wheel(tmp_path, "gridbase")), "--memory", "100M")
     runs(done, "hello\n")
     assert "its script runs on laptop" in done.err
+
+
+def test_first_tasks_of_a_map_run_first(pair: Pair) -> None:
+    text = (
+        "import grid, time\n"
+        "times = list(grid.map(lambda _: time.time_ns(), range(1000)))\n"
+        "print(times[0] < times[-1])"
+    )
+    done = pair.laptop("submit", pair.laptop.script(text))
+    assert (done.status, done.out) == (0, "True\n"), done.err
