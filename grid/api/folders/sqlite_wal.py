@@ -45,9 +45,8 @@ def holds_no_data(path: str, size: int) -> bool:
 def _index_of(path: str) -> str:
     """Return the path of the index for the database or log at `path`, or "" if it has none."""
     index = path.removesuffix(LOG) + INDEX
-    return (
-        index if os.access(index, os.W_OK) and holds_no_data(index, os.lstat(index).st_size) else ""
-    )
+    is_writable = exists(index, mode=os.W_OK)
+    return index if is_writable and holds_no_data(index, os.lstat(index).st_size) else ""
 
 
 def arrived(path: str) -> None:
