@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import sys
 from collections.abc import Sequence
 from functools import partial
@@ -147,6 +148,9 @@ def _start(flags: ShellFlags, command: Sequence[str], ports: forwarding.Ports) -
     with termination_raises(), visit.cancelling_if_unused():
         on_submitted = partial(setattr, visit, "job")
         new_job.submit(home, submit_flags.job_options(), command, idle_s, on_submitted)
+        # The shell takes a moment to start, and the user would otherwise wait for these later.
+        for module in "cli.commands.shell.mirror", "cli.commands.shell.watch", "cli.download":
+            importlib.import_module(module)
         if flags.output:
             folders.remember_output(home, visit.job, str(flags.output))
         with forwarding.forwarded(home, visit.job, None, ports, is_main=True):

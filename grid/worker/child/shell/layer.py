@@ -15,12 +15,16 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from importlib import metadata
+import venv
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from grid.ipc import terminal
 from grid.ipc.channel import Channel
+
+if TYPE_CHECKING:
+    from importlib import metadata
+
 
 PYTHON_SHEBANG: Final = re.compile(rb"#!(/bin/sh\n'''exec'.*python.*\n' ?'''|.*python).*\n")
 """Matches the lines by which an installer has tied a script to an environment's Python."""
@@ -40,8 +44,11 @@ class Layer:
         self.base_python = os.environ.get("GRID_CONDA_PYTHON", sys.executable)
         self.prefix = Path(tempfile.mkdtemp(prefix="shell-", dir=scratch_folder), "shell")
         self.python = str(self.prefix / "bin/python")
-        create = [self.base_python, "-I", "-m", "venv", "--without-pip", str(self.prefix)]
-        subprocess.run(create, check=True, stdin=subprocess.DEVNULL, capture_output=True)
+        if self.base_python == sys.executable:
+            venv.create(self.prefix, symlinks=True)
+        else:
+            create = [self.base_python, "-I", "-m", "venv", "--without-pip", str(self.prefix)]
+            subprocess.run(create, check=True, stdin=subprocess.DEVNULL, capture_output=True)
         [self._site] = self.prefix.glob(SITES)
         self._sites = [str(self._site)]
         installers = self.prefix / "installers"
@@ -135,11 +142,15 @@ class Layer:
 
     def _packages(self) -> dict[str, metadata.Distribution]:
         """Return the packages that the shell imports, by their normalized names."""
+        from importlib import metadata
+
         found = metadata.distributions(path=self._sites[::-1])
         return {_name(each): each for each in found if each.name}
 
     def _add(self, environment: Path) -> None:
         """Copy the packages that the shell lacks from a relocatable virtual environment."""
+        from importlib import metadata
+
         present = self._packages()
         for package in metadata.distributions(path=[*map(str, environment.glob(SITES))]):
             if _name(package) not in present:

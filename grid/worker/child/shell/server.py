@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import platform
 import re
 import select
 import shutil
@@ -21,17 +20,12 @@ from collections.abc import Callable, Iterator, Sequence
 from subprocess import CalledProcessError
 from typing import Any, Final, NoReturn
 
-import msgspec
-
-from grid.api.folders import opens
-from grid.api.settings import locales
 from grid.ipc import frames, terminal, umask, wire
 from grid.ipc.channel import Channel
 from grid.ipc.phrases import first_few, format_duration
-from grid.platform import background, holding, open_filter, processes, shutdown, termination
+from grid.platform import background, holding, processes, shutdown, termination
 from grid.platform.processes import NOT_FOUND, NOT_RUNNABLE, TIMED_OUT
-from grid.worker.child import import_path
-from grid.worker.child.shell import file_calls, transfers, variables
+from grid.worker.child.shell import transfers, variables
 from grid.worker.child.shell.calls.entrance import Entrance
 from grid.worker.child.shell.layer import Layer
 from grid.worker.child.shell.session import LOOK_S, Session
@@ -48,6 +42,15 @@ SETTLE_S: Final = 0.5
 
 def run_beside(sock: socket.socket) -> NoReturn:
     """Serve beside a script or a task, whose `Setup` is the first message on `sock`."""
+    import platform
+
+    import msgspec
+
+    from grid.api.folders import opens
+    from grid.api.settings import locales
+    from grid.platform import open_filter
+    from grid.worker.child import import_path
+
     channel = Channel(sock, wire.to_child_decoder)
     setup, _ = channel.receive()
     os.environ.clear()
@@ -140,6 +143,8 @@ class Server:
         self._is_stopping = self._is_lingering = False
         self._idle_end: termination.Termination | None = None
         self._kill_at_s = math.inf
+        self._wakeups, self._waker = socket.socketpair()
+        """A byte on this pair tells the main loop that the main terminal has ended."""
 
     def run(self) -> NoReturn:
         """Serve until the main terminal has ended, or until this process is killed."""
@@ -150,7 +155,10 @@ class Server:
         orders = socket.socket(fileno=os.dup(0))
         unattended_s = time.monotonic() + (terminal.FIRST_READER_S if self._command else math.inf)
         while not self._has_ended():
-            if select.select([orders], [], [], LOOK_S)[0]:
+            readable = select.select([orders, self._wakeups], [], [], LOOK_S)[0]
+            if self._wakeups in readable:
+                self._wakeups.recv(1)
+            if orders in readable:
                 order, fds, _, _ = socket.recv_fds(orders, terminal.ORDER.size, 1)
                 kind, number = terminal.ORDER.unpack(order)
                 self._obey(kind, number, fds)
@@ -265,6 +273,8 @@ class Server:
             with self._lock:
                 self._is_lingering = True
         session.finish(terminal.Exit(status, goes_on=bool(names)))
+        if session is self._main:
+            self._waker.send(b"!")
 
     def _serve(self, connection: socket.socket, port: int) -> None:
         # ChannelClosed is an OSError too.
@@ -281,6 +291,8 @@ class Server:
             elif self._layer and isinstance(request, terminal.ListPackages):
                 self._layer.serve(channel)
             elif isinstance(request, terminal.FileCall):
+                from grid.worker.child.shell import file_calls
+
                 file_calls.serve(channel, request, body)
             elif self._uploads:
                 self._uploads.receive(channel, request)
