@@ -294,7 +294,7 @@ def _run_on_grid(
         with staging_folder(home.staging) as staging:
             with contextlib.chdir(script.parent):
                 job = Job(script, [], options, stdin=None, detach=False, output=None)
-                submission = pack_job(job, staging) | {
+                submission = pack_job(job, staging, client) | {
                     # Machines download only the files that their tasks read, instead of all first.
                     "lay_out": False,
                     "kind": JobKind.QUERY,

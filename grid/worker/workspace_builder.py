@@ -96,6 +96,15 @@ COPY_SHARE = 0.25
 """The script's process may fill this share of the job's room with its own copies of input files,
 and so may all workers together.
 """
+QUERY_MODULES = (
+    "grid.data.sql.query",
+    "grid.data.sql.language.checker",
+    "grid.data.sql.language.parsing",
+    "grid.data.sql.language.translate",
+)
+"""The modules that a spare fork server imports for `grid sql`. Arrow and DataFusion are not among
+them, because they start threads.
+"""
 _Variables: TypeAlias = dict[str, str]
 """Environment variables by name."""
 
@@ -268,6 +277,8 @@ class _Builder:
         """Protect the environment from eviction until the job ends, and while a spare has it."""
         is_unusual = environment.lease is not None or Trait.SHELLS in self._spec.needs
         if is_unusual and self._services.trusts(self._spec):
+            if self._kind is JobKind.QUERY:
+                environment = replace(environment, preloaded=QUERY_MODULES)
             latest = {Kind(self._sandbox_spec, _software(self._spec)): environment}
             self._leases.callback(self._services.slots.pool.spares.expect, latest)
         else:
@@ -677,7 +688,9 @@ def _software(spec: JobSpec) -> Hashable:
     from grid.worker.processes.environment import python_minor
 
     is_bare = spec.lock is None and spec.python == python_minor()
-    return None if is_bare else (spec.python, spec.lock, spec.wheels)
+    # A script must not get a spare that has imported `QUERY_MODULES`.
+    is_query = kind_of(spec) is JobKind.QUERY
+    return None if is_bare else (spec.python, spec.lock, spec.wheels, is_query)
 
 
 async def _prepare_environment(

@@ -14,9 +14,10 @@ what can be imported:
 - `cloudpickle`, `msgspec`, `fsspec` and `sqlglot` from the peer's installation, but only if the
   job's environment lacks them (`fallback=NAME=FOLDER`).
 
-The argument `control=FD` is the descriptor of the socket to the peer. With arguments of the form
-`shell=WORD`, this file runs a shell job's server instead (see `grid.worker.child.shell`), and with
-`calls=WORD` a worker for the calls that are made in such a job.
+The argument `control=FD` is the descriptor of the socket to the peer, and each `preload=MODULE`
+names a module to import before the first fork. With arguments of the form `shell=WORD`, this file
+runs a shell job's server instead (see `grid.worker.child.shell`), and with `calls=WORD` a worker
+for the calls that are made in such a job.
 
 The -S option stops Python from running the `site` module, so this script does that module's work
 itself. Interpreters that a job starts through multiprocessing get the same imports (see
@@ -192,27 +193,32 @@ def prepare(arguments: list[str]) -> int:
     return int(values_by_key["control"][0])
 
 
+def _values_of(key: str) -> list[str]:
+    return [each.removeprefix(f"{key}=") for each in sys.argv if each.startswith(f"{key}=")]
+
+
 def main() -> None:
     """Run the fork server. In each forked child, continue with that child's main function."""
     # Imports leave so little garbage that collecting it would only delay the job. Each child
     # enables the collector again.
     gc.disable()
     control_fd = prepare(sys.argv[1:])
-    if words := [each.removeprefix("shell=") for each in sys.argv if each.startswith("shell=")]:
+    if words := _values_of("shell"):
         from grid.worker.child.shell import server
 
         gc.enable()
         server.run_as_command(words)
-    if words := [each.removeprefix("calls=") for each in sys.argv if each.startswith("calls=")]:
+    if words := _values_of("calls"):
         from grid.worker.child.shell.calls import inner
 
         gc.enable()
         inner.main(words)
+    modules = _values_of("preload")
     sys.argv[:] = [""]
 
     from grid.worker.child import fork_server
 
-    child_main = fork_server.serve(control_fd)
+    child_main = fork_server.serve(control_fd, modules)
     # The child runs from here, outside the fork server's loop, so it exits like any Python program.
     sys.exit(child_main())
 

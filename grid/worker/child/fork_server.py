@@ -36,7 +36,7 @@ import select
 import signal
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NoReturn
 
 from grid.ipc import frames
@@ -78,13 +78,13 @@ def preload() -> None:
         with contextlib.suppress(ModuleNotFoundError):
             importlib.import_module(f"grid.api.{name}")
     # Each child would spend a quarter of its start on compiling these patterns and on this search.
-    re.compile(private.CACHES)
-    re.compile(locales.VARIABLES)
+    for pattern in private.CACHES, private.HISTORIES, private._EDITOR_FILES, locales.VARIABLES:
+        re.compile(pattern)
     processes.umask()
     open_filter.libc_addresses()
 
 
-def serve(control_fd: int) -> Callable[[], int]:
+def serve(control_fd: int, modules: Iterable[str] = ()) -> Callable[[], int]:
     """Run the fork server, and exit the process when the peer disconnects.
 
     This function returns only in a forked child. It then returns the child's main function.
@@ -94,6 +94,10 @@ def serve(control_fd: int) -> Callable[[], int]:
     processes.adopt_orphans()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     preload()
+    # A child that needs one of these modules meets the same error, and reports it.
+    with contextlib.suppress(Exception):
+        for name in modules:
+            importlib.import_module(name)
     # Freeze the existing objects. Otherwise a garbage collection in a child would write to them,
     # and the kernel would have to copy their shared memory pages.
     gc.freeze()

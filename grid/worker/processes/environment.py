@@ -152,6 +152,8 @@ class Environment:
     """The soft limit on open files in the job's processes, or 0 if they inherit the peer's."""
     sqlglot: Environment | None = None
     """The environment whose sqlglot replaces the peer's (see `grid.worker.private_sqlglot`)."""
+    preloaded: tuple[str, ...] = field(default=(), compare=False)
+    """Further modules that the fork server imports for its children. They may start no thread."""
 
     @property
     def is_conda(self) -> bool:

@@ -74,6 +74,7 @@ def command(environment: Environment, control_fd: int) -> list[str]:
         argv.append(f"fallback=sqlglot={environment.sqlglot.sites[0]}")
     argv += [f"path={entry}" for entry in environment.path]
     argv += [f"site={folder}" for folder in environment.sites]
+    argv += [f"preload={module}" for module in environment.preloaded]
     argv.append(f"prefix={environment.prefix}")
     return argv
 

@@ -6,7 +6,8 @@ spare starts before its job is known, so it has none of the packages that a job 
 
 People submit one project again and again, so one more spare is like the latest job that had
 packages or was a shell. Packages can run code in a fork server, and no limit applies to a spare.
-Only a job that this machine trusts therefore leaves one.
+Only a job that this machine trusts therefore leaves one. After a job of `grid sql`, that spare also
+imports the SQL parser and planner.
 
 A sandbox's mounts can't change after it starts. Each spare therefore comes with the folder that its
 future job will use. A job gets a spare only if the spare's sandbox has exactly the settings that

@@ -17,6 +17,7 @@ import pytest
 
 from benchmarks.data import tpch
 from grid.data.sql import command
+from grid.worker.workspace_builder import QUERY_MODULES
 from tests.data.sql.test_parquet import FAR, SPARK
 from tests.data.sql.test_tables import write
 from tests.e2e.gates import GATE
@@ -209,3 +210,13 @@ def test_command_loads_neither_the_engine_nor_a_session() -> None:
 @pytest.mark.parametrize("name", [*command.SCRIPT_MODULES, *command.WORKER_MODULES])
 def test_modules_that_the_command_loads_early_exist(name: str) -> None:
     assert importlib.util.find_spec(name)
+
+
+def test_modules_of_a_spare_fork_server_are_safe_to_fork() -> None:
+    program = f"""
+        import sys
+        for name in {QUERY_MODULES}:
+            __import__(name)
+        print(*sys.modules.keys() & {{"pyarrow", "datafusion", "urllib.request", "psutil"}})
+    """
+    assert subprocess.check_output([sys.executable, "-c", textwrap.dedent(program)]).split() == []

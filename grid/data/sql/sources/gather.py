@@ -49,8 +49,6 @@ from grid.data.sql.sources import (
 )
 from grid.data.sql.sources.places import Place
 from grid.data.sql.sources.postgres import Postgres
-from grid.data.sql.sources.remote import objects
-from grid.data.sql.sources.remote.tables import open_table
 from grid.data.sql.sources.sqlite import Sqlite
 from grid.data.sql.table import Reader, Table, Tables, files_of
 from grid.data.sql.tables import resolve, shared
@@ -249,6 +247,9 @@ def _open_remote(
     name: str, texts: Sequence[Any], reader: Reader, query: str, is_own: bool
 ) -> Table:
     """Return the table that consists of the S3 or web URLs in `texts`."""
+    from grid.data.sql.sources.remote import objects
+    from grid.data.sql.sources.remote.tables import open_table
+
     if not all(isinstance(each, str) and urls.kind_of(each) for each in texts):
         raise SqlError(f"{name} has both URLs and other files. Use two names and UNION ALL")
     remote_places = list(map(places.parse, texts))
