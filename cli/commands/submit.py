@@ -552,6 +552,8 @@ def _follow(
         if home is not None and not job.in_place:
             output_stream.staging = Staging(id_, output or Path(os.curdir))
             output_stream.staging.begin(output_stream.client)
+        # The user would otherwise wait for this import after the job's end.
+        import cli.download  # noqa: F401
 
     output_stream = (
         BatchOutputStream(peer_folder, client, job.command, is_local_grid=is_local_grid)

@@ -4,16 +4,14 @@
   cannot pick a position directly or take another peer's.
 - Every signed message is prefixed with a domain, which is a string that names the signature's
   purpose. A signature made for one purpose is therefore invalid for any other.
+
+The functions import libsodium themselves, because most commands need only the ids.
 """
 
 from __future__ import annotations
 
 import hashlib
 from typing import NewType
-
-from nacl.bindings import crypto_sign_open
-from nacl.exceptions import CryptoError
-from nacl.signing import SigningKey
 
 PeerId = NewType("PeerId", bytes)
 """The 20-byte BLAKE2b hash of an ed25519 public key."""
@@ -57,6 +55,8 @@ class Identity:
     __slots__ = ("_key", "id", "public", "seed")
 
     def __init__(self, seed: bytes) -> None:
+        from nacl.signing import SigningKey
+
         if len(seed) != KEY_BYTES:
             raise ValueError(f"a seed must have {KEY_BYTES} bytes, not {len(seed)}")
         self._key = SigningKey(seed)
@@ -67,6 +67,8 @@ class Identity:
     @classmethod
     def generate(cls) -> Identity:
         """Create a key pair from the operating system's random source."""
+        from nacl.signing import SigningKey
+
         return cls(bytes(SigningKey.generate()))
 
     @classmethod
@@ -85,6 +87,9 @@ class Identity:
 
 def verify(public: bytes, domain: str, payload: bytes, signature: bytes) -> None:
     """Raise `BadSignature` unless the key `public` made `signature` for `domain` and `payload`."""
+    from nacl.bindings import crypto_sign_open
+    from nacl.exceptions import CryptoError
+
     if len(signature) != SIGNATURE_BYTES or len(public) != KEY_BYTES:
         raise BadSignature(
             f"the signature ({len(signature)} B) or the key ({len(public)} B) has the wrong length"

@@ -26,15 +26,13 @@ from importlib.metadata import Distribution, distributions
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from packaging.utils import canonicalize_name
-
 from grid.api.pickling.module_origin import is_installed
 from grid.ipc.errors import PackError
 from grid.packing import credentials, imports, libraries, tarball
 from grid.packing.own_code.import_path import is_peergrid
 from grid.packing.packages import pinned
 from grid.packing.packages.resolver import Request, Resolver
-from grid.packing.terms import NamedFiles, Notes
+from grid.packing.terms import NamedFiles, Notes, canonicalize_name
 from grid.worker.processes.environment import REFUSED
 from grid.worker.processes.indexes import without_credentials
 

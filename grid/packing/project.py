@@ -13,7 +13,6 @@ import os
 import re
 import sys
 import sysconfig
-import tomllib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -151,6 +150,8 @@ def environments(project: Project | None) -> list[PythonEnvironment]:
 
 def read_toml(path: Path) -> TomlTable:
     """Return the contents of a TOML file. Raises PackError."""
+    import tomllib
+
     try:
         return tomllib.loads(path.read_text("utf-8-sig"))
     except OSError as error:

@@ -21,7 +21,6 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Iterator
-from concurrent import futures
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -223,6 +222,10 @@ def _json(row: list[object]) -> str:
     return json.dumps(row, separators=(",", ":"))
 
 
+class _Stopped(Exception):
+    """A thread gives up, because another has failed or the user has typed Ctrl-C."""
+
+
 class _Copier:
     """Writes packs into `folder`, each under its hash in hex."""
 
@@ -240,6 +243,12 @@ class _Copier:
                 f"{self._folder} has {format_size(free)} free",
                 "free some space, or set GRID_HOME to a folder on a larger disk",
             )
+        # Importing the pool of threads would take longer than copying so little.
+        if total <= COPY_BYTES:
+            self._write_all(iter(packs))
+            return
+        from concurrent import futures
+
         # The threads share one iterator, so each pack is taken once. After an error or Ctrl-C,
         # `_is_stopped` makes them give up at their next step.
         waiting = iter(packs)
@@ -258,7 +267,7 @@ class _Copier:
         try:
             for pack in waiting:
                 self._write(pack)
-        except futures.CancelledError:
+        except _Stopped:
             pass
         except BaseException:
             self._is_stopped = True
@@ -297,7 +306,7 @@ class _Copier:
                 count := copy_some(source, target, pack.copied - start, length)
             ):
                 if self._is_stopped:
-                    raise futures.CancelledError
+                    raise _Stopped
                 data = os.pread(target, count, pack.copied)
                 for hasher in hashers:
                     hasher.update(data)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -68,3 +69,11 @@ class ForeignImports:
 def top_level(module: str) -> str:
     """Return the first part of a module's dotted name, such as "os" for "os.path"."""
     return module.partition(".")[0]
+
+
+def canonicalize_name(name: str) -> str:
+    """Return a package's normalized name (PEP 503).
+
+    `packaging.utils` has this function too, but its imports take a twentieth of a submission.
+    """
+    return re.sub(r"[-_.]+", "-", name).lower()

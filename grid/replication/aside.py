@@ -16,7 +16,6 @@ from __future__ import annotations
 import hashlib
 import itertools
 import json
-import logging
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -31,7 +30,6 @@ FAILED: Final = "failed"
 """The name of a marker in a job's folder, which says that loading or running it has failed once."""
 UNREADABLE: Final = "it can't be read"
 T = TypeVar("T")
-log = logging.getLogger(__name__)
 
 
 class Unreadable(NamedTuple):
@@ -55,6 +53,13 @@ class _Note(NamedTuple):
 
 
 # ---- keeping ----
+
+
+def _warn(text: str, *values: object) -> None:
+    # `grid jobs` uses this module too, and would start a third later with this import at the top.
+    import logging
+
+    logging.getLogger(__name__).warning(text, *values)
 
 
 def move(home: Path, path: Path, reason: str) -> Path:
@@ -91,7 +96,7 @@ def read(home: Path, path: Path, decode: Callable[[bytes], T]) -> T | None:
         return None
     except (OSError, ValueError, RecursionError) as error:
         new_path = move(home, path, f"{UNREADABLE} ({error})")
-        log.warning(
+        _warn(
             "%s can't be read, so this machine continues without it. It is kept in %s "
             "(grid doctor says what to do with it)",
             path,
@@ -123,7 +128,7 @@ def failed(
             return
         new_path = set_aside(folder, reason)
     except OSError as error:
-        log.warning(
+        _warn(
             "the folder of job %s can't be set aside: %s. Check that the disk has room and is "
             "writable, then run: grid doctor",
             folder.name[:8],
@@ -131,7 +136,7 @@ def failed(
         )
         report(folder.parent.parent, folder, reason)
     else:
-        log.warning(
+        _warn(
             "job %s made this peer fail twice and is not loaded again; its files are in %s "
             "(grid doctor says what to do with them)",
             folder.name[:8],

@@ -34,6 +34,6 @@ def _open(signed: bytes, public: bytes) -> bytes:
 
 SHORTCUTS: list[tuple[Any, str, Any]] = [
     (bindings, "crypto_sign", _sign),
-    (identity, "crypto_sign_open", _open),
+    (bindings, "crypto_sign_open", _open),
 ]
 """The functions of the signature library that are replaced."""

@@ -92,6 +92,7 @@ def test_completion(
 
 
 SLOW = {"typer", "pydantic", "rich", "inspect", "pickle", "trio", "nacl", "grid.ipc.wire"}
+SLOW_FOR_PACKING = {"typer", "pydantic", "trio", "nacl", "logging", "packaging", "zipfile"}
 
 
 @pytest.mark.parametrize(
@@ -100,7 +101,7 @@ SLOW = {"typer", "pydantic", "rich", "inspect", "pickle", "trio", "nacl", "grid.
         ("status", 3, SLOW),
         ("jobs --json", 3, SLOW),
         ("logs -f last", 3, SLOW),
-        ("submit --retries 2 missing.py", 2, {"typer", "pydantic", "trio"}),
+        ("submit --retries 2 missing.py", 2, SLOW_FOR_PACKING),
         ("--help", 0, {"pydantic", *(command.module for command in COMMANDS.values())}),
     ],
 )

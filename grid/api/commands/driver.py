@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
-from grid.api.commands import plan, process, slurm, task
+from grid.api.commands import plan, process, task
 from grid.api.commands.own_files import OwnFiles
 from grid.api.commands.resumable.output import EarlyOutput
 from grid.api.commands.stage import CommandStage
@@ -110,6 +110,8 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         unfinished -= 1
         # A failed command is an ordinary result. An exception means that its task failed instead.
         if isinstance(result, Exception):
+            from grid.api.commands import slurm
+
             status = process.TIMED_OUT if isinstance(result, TaskTimeout) else GRID_FAILED
             result = task.Result(process.Ended(status, str(result).partition("\n")[0]))
             # A Slurm script's output was lost with its task, so write the reason into its file.

@@ -25,7 +25,7 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final
 
-from grid.api.commands import plan, slurm
+from grid.api.commands import plan
 from grid.api.errors import tell
 from grid.api.folders import outside_writes, unsent_hooks, unsent_messages
 from grid.api.folders.changes import Key
@@ -87,6 +87,8 @@ class OwnFiles:
         these logs, because the grid writes them, and calls this method because only the plan knows
         them.
         """
+        from grid.api.commands import slurm
+
         call = plan.read_call(self._lines[key[1]])
         return os.path.join(self._root, name) in slurm.log_paths(call, key[1])
 

@@ -24,11 +24,10 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
-from packaging.utils import canonicalize_name
-
 from grid.api.pickling import module_origin
 from grid.packing import project as projects
 from grid.packing.project import Project, PythonEnvironment
+from grid.packing.terms import canonicalize_name
 
 ANSWER_S_MAX: Final = 60.0
 """The time limit for an interpreter's answer. It usually takes 20 ms, but the environment may lie

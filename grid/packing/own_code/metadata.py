@@ -13,17 +13,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator
-from importlib.metadata import Distribution, distributions
 from pathlib import Path
-from typing import Final, TypeAlias
-
-from packaging.utils import canonicalize_name
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from grid.api.pickling.module_origin import editable_root
 from grid.ipc.phrases import warning_note
 from grid.packing.own_code.import_path import ImportPath, is_peergrid
-from grid.packing.terms import ImportSites, TomlTable
+from grid.packing.terms import ImportSites, TomlTable, canonicalize_name
 from grid.worker.processes.indexes import without_credentials
+
+if TYPE_CHECKING:
+    from importlib.metadata import Distribution
+
 
 ENTRY_POINTS: Final = "entry_points.txt"
 ENTRY_MODULE: Final = re.compile(r"(?m)^[^\[=\n]+=\s*([\w.]+)")
@@ -84,6 +85,8 @@ def plugins(path: ImportPath, texts: Texts) -> ImportSites:
     These are the entry points, other than programs, of the projects and of their installed
     dependencies. No import statement names them. Each is mapped to the name of its package.
     """
+    from importlib.metadata import distributions
+
     points = {
         name.partition("-")[0]: text for name, text in texts.items() if name.endswith(ENTRY_POINTS)
     }
@@ -106,6 +109,7 @@ def _projects(
     A project may come several times, and the first wins: as an editable install, from metadata
     beside its code, and from its `pyproject.toml`.
     """
+    from importlib.metadata import Distribution, distributions
 
     def has_code(root: Path) -> bool:
         return not is_peergrid(root) and any(file.is_relative_to(root) for file in code)

@@ -49,15 +49,12 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from packaging.requirements import Requirement
-
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import format_size, series, warning_note
 from grid.ipc.script_header import Header
 from grid.packing import project as projects
 from grid.packing.own_code.import_path import compiles
 from grid.packing.packages import provided, settings, sources, wheels
-from grid.packing.packages.installed import Installed
 from grid.packing.packages.pinned import OWN_NAME, Package, Packages, names_in
 from grid.packing.packages.resolver import Request, Resolver, name_of
 from grid.packing.packages.sources import Source
@@ -75,6 +72,7 @@ from grid.packing.terms import (
 
 if TYPE_CHECKING:
     from grid.packing.packages.conda import Solved
+    from grid.packing.packages.installed import Installed
 
 CONDA_SUFFIXES: Final = ".yml", ".yaml"
 MSGSPEC: Final = "msgspec>=0.21"
@@ -522,6 +520,8 @@ class _Chooser:
 
     def _allows(self, name: str, version: str) -> bool:
         """Return whether the named requirements accept a version, which is "" if it's unknown."""
+        from packaging.requirements import Requirement
+
         named = (Requirement(text) for text in self._declared if name_of(text) == name)
         return all(not each.url and (not version or version in each.specifier) for each in named)
 
@@ -781,6 +781,8 @@ class _Chooser:
     @cached_property
     def _environments(self) -> list[Installed]:
         """The user's environments, the most likely one first."""
+        from grid.packing.packages.installed import Installed
+
         return [*map(Installed, projects.environments(self._project))]
 
     def _environment_with(self, modules: Collection[str]) -> Installed | None:

@@ -25,12 +25,12 @@ import msgspec
 import trio
 import yaml
 from packaging.specifiers import SpecifierSet
-from packaging.utils import canonicalize_name
 
 from grid.ipc.errors import PackError
 from grid.packing.packages import settings
 from grid.packing.packages.pinned import Package, Packages
 from grid.packing.packages.resolver import RESOLVE_S_MAX, Resolver, cache_key, is_fresh
+from grid.packing.terms import canonicalize_name
 from grid.worker.processes import environment
 from grid.worker.processes.conda import lock, prefix
 from grid.worker.processes.conda.channels import Channels

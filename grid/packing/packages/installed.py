@@ -19,15 +19,12 @@ import json
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
 from importlib.metadata import Distribution, distributions
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from packaging.requirements import InvalidRequirement, Requirement
-from packaging.utils import canonicalize_name
 
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import series
@@ -35,7 +32,11 @@ from grid.packing.packages import provided, wheels
 from grid.packing.packages.pinned import OWN_NAME, Package, Packages, names_in
 from grid.packing.packages.resolver import Request, Resolver, cache_key, is_fresh
 from grid.packing.project import PythonEnvironment
-from grid.packing.terms import Sizes, TomlTable, top_level
+from grid.packing.terms import Sizes, TomlTable, canonicalize_name, top_level
+
+if TYPE_CHECKING:
+    from packaging.requirements import Requirement
+
 
 LOOKUPS_MAX: Final = 8
 """The number of packages that are looked up on the index at the same time."""
@@ -184,6 +185,8 @@ class Installed:
         ]
 
     def _all_requirements(self, name: str) -> list[Requirement]:
+        from packaging.requirements import InvalidRequirement, Requirement
+
         if name not in self._requirements:
             self._requirements[name] = []
             for text in self.distributions[name].requires or ():
@@ -331,6 +334,8 @@ class Installed:
         for which `look_up` returns [] and `matching` None. The step is then repeated for each
         package by itself.
         """
+        from concurrent.futures import ThreadPoolExecutor
+
         names = [name for name in names if not self.is_direct(name)]
 
         def look_up(*batch: str) -> Packages:

@@ -7,17 +7,12 @@ of pip's requirements files, has only names, versions, markers and hashes.
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, TypeAlias
-from urllib.parse import quote
 
-import tomli_w
-from packaging.utils import canonicalize_name
-
-from grid.packing.terms import TomlTable
+from grid.packing.terms import TomlTable, canonicalize_name
 
 OWN_NAME: Final = "peergrid"
 """The name of this package. Jobs never install it, because every machine has it."""
@@ -79,6 +74,8 @@ class Package:
     @property
     def exact(self) -> str:
         """A requirement that names one of the package's files, so that no index is consulted."""
+        from urllib.parse import quote
+
         if self.wheel is not None:
             return f"{self.name} @ {self.wheel.as_uri()}"
         entry = self.entry
@@ -101,6 +98,8 @@ Packages: TypeAlias = list[Package]
 
 def read(text: str, folder: Path) -> Packages:
     """Return the packages in the text of a `pylock.toml`, whose paths are relative to `folder`."""
+    import tomllib
+
     entries = tomllib.loads(text).get("packages", [])
     for entry in entries:
         for value in (*entry.values(), *entry.get("wheels", ())):
@@ -113,6 +112,8 @@ def read(text: str, folder: Path) -> Packages:
 
 def write(packages: Iterable[Package], folder: Path) -> Path:
     """Write a `pylock.toml` into `folder`, and return its path."""
+    import tomli_w
+
     path = folder / "pylock.toml"
     entries = [dict(package.entry) for package in packages]
     document = {"lock-version": "1.0", "created-by": OWN_NAME, "packages": entries}

@@ -9,16 +9,13 @@ fetch the packages and look for them with `modules_in`.
 from __future__ import annotations
 
 import functools
-import importlib.metadata
 import os
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
-from packaging.utils import canonicalize_name
-
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import command, series
-from grid.packing.terms import ImportSites, top_level
+from grid.packing.terms import ImportSites, canonicalize_name, top_level
 
 DISTRIBUTIONS = {
     "attr": "attrs",
@@ -93,6 +90,8 @@ def candidates(name: str) -> set[str]:
 @functools.cache
 def _installed() -> Mapping[str, list[str]]:
     """Return a map from each module installed here to the distributions that provide it."""
+    import importlib.metadata
+
     return importlib.metadata.packages_distributions()
 
 

@@ -28,26 +28,20 @@ import sysconfig
 import tempfile
 import time
 import weakref
-import zipfile
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Final
-from urllib.parse import unquote
 
 import platformdirs
-import tomli_w
-from packaging.requirements import InvalidRequirement, Requirement
-from packaging.utils import canonicalize_name
-from packaging.version import Version
 
 from grid.ipc.errors import PackError
 from grid.packing.packages import pinned, settings
 from grid.packing.packages.pinned import OWN_NAME, Package, Packages
 from grid.packing.packages.settings import Settings
 from grid.packing.project import PYPROJECT
-from grid.packing.terms import Show, Variables
+from grid.packing.terms import Show, Variables, canonicalize_name
 from grid.worker.processes import indexes, uv_command
 from grid.worker.processes.indexes import PYPI, Indexes, without_credentials
 
@@ -144,6 +138,8 @@ class Resolver:
 
     def resolve(self, request: Request) -> Packages:
         """Return the packages that satisfy a request. Raises PackError."""
+        from urllib.parse import unquote
+
         # Files are self-contained if only their text and one index decide the packages. A
         # `pyproject.toml` is not, because its dependencies may be computed.
         may_cache = request.caches_files or settings.are_self_contained(request.files)
@@ -223,6 +219,8 @@ class Resolver:
     @contextlib.contextmanager
     def scratch_project(self, dependencies: Iterable[str] = ()) -> Iterator[Path]:
         """Create a temporary project with the job's settings, and yield its folder."""
+        import tomli_w
+
         project = {"name": SCRATCH_NAME, "version": "0", "dependencies": list(dependencies)}
         # A URL with "@" has a login. uv takes the password of an "explicit" index, but doesn't
         # search it, so each such URL is added as one.
@@ -420,6 +418,8 @@ def is_fresh(path: Path) -> bool:
 
 def name_of(requirement: str) -> str:
     """Return the normalized name in a requirement, or "" if it is a bare path or URL."""
+    from packaging.requirements import InvalidRequirement, Requirement
+
     try:
         return canonicalize_name(Requirement(requirement).name)
     except InvalidRequirement:
@@ -461,6 +461,8 @@ def _check_hashes(packages: Iterable[Package], files: Sequence[Path]) -> None:
 
 def _write_stub(package: Package, folder: Path) -> None:
     """Write an empty wheel into `folder`, which lets uv choose the package without an index."""
+    import zipfile
+
     stem = f"{package.name.replace('-', '_')}-{package.version}"
     with zipfile.ZipFile(folder / f"{stem}-py3-none-any.whl", "w") as wheel:
         text = f"Metadata-Version: 2.1\nName: {package.name}\nVersion: {package.version}\n"
@@ -470,6 +472,8 @@ def _write_stub(package: Package, folder: Path) -> None:
 
 
 def _is_among(package: Package, others: Iterable[Package]) -> bool:
+    from packaging.version import Version
+
     return any(
         each.name == package.name and Version(each.version) == Version(package.version or "0")
         for each in others

@@ -21,12 +21,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from packaging.utils import canonicalize_name
-
 from grid.ipc.decoding import decoded
 from grid.ipc.errors import PackError
 from grid.packing.project import PYPROJECT, Project, read_toml
-from grid.packing.terms import TomlTable
+from grid.packing.terms import TomlTable, canonicalize_name
 from grid.worker.processes.indexes import without_repeats
 
 NOT_INHERITED: Final = re.compile(

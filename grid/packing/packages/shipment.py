@@ -29,8 +29,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from packaging.version import Version
-
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import command, series, warning_note
 from grid.packing.own_code import misplaced
@@ -128,6 +126,8 @@ def _ship_python_packages(choice: Choice, staging: Path, peers_index: PeersIndex
     packages = choice.packages
     if not packages:
         return Shipment(resolver.python, notes=choice.notes)
+    from packaging.version import Version
+
     # 1. Divide the packages into public and private ones. A default index other than PyPI counts
     # only if the peer has the same one, which the fingerprints show.
     public = [each for each in packages if resolver.is_default(each)]

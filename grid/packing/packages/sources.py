@@ -18,8 +18,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from packaging.specifiers import InvalidSpecifier, SpecifierSet
-
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import command
 from grid.packing.packages import settings
@@ -221,6 +219,10 @@ def is_supported(python: str) -> bool:
 
 def allows(requires: str, version: str, where: str) -> bool:
     """Return whether a version satisfies a `requires-python`. Raises PackError if it's invalid."""
+    if not requires:
+        return True
+    from packaging.specifiers import InvalidSpecifier, SpecifierSet
+
     try:
         return SpecifierSet(requires).contains(version, prereleases=True)
     except InvalidSpecifier:

@@ -16,7 +16,6 @@ import email
 import os
 import shutil
 import time
-import zipfile
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import partial
@@ -24,7 +23,6 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from blake3 import blake3
-from packaging.utils import canonicalize_name
 
 from dht.atomic import replacing
 from grid.ipc.errors import PackError
@@ -34,7 +32,7 @@ from grid.packing.hash_cache import HashCache
 from grid.packing.packages import pinned
 from grid.packing.packages.pinned import Package
 from grid.packing.packages.resolver import Resolver, cache_key, without_build_artifacts
-from grid.packing.terms import NamedFiles, Show
+from grid.packing.terms import NamedFiles, Show, canonicalize_name
 
 FETCH_S_MAX: Final = 3600.0
 """The time limit for downloading and building. It allows for gigabytes on a slow connection."""
@@ -194,6 +192,8 @@ class _Bar:
 
 def _write(out: BinaryIO, files: NamedFiles, count: Callable[[int], None]) -> None:
     """Zip the files reproducibly, and call `count` with the size of each piece written."""
+    import zipfile
+
     with zipfile.ZipFile(out, "w") as wheel:
         for name, source in sorted(files.items()):
             with source.open("rb") as file:

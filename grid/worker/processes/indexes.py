@@ -10,7 +10,6 @@ contain passwords, so they must not be logged, stored or sent without `without_c
 
 from __future__ import annotations
 
-import configparser
 import contextlib
 import hashlib
 import os
@@ -141,6 +140,8 @@ def _is_set(env: Mapping[str, str], name: str) -> bool:
 
 def _pip_settings(env: Mapping[str, str]) -> dict[str, str]:
     """Return the settings of `pip install`, by the rules in pip's guide to its configuration."""
+    import configparser
+
     explicit_file = env.get("PIP_CONFIG_FILE", "")
     home = Path(env.get("HOME") or os.path.expanduser("~"))
     system_folders = (env.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(os.pathsep)
