@@ -72,7 +72,7 @@ suddenly become slow within a group. Finished results don't have to wait for suc
 because the worker's background thread also sends them.
 """
 GROUP_GROWTH: Final = 4
-GROUP_TASKS_MAX: Final = 1024
+GROUP_TASKS_MAX: Final = 4096
 PRINTED: Final = "its prints"
 """The label in `TaskLoop._cleanup_reasons` for a task that may have written to stdout."""
 
@@ -420,7 +420,8 @@ class TaskLoop:
                 self._restore_process()
                 # The next task may change the process too, so check again after a single task.
                 group_size = 1
-            if now_ns >= reporter.flush_at_ns or len(scalars) + group_size > SCALARS_MAX:
+            next_count = min(group_size, run.hi - group.stop)
+            if now_ns >= reporter.flush_at_ns or len(scalars) + next_count > SCALARS_MAX:
                 reporter.flush(printed=False)
 
     def _take_files(self, index: int) -> bool:
