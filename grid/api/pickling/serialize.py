@@ -32,6 +32,7 @@ import pickle
 import struct
 import types
 from collections.abc import Callable, Iterable, Sequence
+from itertools import repeat
 from typing import Any, NamedTuple, TypeAlias
 
 from grid.api.call_types import BlobNames, Function
@@ -47,6 +48,7 @@ from grid.api.pickling.values import (
     BlobRead,
     Pickled,
     is_large,
+    pickle_records,
     pickle_value,
 )
 from grid.ipc.frames import size_of
@@ -153,6 +155,20 @@ class SegmentWriter:
         if kind is str or kind is bytes:
             self._pending_scalar_bytes += len(value)
             self.size += len(value)
+
+    def add_records(self, values: Sequence[Any], size_max: int) -> int:
+        """Add leading values that are quick to pickle, and return their number, which may be 0.
+
+        The segment gets the same bytes as from `add`, and its size stays below `size_max`.
+        """
+        if self._pending_scalars or not SCALARS.isdisjoint(map(type, values)):
+            return 0
+        pickles = pickle_records(values, size_max - self.size - CHUNK.size * len(values))
+        self._rows += map(CHUNK.pack, map(len, pickles), repeat(0), repeat(0))
+        self._parts += pickles
+        self.size += sum(map(len, pickles)) + CHUNK.size * len(pickles)
+        self.count += len(pickles)
+        return len(pickles)
 
     def add_scalars(self, values: list[Any]) -> None:
         """Add a list of numbers. They are pickled with the scalars before and after them."""

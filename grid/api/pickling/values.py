@@ -15,12 +15,14 @@ be fetched before the task starts.
 
 from __future__ import annotations
 
+import contextlib
 import io
 import pickle
 import sys
 import threading
 import types
 import weakref
+from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
@@ -282,6 +284,35 @@ def pickle_value(value: Any, table: ClassTable, joined: Arrays | None = None) ->
                 _idle_picklers.append(pickler)
             return data
     return _pickle_by_value(value, table, joined)
+
+
+class _RecordPickler(pickle.Pickler):
+    """The standard pickler for built-in data alone. It never runs the user's code."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        raise pickle.PicklingError(f"a {type(obj).__name__} needs _PlainPickler")
+
+
+def pickle_records(values: Iterable[Any], size_max: int) -> list[bytes]:
+    """Return what `pickle_value` would for the leading values that hold only built-in data.
+
+    The pickles have less than `size_max` bytes in all. The caller must pass the next value to
+    `pickle_value`, which takes over twice as long for a small record, and reports any error.
+    """
+    parts: list[bytes] = []
+    pickler = _RecordPickler(types.SimpleNamespace(write=parts.append), 5)
+    count = size = 0
+    with contextlib.suppress(*_PICKLING_ERRORS):
+        for value in values:
+            pickler.dump(value)
+            pickler.clear_memo()
+            size += len(parts[-1])
+            # Only a large pickle has several parts.
+            if size >= size_max or len(parts) > count + 1:
+                break
+            count += 1
+    del parts[count:]
+    return [] if needs_rewriting(b"".join(parts)) else parts
 
 
 def _needs_attention(previous: Any, part: Any) -> bool:

@@ -64,6 +64,8 @@ from grid.ipc import segment_format, wire
 
 SEGMENT_TASKS_MAX = 16_384
 """The largest number of tasks in a segment. It matters when arguments take very few bytes."""
+RECORDS_MIN = 16
+"""A segment with this many items has small ones, so the next are worth trying as a batch."""
 STALL_S = 0.1
 """The time without new items after which a replay sends an incomplete segment. Waiting for the
 segment to fill could deadlock, because the input iterator may itself be waiting for that segment's
@@ -210,7 +212,10 @@ class MapStage(Stage):
             count_max = cuts[0] if cuts else SEGMENT_TASKS_MAX
             size_max = 2 * SEGMENT_BYTES if cuts else SEGMENT_BYTES
             inputs = self._inputs if self._inputs and self._inputs.is_looking else None
-            for item in items:
+            # This leaves the item that ends the segment to the loop.
+            if len(items) > 1 and writer.count >= RECORDS_MIN and inputs is None:
+                self.sent += writer.add_records(items[: count_max - writer.count - 1], size_max)
+            for item in items[self.sent - first :]:
                 old_size = writer.size
                 try:
                     writer.add(item)

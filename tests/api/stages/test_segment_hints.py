@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
+import random
 import threading
+import traceback
 from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +14,7 @@ from typing import Any
 import pytest
 
 import grid
-from grid.api.pickling import serialize
+from grid.api.pickling import paths, serialize
 from grid.api.stages import map_stage
 from grid.ipc import segment_format, segment_hints, wire
 from tests import PATIENCE_S
@@ -113,6 +116,38 @@ def test_map_whose_input_pauses_within_a_recorded_segment_goes_on(tmp_path: Path
         arrived.set()
         assert list(results) == [repr(item) for item in items[14:]]
         assert [tasks for _, tasks, _ in peer.segments] == [10, 4, 16, 10]
+
+
+@pytest.mark.parametrize("cuts", [(), (100, 17, 18, 1500, 64, 65)])
+def test_records_of_a_list_give_the_same_bytes_as_one_at_a_time(
+    tmp_path: Path, cuts: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(paths, "_secrets", ["open sesame"])
+    monkeypatch.setattr(paths, "_searched", [b"open sesame"])
+    draw = random.Random(1)
+    rare = [7, "text", [range(3)], (bytes(70_000),), ["open sesame"], {"error": ValueError()}]
+    shared = ["shared"]
+    items = [
+        draw.choice(rare) if draw.random() < 0.01 else {"n": n, "parts": [str(n), shared, shared]}
+        for n in range(5000)
+    ]
+    path = recorded(tmp_path, segment_hints.StageCuts("repr", ordered=True, counts=cuts))
+    with driving(tmp_path / "peer", replay=path) as peer:
+        assert list(grid.map(repr, items)) == [repr(item) for item in items]
+        ends = list(itertools.accumulate(tasks for _, tasks, _ in peer.segments))
+        assert set(itertools.accumulate(cuts)) <= set(ends)
+        for end, (_, tasks, data) in zip(ends, peer.segments, strict=True):
+            assert data == segment(items[end - tasks : end])
+
+
+def test_unpicklable_record_fails_after_the_results_before_it(peer: FakePeer) -> None:
+    items: list[Any] = [[n] for n in range(300)]
+    items[200] = [(x for x in ())]
+    results = grid.map(len, items)
+    assert list(itertools.islice(results, 200)) == [1] * 200
+    with pytest.raises(TypeError) as raised:
+        next(results)
+    assert "items[200]" in "".join(traceback.format_exception(raised.value))
 
 
 def test_input_shorter_than_the_record_ends(tmp_path: Path) -> None:
