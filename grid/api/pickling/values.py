@@ -203,6 +203,8 @@ class _PlainPickler(pickle.Pickler):
             and not is_own_module(obj.__module__)
         ):
             raise pickle.PicklingError(f"{obj.__qualname__} needs CloudPickler")
+        if type(obj) is type:
+            return NotImplemented
         # Each returns None unless `obj` is its special case: a `Path`, a tensor or an array that
         # shares memory, or a library's sentinel. `NotImplemented` selects the normal pickling.
         return reduce_path(obj) or self.arrays.reduce(obj) or reduce_constant(obj) or NotImplemented
