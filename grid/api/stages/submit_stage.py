@@ -66,12 +66,12 @@ recognized by its segment's hash, so the job need not keep a copy of its argumen
 only limited room.
 """
 LONG_QUEUE_CALLS = 256
-BUFFERED_SHARE = 1 / 16
-LONG_FLUSH_S = 0.05
+BUFFERED_SHARE = 0.25
+LONG_FLUSH_S = 0.15
 """A program such as joblib makes one new call whenever an old one ends. Each call would get a page,
-a bundle and an entry in the log to itself. While a stage has `LONG_QUEUE_CALLS` unfinished calls,
-up to `BUFFERED_SHARE` of them therefore stay buffered for up to `LONG_FLUSH_S`. The workers are
-probably busy with the others, and otherwise lose at most that share of their time.
+a bundle and an entry in the log to itself. If a stage's latest result has left `LONG_QUEUE_CALLS`
+calls unfinished, up to `BUFFERED_SHARE` of them therefore stay buffered for up to `LONG_FLUSH_S`.
+The workers are probably busy with the others. A burst of calls on an idle grid doesn't wait.
 """
 
 
@@ -112,6 +112,7 @@ class SubmitStage(Stage):
         """
         self._futures: dict[int, GridFuture] = {}
         """The futures of the unfinished calls, by number."""
+        self._has_long_queue = False
         self._released: list[tuple[int, Pickled]] = []
         """A heap of the reserved calls that are ready to be sent, as (number, arguments)."""
         self._announced_until = 0
@@ -223,10 +224,9 @@ class SubmitStage(Stage):
 
     def _may_wait(self) -> bool:
         """Return True if the buffered calls may wait for more (see `LONG_QUEUE_CALLS`)."""
-        unfinished = len(self._futures)
         return (
-            unfinished >= LONG_QUEUE_CALLS
-            and 0 < self._writer.count < unfinished * BUFFERED_SHARE
+            self._has_long_queue
+            and 0 < self._writer.count < len(self._futures) * BUFFERED_SHARE
             and time.monotonic() - self._segment_began_at < LONG_FLUSH_S
             and self.session.dependents is None
         )
@@ -396,6 +396,7 @@ class SubmitStage(Stage):
         )
         for index in indexes:
             futures.pop(index, None)
+        self._has_long_queue = len(futures) >= LONG_QUEUE_CALLS
         if not futures:
             self._notify_idle()
 
