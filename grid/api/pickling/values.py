@@ -49,7 +49,7 @@ _LARGE_TYPES = frozenset({str, bytes, bytearray})
 _MAIN = b"\x8c\x08__main__"
 _FRAME_BYTES = 64 << 10
 """The size at which the pickler ends a frame and writes it."""
-_REUSE_BYTES_MAX = 1 << 10
+_IDLE_AFTER_BYTES_MAX = 1 << 10
 """A pickler is used again only after a pickle of at most this size. Its table of the objects that
 it has seen never shrinks, and clearing a large one would slow down every later value.
 """
@@ -148,7 +148,7 @@ class Pickled:
         self.refs = refs
         self.classes = classes
         self.length = size_of(parts)
-        self.size = self.length + size_of(buffers) if buffers else self.length
+        self.size = self.length + size_of(buffers)
 
     def freeze(self) -> None:
         """Copy the parts and buffers that may share memory with the original object."""
@@ -243,11 +243,12 @@ def pickle_value(value: Any, table: ClassTable, joined: Arrays | None = None) ->
     object's own methods raise.
     """
     if table.prefers_cloudpickle:
-        item = _pickle_by_value(value, table, joined)
+        item, is_needed = _pickle_by_value(value, table, joined)
         # If this value didn't need it, we must try the plain pickler too. Otherwise the bytes would
         # depend on the previous value.
-        if table.prefers_cloudpickle:
+        if is_needed:
             return item
+        table.prefers_cloudpickle = False
     try:
         pickler = _idle_picklers.pop()
     except IndexError:
@@ -279,13 +280,14 @@ def pickle_value(value: Any, table: ClassTable, joined: Arrays | None = None) ->
                 data = relocatable(data)
             if buffers or refs:
                 return Pickled([data], buffers, refs)
-            if len(data) <= _REUSE_BYTES_MAX:
+            if len(data) <= _IDLE_AFTER_BYTES_MAX:
                 parts.clear()
                 pickler.clear_memo()
                 pickler.arrays = None
                 _idle_picklers.append(pickler)
             return data
-    return _pickle_by_value(value, table, joined)
+    item, table.prefers_cloudpickle = _pickle_by_value(value, table, joined)
+    return item
 
 
 class _RecordPickler(pickle.Pickler):
@@ -331,8 +333,11 @@ def _needs_attention(previous: Any, part: Any) -> bool:
     return not is_content and (_MAIN in part or needs_rewriting(part))
 
 
-def _pickle_by_value(value: Any, table: ClassTable, joined: Arrays | None) -> Pickled:
-    """Pickle a value with `CloudPickler`, which can include the code of functions and classes."""
+def _pickle_by_value(value: Any, table: ClassTable, joined: Arrays | None) -> tuple[Pickled, bool]:
+    """Pickle a value with `CloudPickler`, which can include the code of functions and classes.
+
+    Also return whether the value has such a class, or a function of the script.
+    """
     out = io.BytesIO()
     buffers: list[memoryview] = []
     _state.refs.clear()
@@ -354,8 +359,8 @@ def _pickle_by_value(value: Any, table: ClassTable, joined: Arrays | None) -> Pi
             limit.part_bytes = None
     if table.joins_arrays and not joined and pickler.arrays.join():
         return _pickle_by_value(value, table, pickler.arrays)
-    table.prefers_cloudpickle = bool(pickler.used) or pickler.has_script_function
-    return Pickled([relocatable(out.getvalue())], buffers, tuple(_state.refs), tuple(pickler.used))
+    item = Pickled([relocatable(out.getvalue())], buffers, tuple(_state.refs), tuple(pickler.used))
+    return item, bool(pickler.used) or pickler.has_script_function
 
 
 def pickle_call(args: Args, kwargs: Kwargs | None, table: ClassTable) -> bytes | Pickled:
