@@ -25,9 +25,9 @@ class OpenFiles:
 
     def __init__(self) -> None:
         self.files: weakref.WeakSet[IO[Any]] = weakref.WeakSet()
-        """The files that may still be open."""
-        self.may_have_data = False
-        """True if a file was opened since the last `flush`, or was still open then."""
+        """The files that may still be open. The set is usually empty, so callers can save time by
+        checking it before they call `flush`.
+        """
         self.running: Callable[[], object] = lambda: None
         """A function that identifies the running task. `tasks.py` assigns it once the session
         exists, because watching begins before that.
@@ -55,7 +55,6 @@ class OpenFiles:
         path = event.path
         if call.error is None and event.flags & os.O_ACCMODE:
             self.files.add(call.result)
-            self.may_have_data = True
             outside_writes.current.note(path)
             paths = self.of_task()
             if path and len(paths) < PATHS_MAX and not path.startswith(self.spool):
@@ -66,11 +65,9 @@ class OpenFiles:
 
         Errors are ignored here. A task that closes the file itself will get the error then.
         """
-        self.may_have_data = False
         for stream in list(self.files):
             if stream.closed:
                 self.files.discard(stream)
             else:
-                self.may_have_data = True
                 with contextlib.suppress(OSError, ValueError):
                     stream.flush()

@@ -241,7 +241,6 @@ class Reporter:
                 else:
                     self._writer.add(value)
             except BaseException as error:
-                self._take_group_files()
                 # A task that returns a generator, or whose result runs out of memory here, is
                 # reported as having raised `error`. Any other error means that the value can't be
                 # pickled.
@@ -258,20 +257,13 @@ class Reporter:
                     )
                 return
             if large_writer is not None:
-                self._take_group_files()
                 self._store_result(large_writer)
             elif self._writer.size >= FLUSH_BYTES:
                 # A large result may wait for the next task's. `hold` says whether another would
                 # fit, and if so copies the buffers that the next task could change.
                 may_wait = self.batches_large_results and index + 1 < self._bundle_end
                 if not (may_wait and self._writer.hold()):
-                    self._take_group_files()
                     self.flush()
-
-    def _take_group_files(self) -> None:
-        """Collect the files of the running group of tasks, before any of its results is sent."""
-        if self._folder is not None and self._folder.touched():
-            self.take_files(self._files_collected_until)
 
     def _store_result(self, large_writer: serialize.ResultWriter) -> None:
         """Store the one result in `large_writer`, and report its name in a segment of its own."""

@@ -72,7 +72,7 @@ suddenly become slow within a group. Finished results don't have to wait for suc
 because the worker's background thread also sends them.
 """
 GROUP_GROWTH: Final = 4
-GROUP_TASKS_MAX: Final = 4096
+GROUP_TASKS_MAX: Final = 1024
 PRINTED: Final = "its prints"
 """The label in `TaskLoop._cleanup_reasons` for a task that may have written to stdout."""
 
@@ -357,7 +357,6 @@ class TaskLoop:
         bundle = run.bundle
         scalars = reporter.scalars
         scalar_types = reporter.scalar_types
-        open_files = self._open_files
         arguments = iter(items)
         # The peer enforces a time limit from `cell[1]`, so each timed task needs its own group.
         one_at_a_time = run.timed
@@ -366,10 +365,6 @@ class TaskLoop:
             # Write the start time before the index. If the peer reads between the two writes, it
             # then underestimates the task's age, and never kills a task too early.
             cell[1] = began_ns = stopwatch.start(group.start, len(group))
-            # Looking for changed files costs more than a trivial task. Within a group, the loop
-            # therefore looks only after a task that has opened a file for writing, unless each
-            # result must be comparable by itself.
-            always_looks = len(group) == 1 or self.session.setup.verify
             # This is the hot loop, so every line adds to each task's cost.
             for index, item in zip(group, arguments, strict=False):
                 cell[0] = index
@@ -395,8 +390,7 @@ class TaskLoop:
                 if type(value) in scalar_types:
                     scalars.append(value)
                 else:
-                    if always_looks or open_files.may_have_data:
-                        self._take_files(index)
+                    self._take_files(index)
                     reporter.add_result(index, value)
                     del value
             now_ns = stopwatch.ended(group.stop)
@@ -426,7 +420,7 @@ class TaskLoop:
 
     def _take_files(self, index: int) -> bool:
         """Attach any changed files to the result of task `index`. Return True if there were any."""
-        if self._open_files.may_have_data:
+        if self._open_files.files:
             self._open_files.flush()
         return (
             self._job_folder is not None
