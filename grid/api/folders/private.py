@@ -106,7 +106,7 @@ EDITOR_SERVERS: Final = (
     r"(-insiders)?|vscode-remote|zed_server)"
 )
 """A pattern for the folders in the home into which editors install their servers over ssh."""
-_EDITOR_FILES: Final = (
+EDITOR_FILES: Final = (
     rf"home/({EDITOR_SERVERS}|\.vscode/cli|\.(config|local/share)/(JetBrains|zed)"
     r"|\.java/\.userPrefs)(/|$)"
 )
@@ -313,7 +313,7 @@ class Private:
         if path in self.sandbox.mounted or re.fullmatch(CACHES, name):
             return False
         portable = self.name(path)
-        if re.match(_EDITOR_FILES, portable):
+        if re.match(EDITOR_FILES, portable):
             return False
         if portable.startswith("home/"):
             return not re.fullmatch(HISTORIES, name) or os.path.isdir(path)

@@ -78,7 +78,7 @@ def preload() -> None:
         with contextlib.suppress(ModuleNotFoundError):
             importlib.import_module(f"grid.api.{name}")
     # Each child would spend a quarter of its start on compiling these patterns and on this search.
-    for pattern in private.CACHES, private.HISTORIES, private._EDITOR_FILES, locales.VARIABLES:
+    for pattern in private.CACHES, private.HISTORIES, private.EDITOR_FILES, locales.VARIABLES:
         re.compile(pattern)
     processes.umask()
     open_filter.libc_addresses()
