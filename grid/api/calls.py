@@ -525,8 +525,9 @@ class OpenFunctions:
             return False
         # Passing the function to `_apply` doesn't help if the process's state has changed, because
         # `_apply` would then need a new stage too. A stage that is opened for that reason therefore
-        # doesn't count towards `FRESH_CALLABLES_MAX`.
-        if function is _apply or (old is not None and process_state.changed(old.states)):
+        # doesn't count towards `FRESH_CALLABLES_MAX`. An entry without `captures` belongs to a dead
+        # function, whose address this one got by chance. If it mattered, a replay could differ.
+        if function is _apply or (old and old.captures and process_state.changed(old.states)):
             return False
         count_key = (_code_key(function), caller)
         count = self._stage_counts[count_key] = self._stage_counts.get(count_key, 0) + 1

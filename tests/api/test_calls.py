@@ -12,6 +12,7 @@ import threading
 import time
 import weakref
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -20,6 +21,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 import grid
+from grid.api.calls import FRESH_CALLABLES_MAX, OpenFunctions
 from grid.api.pickling import serialize
 from grid.api.session.current import current
 from grid.api.session.function_table import FUNCTIONS_MAX
@@ -750,3 +752,16 @@ def test_callback_needs_what_a_caller_holds_who_waits_for_an_answer(peer: FakePe
         assert called.wait(PATIENCE_S)
         assert grid.put("answered").get() == "answered"
     assert through.wait(PATIENCE_S)
+
+
+def test_dead_function_with_the_same_address_does_not_affect_the_stages(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("grid.api.session.process_state.changed", lambda states: True)
+    dead: Any = SimpleNamespace(captures=None, states={})
+    functions = OpenFunctions()
+    verdicts = [
+        functions._exceeds_stage_limit(lambda: 0, None, dead)
+        for _ in range(FRESH_CALLABLES_MAX + 1)
+    ]
+    assert verdicts == [False] * FRESH_CALLABLES_MAX + [True]
