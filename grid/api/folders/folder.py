@@ -83,7 +83,7 @@ from grid.api.folders.changes import (
 from grid.api.folders.effects import Read, Reading, TaskEffects
 from grid.api.folders.large_files import Blob
 from grid.api.folders.layers import EAGER_BYTES_MAX, LayerBuilder, Layers, written
-from grid.api.folders.local_copy import Events, LocalCopy, removals, replaces_folder
+from grid.api.folders.local_copy import Events, LocalCopy, looks_same, removals, replaces_folder
 from grid.api.folders.merging import kinds, lookups, temporary
 from grid.api.folders.merging.arrivals import Arrivals
 from grid.api.folders.observer import Action
@@ -301,6 +301,9 @@ class Folder:
         file_changes: list[FileChange] = []
         # Only closed regular files get an entry, so all other changes sort before them.
         closed_mtimes: dict[str, int] = {}
+        # Without inotify, a new ctime counts as a change. But a hard link that came and went sets
+        # it too, and sending the old contents of such a file would undo another task's change.
+        doubtful_names: set[str] = set()
         for name, state in changed.items():
             old = self._start_states.get(name)
             path = copy.path(name)
@@ -333,6 +336,8 @@ class Folder:
                     change = kinds.classify(whole, path, state, old, name in read_names, is_moved)
                 file_changes.append(self._with_data(change, state.size, is_new=old is None))
                 closed_mtimes[name] = state.changed_ns
+                if old and old != state and looks_same(old, state) and path not in opens.opened:
+                    doubtful_names.add(name)
         file_changes.sort(key=lambda change: closed_mtimes.get(change.name, 0))
         # An `EDIT` is a change in place, whose result depends on the old contents. Step 4 checks
         # these edits, which needs their data in memory and not in a blob (`is_stored`).
@@ -357,6 +362,12 @@ class Folder:
             file_changes[index] = kinds.compared(
                 file_changes[index], copy.path(name), name in observed_names
             )
+        file_changes = [
+            change
+            for change in file_changes
+            if change.name not in doubtful_names
+            or memoryview(change.data) != memoryview(changes.read(copy.path(change.name)))
+        ]
         self._evict_filled(accessed_names)
         self._settle()
         return TaskEffects(

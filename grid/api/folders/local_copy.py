@@ -145,7 +145,7 @@ class LocalCopy:
         large_files.reveal_edits()
         for name, state in changes.scan(self.root).items():
             for table in (states, self.first):
-                if name in table and _looks_same(table[name], state):
+                if name in table and looks_same(table[name], state):
                     table[name] = state
 
     def _inputs_to_share(self, submitted: States, room_bytes: int) -> set[str]:
@@ -319,7 +319,7 @@ class LocalCopy:
         # Ignore the inode's number if this is still the snapshot's file, perhaps copied up.
         if large_files.overlays and large_files.overlays.is_original(os.path.realpath(path)):
             old = old._replace(inode=state.inode)
-        if old == state or not _looks_same(old, state):
+        if old == state or not looks_same(old, state):
             return old
         # Only the ctime or `content` differs. `content` is set for a stub, and locates its data.
         if state.content:  # It is still a stub.
@@ -458,7 +458,7 @@ class LocalCopy:
         )
 
 
-def _looks_same(old: State, state: State) -> bool:
+def looks_same(old: State, state: State) -> bool:
     """Return True if two states have the same mode, size, modification time and inode."""
     return old[:4] == state[:4]
 

@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 
 from grid.api.errors import GridError
-from grid.api.folders import changes, layers, open_detector, watcher
+from grid.api.folders import changes, large_files, layers, open_detector, watcher
 from grid.api.folders.changes import APPENDED, EDIT, REMOVED, WHOLE, FileChange
 from grid.api.folders.effects import TaskEffects
 from grid.api.folders.folder import Folder
@@ -99,6 +99,25 @@ def test_changes_are_taken_out_and_the_next_task_finds_the_folder_as_it_was(
     }
     assert (root / "data/table.csv").read_text() == "a,b\n"
     assert (root / "run.sh").stat().st_mode & 0o777 == 0o755
+
+
+@pytest.mark.parametrize(("text", "left"), [("a,b\n", []), ("c,d\n", [b"c,d\n"])])
+def test_without_inotify_a_new_ctime_is_a_change_only_with_new_contents(
+    text: str, left: list[bytes], monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    monkeypatch.setattr(watcher, "is_allowed", False)
+    monkeypatch.setattr(changes, "compares_ctime", True)
+    monkeypatch.setattr(large_files, "unwatched_root", "")
+    folder = request.getfixturevalue("folder")
+    table = folder.copy.path("data/table.csv")
+    old = os.stat(table)
+    if left:
+        os.system(f"printf '{text}' > {table}")
+        os.utime(table, ns=(old.st_atime_ns, old.st_mtime_ns))
+    while os.stat(table).st_ctime_ns == old.st_ctime_ns:  # The kernel's clock is coarse.
+        os.link(table, f"{table}.link")
+        os.remove(f"{table}.link")
+    assert [bytes(change.data) for change in folder.take().files] == left
 
 
 def test_what_goes_to_a_file_that_stays_open_is_taken_piece_by_piece(folder: Folder) -> None:
