@@ -46,6 +46,7 @@ nav:
       - start/sweeps.md
       - start/slurm.md
       - start/packages.md
+      - start/tables.md
       - start/following.md
       - start/sharing.md
       - start/trouble.md
