@@ -95,7 +95,6 @@ nav:
   - Reference:
       - reference/troubleshooting.md
       - reference/differences.md
-      - reference/failures.md
       - reference/details.md
       - reference/limits.md
       - reference/commands.md

@@ -4,7 +4,7 @@ What a machine holds is taken from its simulated processes, and not from the pee
 
 - The tasks and the scripts without calls on a machine fit into it.
 - No script starts without resources that a member has, unless that member can't start jobs.
-- A task or a script starts again only for a reason that docs/reference/failures.md lists.
+- A task or a script starts again only for a reason that docs/use/failures.md lists.
 - While the grid is calm, no machine has room for a waiting job for longer than `IDLE_S`, unless it
   holds that room back for a larger one.
 - While the grid is calm, no peer leads many waiting jobs for longer than `CROWDED_S`.

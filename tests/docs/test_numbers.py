@@ -19,7 +19,6 @@ from grid.peer.archive import retention
 from grid.peer.commands import notifications
 from grid.protocol import limits
 from grid.protocol.reports import lane_recorder
-from grid.scheduler import script_files
 from grid.scheduler.actors import service
 from grid.storage.blobs import blob
 from grid.worker.child import results
@@ -34,12 +33,11 @@ STATEMENTS = [
     ("use/actors", "can have {} actors", service.ACTORS_MAX),
     ("use/commands", "may print {} GiB", limits.LOG_BYTES_MAX / GIB),
     ("use/commands", "SIGKILL {} seconds later", limits.STOP_S),
-    ("reference/failures", "took under {} ms", ref_cache.SHORT_TASK_S * 1000),
+    ("use/failures", "took under {} ms", ref_cache.SHORT_TASK_S * 1000),
     ("use/failures", "After {} runs", COMMAND[Cause.KILLED]),
-    ("reference/failures", "After {} kills", SCRIPT[Cause.KILLED]),
+    ("use/failures", "After {} kills", SCRIPT[Cause.KILLED]),
     ("use/files", "up to {} MiB and", tarball.BYTES_MAX / MIB),
     ("use/files", "MiB and {} files", auto_files.FILES_MAX),
-    ("use/files", "exceed {} MiB", script_files.REPLICATED_BYTES_MAX / MIB),
     ("use/files", "may leave {} files", limits.OUTPUT_FILES_MAX),
     ("use/filesystem", "as large as {} TiB", blob.BLOB_BYTES_MAX / TIB),
     ("use/in-place", "printed over {} MiB", records.OUTPUT_BYTES_MAX / MIB),
