@@ -29,6 +29,12 @@ from tests.scheduler.test_scheduler import Driver
 IDENTITIES = (THIEF, OTHER, Identity(b"x" * 32))
 
 
+def give_from_tail(queue: Any) -> None:
+    """Give tasks as a machine with workers does. Those here have none only so that tasks wait."""
+    steal = queue.steal
+    queue.steal = lambda share, seconds_of, boundary, from_head: steal(share, seconds_of, boundary)
+
+
 class Helper:
     """A peer that does not lead."""
 
@@ -44,7 +50,7 @@ class Helper:
         self.place.runner.fetches._fetch = self._fetch
         self.remote.attach(self.place.runner)
         self.runner = self.place.runner
-        self.remote.granter.is_only_giving = False
+        give_from_tail(self.runner.queue)
 
     async def _fetch(self, held: Any) -> None:
         with contextlib.suppress(OSError):
@@ -79,8 +85,7 @@ class Team:
         self.helpers = Helpers(
             self.scheduler, cast(Any, self.data), identity, epoch, cast(Any, self.outgoing), nursery
         )
-        # Machines here have no slots only so that their tasks stay queued.
-        self.helpers.granter.is_only_giving = False
+        give_from_tail(self.runner.queue)
         self.driver = Driver(self.scheduler.spool)
         self.producer = Producer(self.scheduler, self.driver.post, nested=False)
         self.thieves = [

@@ -106,8 +106,6 @@ class Granter:
         through which this peer got those tasks. The leader has none.
         """
         self.epoch = epoch
-        self.is_only_giving = not runner.slots.total
-        """True if this machine has no workers, so that the thieves must get the first tasks."""
         self._choose = choose
         self._chain = chain
         self._runner = runner
@@ -274,7 +272,8 @@ class Granter:
                 return None
             return held_stage.pace.per_task_s or 0.0
 
-        works = runner.queue.steal(share, seconds_of, self._boundary, self.is_only_giving)
+        # If this machine has no workers, the thieves must get the first tasks.
+        works = runner.queue.steal(share, seconds_of, self._boundary, not runner.slots.total)
         stolen = self._trim_to_room(works, dict(room))
         if stolen or not steal.bare:
             return stolen
