@@ -246,8 +246,11 @@ def _stub_contents(place: Workspace, top: int, changed_files: list[Found]) -> di
     contents: dict[str, Content] = {}
     # `place.stubs` is the table of stubs, or None if this machine can't use stubs. A `Content` says
     # in which blob, and at which offset, a stub's bytes are.
-    if place.stubs is None or not os.listdir(place.stubs.folder):
+    if place.stubs is None:
         return contents
+    with os.scandir(place.stubs.folder) as table:
+        if not any(table):
+            return contents
     for parent, files in groupby(changed_files, folder_of):
         with trees.opened(top, parent) as folder:
             for name, mode, size, _ in files:
