@@ -249,10 +249,6 @@ class Recorder:
     def large_segment(self, stage: int, held: HeldSegment) -> None:
         """Record a segment that is not hashed yet. This sets `held.digest` in the background."""
 
-    def closed(self, stage: int, total: int) -> None:
-        """Record that the stage has `total` tasks and gets no more."""
-        self._append(StageClosed(stage, total))
-
     def done(
         self,
         stage: StageState,
@@ -281,14 +277,10 @@ class Recorder:
 
     def note(self, key: str, data: bytes, is_urgent: bool = False) -> None:
         """Record `data` for later leaders, in place of any earlier data under `key`."""
-        self._append(Noted(key, data), is_urgent)
+        self.record(Noted(key, data), is_urgent)
 
     def failed(self, stage: int, failure: wire.Failed, exception: bytes, peer: PeerId) -> None:
         """Record that a task has failed and will not be retried."""
-
-    def cancelled(self, stage: int, lo: int, hi: int) -> None:
-        """Record the cancellation of tasks [lo, hi), or of the rest of the stage if `hi` is -1."""
-        self._append(RangeCancelled(stage, lo, hi))
 
     def handed_over(self, task: Task, blobs: Container[bytes]) -> None:
         """Note that blobs which a task has stored belong to an actor, and not to its result."""
@@ -296,19 +288,15 @@ class Recorder:
     def actor(self, event: ActorEvent, blobs: BlobSizes) -> None:
         """Record an event about an actor, once the replicas have `blobs`, which it refers to."""
 
-    def record(self, event: JobEvent) -> None:
+    def record(self, event: JobEvent, is_urgent: bool = False) -> None:
         """Record an event that the caller has built.
 
         For example, a replay records an earlier result again if the result's task has a different
         index in the new run.
         """
-        self._append(event)
 
     def tell(self, key: str, text: str) -> None:
         """Add a notice for the user to the script's stderr."""
-
-    def _append(self, event: JobEvent, is_urgent: bool = False) -> None:
-        """Pass an event on to the log."""
 
 
 class EventRecorder(Recorder):
@@ -368,7 +356,7 @@ class EventRecorder(Recorder):
         """`run` waits here for the queue to get an event, or for the gathering to end."""
         self._storing = trio.Lock()
         """Keeps `run` and `drain` from working on the same placeholder."""
-        self.exposure = Exposure(self._append)
+        self.exposure = Exposure(self.record)
         # These count towards `SINGLE_TASK_BYTES_MAX`, `SINGLE_CALLS_BYTES_MAX`,
         # `GROUPED_BYTES_MAX` and `CHEAP_BYTES_MAX`.
         self._single_task_bytes = self._single_call_bytes = self._grouped_bytes = (
@@ -392,7 +380,7 @@ class EventRecorder(Recorder):
 
     # ---- recording ----
 
-    def _append(
+    def record(
         self, event: JobEvent | _Unstored | _Unhashed | _Uncopied, is_urgent: bool = False
     ) -> None:
         """Propose the event to the log at once, or queue it if it or an earlier one must wait."""
@@ -446,7 +434,7 @@ class EventRecorder(Recorder):
 
     def stage(self, stage: StageState, submitted: bool, key: bytes = b"") -> None:
         function = stage.function, stage.function_size
-        self._append(
+        self.record(
             StageOpened(
                 stage.index,
                 *function,
@@ -499,7 +487,7 @@ class EventRecorder(Recorder):
             or hash_suffices
             or self._argument_bytes + len(data) > ARGUMENTS_KEPT_BYTES_MAX
         ):
-            self._append(SegmentsCut(stage, first, table))
+            self.record(SegmentsCut(stage, first, table))
             return
         # 2. Put the bytes into the log itself if they fit, and otherwise into a blob.
         # Submitted calls that share a segment get more room in the log (see `GROUPED_BYTES_MAX`).
@@ -510,13 +498,13 @@ class EventRecorder(Recorder):
                 size_max = GROUPED_EVENT_BYTES
         inline_data = self._inline(data, size_max)
         if inline_data is not None:
-            self._append(SegmentsCut(stage, first, table, inline_data))
+            self.record(SegmentsCut(stage, first, table, inline_data))
         else:
             self._argument_bytes += len(data)
             may_copy = self._argument_bytes <= ARGUMENTS_COPIED_BYTES_MAX
             # An infinite cost of recomputing asks for the blob to be copied to another machine.
             recompute_s = math.inf if may_copy and data.startswith(_CALLS_HEAD) else 0.0
-            self._append(
+            self.record(
                 _Unstored(
                     data,
                     len(data),
@@ -529,7 +517,7 @@ class EventRecorder(Recorder):
         assert isinstance(held.body, FileSlice)
         # `owners` is the file's reference count. `_hash` releases this reference.
         held.body.file.owners += 1
-        self._append(_Unhashed(stage, held, held.body))
+        self.record(_Unhashed(stage, held, held.body))
 
     def done(
         self,
@@ -557,11 +545,11 @@ class EventRecorder(Recorder):
         if blobs and not self._has_room_for(
             [blob for _, task_blobs in blobs for blob in task_blobs]
         ):
-            self._append(RangeDone(index, lo, hi, first, None, peer, elapsed_us))
+            self.record(RangeDone(index, lo, hi, first, None, peer, elapsed_us))
             return
         if size <= INLINE_RANGE_BYTES and (data := self._inline(payloads.read(body))) is not None:
             # -1 is the default of `turn`: the next free position in the order of delivery.
-            self._append(RangeDone(index, lo, hi, first, data, peer, elapsed_us, -1, blobs))
+            self.record(RangeDone(index, lo, hi, first, data, peer, elapsed_us, -1, blobs))
             return
 
         def event(where: Where) -> RangeDone:
@@ -576,7 +564,7 @@ class EventRecorder(Recorder):
             is_cheap = False
         if is_cheap:
             self._saved_s = min(saved_s, SAVED_S_MAX)
-            self._append(event(None))
+            self.record(event(None))
         elif stored is not None:
             self._store.pin(self.owner, stored.blob)  # type: ignore[arg-type]
             self._kept(
@@ -585,11 +573,11 @@ class EventRecorder(Recorder):
                 compute_s,
                 [PeerId(holder) for holder in stored.peers if holder != self._me],
             )
-            self._append(event(stored))
+            self.record(event(stored))
         else:
             if isinstance(body, FileSlice):
                 body.file.owners += 1
-            self._append(_Unstored(body, size, compute_s, event))
+            self.record(_Unstored(body, size, compute_s, event))
 
     def _take_blobs(self, stage: int, lo: int, hi: int) -> TaskBlobs:
         """Remove and return the blobs that the tasks [lo, hi) have stored, by offset from `lo`."""
@@ -644,7 +632,7 @@ class EventRecorder(Recorder):
         """
         leaders = recorded_leaders(self._replica, first_leader)
         if (self._me, epoch) not in leaders:
-            self._append(
+            self.record(
                 Noted("leaders", codec.encode([*leaders, (self._me, epoch)][-LEADERS_MAX:]))
             )
         return leaders
@@ -674,12 +662,12 @@ class EventRecorder(Recorder):
             return replace(failed, exception=b"", files=(*failed.files, stored))
 
         if len(exception) <= limits.EXCEPTION_INLINE_BYTES:
-            self._append(failed)
+            self.record(failed)
         else:
-            self._append(_Unstored(exception, len(exception), math.inf, event))
+            self.record(_Unstored(exception, len(exception), math.inf, event))
 
     def actor(self, event: ActorEvent, blobs: BlobSizes) -> None:
-        self._append(_Uncopied(event, blobs) if blobs else event)
+        self.record(_Uncopied(event, blobs) if blobs else event)
 
     def tell(self, key: str, text: str) -> None:
         """Add a notice for the user to the script's stderr, on a line of its own.
@@ -692,7 +680,7 @@ class EventRecorder(Recorder):
             # The line break is part of the notice, so a replayed script needn't repeat it.
             if line and self._is_mid_line:
                 line, self._is_mid_line = b"\n" + line, False
-            self._append(Told(key, self.length[2], line))
+            self.record(Told(key, self.length[2], line))
             self.length[2] += len(line)
 
     async def output(self, fd: int, data: bytes) -> None:
@@ -721,7 +709,7 @@ class EventRecorder(Recorder):
         """Record output that has already passed the checks of `output`."""
         for offset in range(0, len(data), OUTPUT_BYTES_MAX):
             part = data[offset : offset + OUTPUT_BYTES_MAX]
-            self._append(Output(fd, self.length[fd], part))
+            self.record(Output(fd, self.length[fd], part))
             self.length[fd] += len(part)
             if fd == 2:
                 self._is_mid_line = not part.endswith(b"\n")
@@ -744,7 +732,7 @@ class EventRecorder(Recorder):
 
         Raises NotLeadingError if this peer has lost the leadership.
         """
-        self._append(event)
+        self.record(event)
         await self.flushed()
         self._inline_bytes = self._replica.job_state.inline_bytes
 
@@ -765,7 +753,7 @@ class EventRecorder(Recorder):
         """
         while self._replica.job_state.provisional is not None and not self.lost:
             await self._replica.progress.park()
-        self._append(Ended(outcome, shown))
+        self.record(Ended(outcome, shown))
         await self.drain()
         if self.lost:
             raise NotLeadingError("another peer leads the job")
@@ -815,11 +803,12 @@ class EventRecorder(Recorder):
     async def _resolve_head(self) -> None:
         """Do the hashing or storing for which the first event in the queue is waiting."""
         async with self._storing:
-            if self._queue and isinstance(head := self._queue[0], _Unhashed):
+            head = self._queue[0] if self._queue else None
+            if isinstance(head, _Unhashed):
                 self._queue[0] = await self._hash(head)
-            elif self._queue and isinstance(self._queue[0], _Unstored):
+            elif isinstance(head, _Unstored):
                 await self._store_batch()
-            elif self._queue and isinstance(self._queue[0], _Uncopied):
+            elif isinstance(head, _Uncopied):
                 await self._copy()
 
     async def _copy(self) -> None:

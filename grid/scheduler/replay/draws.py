@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from grid.ipc import wire
-from grid.replication.state.events import Noted
 from grid.scheduler.extension import Extension
 
 if TYPE_CHECKING:
@@ -44,5 +43,5 @@ class RecordedDraws(Extension):
     ) -> None:
         # The log keeps its order, so no call that uses these values can outlive this event.
         if len(record) <= NOTE_BYTES_MAX:
-            self._recorder.record(Noted(NOTE, bytes(record)))
+            self._recorder.note(NOTE, bytes(record))
         post(wire.Reply(request.id))

@@ -45,6 +45,7 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, Stored
 from grid.protocol.resources import GPUS_MAX
 from grid.protocol.signed import StageOptions, segment_name
+from grid.replication.state.events import RangeCancelled, StageClosed
 from grid.scheduler.ledger import Ledger, Pieces, StageState, Table
 from grid.scheduler.recorder import Recorder
 from grid.scheduler.tasks.claims import ClaimTable
@@ -459,7 +460,7 @@ class Dispatcher:
         previous_total = stage.total
         self.ledger.close_stage(stage.index, total)
         if previous_total is None and not recorded:
-            self._recorder_of(stage).closed(stage.index, total)
+            self._recorder_of(stage).record(StageClosed(stage.index, total))
         self.changed()
 
     def take_back(self, work: TaskRange) -> int:
@@ -661,7 +662,7 @@ class Dispatcher:
         """
         stage = self.ledger.stage(index)
         if record:
-            self._recorder_of(stage).cancelled(index, lo, hi)
+            self._recorder_of(stage).record(RangeCancelled(index, lo, hi))
         for part_lo, part_hi in self.ledger.cancel(index, lo, hi):
             self._owners[index].settle(stage, part_lo, part_hi, Item())
             self._settled(stage, part_lo, part_hi)
