@@ -46,8 +46,8 @@ def start_extensions(
     )
     notes = replica.job_state.notes if replica is not None else {}
     programs = None
-    if place.runner.is_resumable and run is not None and copies is not None:
-        programs = ProgramCheckpoints(scheduler, place, nursery, copies, notes, run.end_shell)
+    if place.runner.is_resumable and run is not None:
+        programs = ProgramCheckpoints(scheduler, place, nursery, run.copies, notes, run.end_shell)
     extensions: list[Extension] = [
         scheduler.tracer.start(place.data.lane, copies if replica is not None else None),
         checkpoints,
@@ -64,7 +64,7 @@ def start_extensions(
     from grid.scheduler.reuse.start import Reuse
     from grid.scheduler.verify.gate import VerifyReport
 
-    if isinstance(recorder := scheduler.recorder, EventRecorder) and copies is not None:
+    if isinstance(recorder := scheduler.recorder, EventRecorder):
         store = place.data.store
         extensions.append(Compactor(run, recorder, scheduler.ledger, store, checkpoints.free))
         extensions.append(RecordedDraws(place, recorder, notes))

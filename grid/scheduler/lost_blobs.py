@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -37,33 +38,26 @@ def _cause_of_loss(stored: Stored | None) -> Cause:
     return Cause.DISCARDED_DATA_NEEDED if stored and not stored.size else Cause.DATA_LOST
 
 
+@dataclass(eq=False)
 class LostBlobs:
-    """Handles the lost blobs of one run of a job."""
+    """Handles the lost blobs of one run of a job.
 
-    def __init__(
-        self,
-        job_state: JobState,
-        ledger: Ledger,
-        copies: CopyManager,
-        restart: Callable[[Cause], Awaitable[None]],
-        ref_counts: StoredBlobs,
-        flushed: Callable[[], Awaitable[None]],
-    ) -> None:
-        """Prepare to recover lost blobs.
+    `_restart` restarts the script for the given cause. It normally does not return, and returns
+    only if the script has already been restarted too often. `_flushed` waits until `_job_state`
+    reflects all events so far, or the leadership is lost.
 
-        `restart` restarts the script for the given cause. It normally does not return, and returns
-        only if the script has already been restarted too often. `flushed` waits until `job_state`
-        reflects all events so far, or the leadership is lost.
+    `_ref_counts` has the reference counts of the blobs that this run has stored. It tells which
+    were freed on purpose, and which came from a task, even before the log records that task.
+    """
 
-        `ref_counts` has the reference counts of the blobs that this run has stored. It tells which
-        were freed on purpose, and which came from a task, even before the log records that task.
-        """
-        self._ref_counts = ref_counts
-        self._flushed = flushed
-        self._job_state = job_state
-        self._ledger = ledger
-        self._copies = copies
-        self._restart = restart
+    _job_state: JobState
+    _ledger: Ledger
+    _copies: CopyManager
+    _restart: Callable[[Cause], Awaitable[None]]
+    _ref_counts: StoredBlobs
+    _flushed: Callable[[], Awaitable[None]]
+
+    def __post_init__(self) -> None:
         self._lock = trio.Lock()
         self._gave_up = False
         """True once the script has restarted too often. A task that needs a lost blob then fails.

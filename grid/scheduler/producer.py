@@ -629,9 +629,10 @@ def post_body(
     if isinstance(body, FileSlice) and body.whole:
         # The file can be handed over only if it isn't borrowed (`owned`), and this slice holds the
         # only reference to it (`owners`). Otherwise the process gets a link to the file.
-        is_sole_owner = body.file.owned and body.file.owners <= 1
-        path = body.file.path if is_sole_owner else spool.link(body.file.path)
-        if not is_sole_owner:
+        if body.file.owned and body.file.owners <= 1:
+            path = body.file.path
+        else:
+            path = spool.link(body.file.path)
             payloads.release(body)
     else:
         path = spool.as_file(body)

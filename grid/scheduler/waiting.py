@@ -139,19 +139,18 @@ def explain(
             or f"the job is being stopped on {own_name}"
         )
         return [Reason("ending", text)]
-    if run.scheduler is None or run.place is None:
+    if run.scheduler is None or run.place is None or (helpers := run.helpers) is None:
         if run.installing:
             return [_installing(own_name)]
         # No machine is named, because this peer may be waiting for another to install packages.
         return [Reason("starting", "the job's folder and packages are being set up")]
     hold_reason = why_held(run, names)
     reasons = [Reason("held", hold_reason)] if hold_reason else []
-    helpers = run.helpers
     runner = run.place.runner
-    peer_reasons = _unable_reasons(helpers.reasons, names) if helpers is not None else []
+    peer_reasons = _unable_reasons(helpers.reasons, names)
     peer_reasons += [
         Reason("peer", f"{names([peer])} gets no more of the job: {BANNED}")
-        for peer in (helpers.retries.banned[:PEERS_MAX] if helpers is not None else ())
+        for peer in helpers.retries.banned[:PEERS_MAX]
     ]
     # `fenced` lists peers on which the job may still be running. Their tasks may run again only
     # once their processes are sure to have stopped.
@@ -167,9 +166,9 @@ def explain(
         # which means that it works directly in a folder that its machines share.
         return reasons + (peer_reasons if run.spec.in_place else [])
     # A job is paused while there is no disk space for its results.
-    if helpers is not None and pauses.is_paused(helpers):
+    if pauses.is_paused(helpers):
         reasons.append(Reason("no-room", pauses.PAUSED, run.scheduler.unsettled))
-    if helpers is not None and helpers.installing:
+    if helpers.installing:
         reasons.append(_installing(names_or_count(list(helpers.installing), names)))
     reasons += _unqueued_reasons(run.scheduler, runner, helpers, own_name, names)
     reasons += _queued_reasons(runner, own_name, machines)
@@ -188,7 +187,7 @@ def _reason_with_count(code: str, tasks: int, one: str, many: str) -> Reason:
 def _unqueued_reasons(
     scheduler: Scheduler,
     runner: TaskRunner,
-    helpers: Helpers | None,
+    helpers: Helpers,
     own_name: str,
     names: NamesOf,
 ) -> Iterator[Reason]:
@@ -210,7 +209,7 @@ def _unqueued_reasons(
     # `shortage` is a sentence about the kind of machine that those checks lack, or "".
     if scheduler.gate.shortage:
         yield Reason("too-few-owners", scheduler.gate.shortage)
-    if parked := len(helpers.retries.parked) if helpers is not None else 0:
+    if parked := len(helpers.retries.parked):
         what = "for another machine, on which to run again"
         yield _reason_with_count("queued", parked, f"waits {what}", f"wait {what}")
     # The remaining unfinished (`unsettled`) tasks must have been handed out.
@@ -221,19 +220,17 @@ def _unqueued_reasons(
 def _handed_out_reason(
     tasks: int,
     scheduler: Scheduler,
-    helpers: Helpers | None,
+    helpers: Helpers,
     names: NamesOf,
 ) -> Reason:
     """Return the reason for the tasks that the leader has handed out."""
-    peers = list(filter(scheduler.claims.total, scheduler.claims.holders()))
-    if helpers is not None:
-        # A machine is granted tasks before it has found out whether it can run the job.
-        # This machine has claims if it still runs tasks from an earlier term.
-        peers = [
-            peer
-            for peer in peers
-            if peer == scheduler.me or (peer not in helpers.installing and helpers.is_set_up(peer))
-        ]
+    # A machine is granted tasks before it has found out whether it can run the job.
+    # This machine has claims if it still runs tasks from an earlier term.
+    peers = [
+        peer
+        for peer in filter(scheduler.claims.total, scheduler.claims.holders())
+        if peer == scheduler.me or (peer not in helpers.installing and helpers.is_set_up(peer))
+    ]
     if not peers:
         # No other peer has reported that it holds the tasks yet, or this machine is still
         # fetching their inputs.
@@ -242,7 +239,7 @@ def _handed_out_reason(
         )
     code = "elsewhere"
     where = f"on {names_or_count(peers, names)}"
-    if helpers is not None and all(map(helpers.has_no_room, peers)):
+    if all(map(helpers.has_no_room, peers)):
         code = "queued"
         where = f"waiting for room on {names_or_count(peers, names)}"
     return _reason_with_count(code, tasks, f"is {where}", f"are {where}")

@@ -101,36 +101,29 @@ _SessionKey: TypeAlias = tuple[PeerId, int]
 """A helper, and the number of one of its sessions."""
 
 
+@dataclass(eq=False)
 class Completions:
-    """The incoming results of one job."""
+    """The incoming results of one job.
 
-    def __init__(
-        self,
-        scheduler: Scheduler,
-        data: JobData,
-        epoch: int,
-        outgoing: OutgoingQueue,
-        nursery: trio.Nursery,
-        on_missing: Callable[[PeerId, str], None],
-        on_fetched: Callable[[PeerId, bytes], None],
-        on_timed: Timed,
-    ) -> None:
-        """`epoch` is the number of this leader's Raft term. The callbacks all get the peer first:
+    `_epoch` is the number of this leader's Raft term. The callbacks all get the peer first:
 
-        - `on_missing` gets the reason why a result can't be fetched.
-        - `on_fetched` gets the blob of each large result, so that a call that depends on it can run
-          on that peer.
-        - `on_timed` gets the stage, and the seconds and bytes per task, as soon as a result is
-          announced.
-        """
-        self._scheduler = scheduler
-        self._data = data
-        self._epoch = epoch
-        self._outgoing = outgoing
-        self._nursery = nursery
-        self._on_missing = on_missing
-        self._on_fetched = on_fetched
-        self._on_timed = on_timed
+    - `_on_missing` gets the reason why a result can't be fetched.
+    - `_on_fetched` gets the blob of each large result, so that a call that depends on it can run
+      on that peer.
+    - `_on_timed` gets the stage, and the seconds and bytes per task, as soon as a result is
+      announced.
+    """
+
+    _scheduler: Scheduler
+    _data: JobData
+    _epoch: int
+    _outgoing: OutgoingQueue
+    _nursery: trio.Nursery
+    _on_missing: Callable[[PeerId, str], None]
+    _on_fetched: Callable[[PeerId, bytes], None]
+    _on_timed: Timed
+
+    def __post_init__(self) -> None:
         self._rate_bounds: BoundedTable[PeerId, float] = BoundedTable(SESSIONS_MAX)
         """An upper bound on each peer's bytes per second, which stands in until one is measured."""
         self._transfers: dict[_Transfer, None] = {}

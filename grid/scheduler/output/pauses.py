@@ -138,7 +138,7 @@ class Pauses(Extension):
         replica = self._run.replica
         # `replica` has the job's log, and `copies` replicates its blobs to other machines.
         copies = self._run.copies
-        if replica is None or copies is None or not self._is_script_running:
+        if replica is None or not self._is_script_running:
             return
         # 2. Find the files that are gone. A blob is still needed if any stub stands for it, or if
         # it holds input files or a checkpoint's files. The tasks that wrote the latter have left

@@ -67,15 +67,6 @@ class Arguments:
             self._cached_call_count += len(keys or ())
         return self._keys_by_digest[piece.digest]
 
-    def keys_of(self, count: int, name: bytes, data: bytes | None) -> list[Keys] | None:
-        """Return the keys of each call in a new segment, or None if they can't be computed.
-
-        The segment has `count` calls, the digest `name` and the bytes `data`.
-        """
-        if count == 1:
-            return [(name,)]
-        return None if data is None else _split_into(count, data)
-
     def _bytes(self, piece: Piece) -> bytes | None:
         where = piece.arguments
         if not isinstance(where, Stored):
@@ -84,6 +75,16 @@ class Arguments:
             if lo <= where.offset and where.offset + where.size <= lo + len(data):
                 return data[where.offset - lo : where.offset - lo + where.size]
         return None
+
+
+def keys_of(count: int, name: bytes, data: bytes | None) -> list[Keys] | None:
+    """Return the keys of each call in a new segment, or None if they can't be computed.
+
+    The segment has `count` calls, the digest `name` and the bytes `data`.
+    """
+    if count == 1:
+        return [(name,)]
+    return None if data is None else _split_into(count, data)
 
 
 def _split_into(count: int, data: bytes) -> list[Keys] | None:

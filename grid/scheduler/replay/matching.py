@@ -70,7 +70,7 @@ from grid.replication.state.events import DIGEST_BYTES, RangeDone, TaskFailed
 from grid.replication.state.job_state import JobState
 from grid.replication.state.records import Piece, StageRecord, among
 from grid.scheduler.history.fragments import Fragment
-from grid.scheduler.replay.calls import Arguments, Call, Pool
+from grid.scheduler.replay.calls import Arguments, Call, Pool, keys_of
 from grid.scheduler.replay.entries import Entry, entries, known_count, pieces
 from grid.scheduler.replay.items import Keys, kind_of
 from grid.scheduler.replay.order import Order
@@ -396,7 +396,7 @@ class RecordMatcher:
         reuse: list[Reuse] = []
         # Rule 3: submitted calls are matched one by one. `keys` has a tuple of hashes (keys) for
         # each call's arguments. Two calls are equal if they have a key in common.
-        keys = self._arguments.keys_of(count, digest, data) if is_call else None
+        keys = keys_of(count, digest, data) if is_call else None
         if keys is not None:
             reuse = self._hand_out(stage, self._match(stage, first, keys))
             # If exactly the outcomes recorded here were reused, each at its own position, an
@@ -480,7 +480,7 @@ class RecordMatcher:
             return False
         for piece in pieces(stage_record, task, task + 1):
             recorded_keys = self._arguments.keys(piece)
-            new_keys = self._arguments.keys_of(segment.count, digest[:DIGEST_BYTES], data)
+            new_keys = keys_of(segment.count, digest[:DIGEST_BYTES], data)
             if (
                 recorded_keys
                 and new_keys

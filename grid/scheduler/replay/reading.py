@@ -46,9 +46,7 @@ class Recorded:
         """
 
 
-async def read_record(
-    job_state: JobState, copies: CopyManager | None, folder: Path
-) -> Recorded | None:
+async def read_record(job_state: JobState, copies: CopyManager, folder: Path) -> Recorded | None:
     """Return what earlier leaders have recorded, or None if there is nothing to replay.
 
     A long record is indexed in a temporary file in `folder`. Raises OSError.
@@ -62,7 +60,7 @@ async def read_record(
     if not (job_state.stages or job_state.has_retired or job_state.compacted_history.volumes):
         return None
     record = None
-    if job_state.compacted_history.volumes and copies is not None:
+    if job_state.compacted_history.volumes:
         record = await _index(job_state, copies, folder / "history-index")
     return await trio.to_thread.run_sync(Recorded, job_state, record, abandon_on_cancel=True)
 

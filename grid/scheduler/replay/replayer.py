@@ -128,18 +128,18 @@ class Replayer:
         recorded: Recorded,
         scheduler: Dispatcher,
         recorder: EventRecorder,
-        copies: CopyManager | None,
+        copies: CopyManager,
         nursery: trio.Nursery,
-        stored_blobs: StoredBlobs | None = None,
-        require_fingerprints: Callable[[], object] = lambda: None,
+        stored_blobs: StoredBlobs,
+        require_fingerprints: Callable[[], object],
     ) -> None:
         """Begin the replay and its grace period.
 
-        `recorder` appends events to the job's log. Its method `again` takes a ready-made event.
+        `recorder` appends events to the job's log. Its method `record` takes a ready-made event.
         `copies` fetches blobs from other peers. `stored_blobs` tracks which tasks have stored which
         blobs. `require_fingerprints` is called once a stage is matched across changed files.
         """
-        self._stored_blobs = stored_blobs or StoredBlobs()
+        self._stored_blobs = stored_blobs
         self._needs_discarded = recorded.needs_discarded
         """True if an earlier run has turned out to need a blob that the script had discarded."""
         self._comparisons: dict[int, _Comparison] = {}
@@ -189,15 +189,13 @@ class Replayer:
         if hints_path:
             cuts = self.record.cuts()
             await trio.to_thread.run_sync(segment_hints.write, hints_path, cuts)
-        if self._copies is None:
-            return
         async with trio.open_nursery() as nursery:
             for stored in self._replay.needed():
-                nursery.start_soon(self._fetch_arguments, stored, self._copies)
+                nursery.start_soon(self._fetch_arguments, stored)
 
-    async def _fetch_arguments(self, stored: Stored, copies: CopyManager) -> None:
+    async def _fetch_arguments(self, stored: Stored) -> None:
         async with self._fetch_limit:
-            body = await copies.fetch(stored)
+            body = await self._copies.fetch(stored)
             if body is not None:
                 self._replay.supply(stored, payloads.read(body))
                 payloads.release(body)
@@ -444,14 +442,17 @@ class Replayer:
         # Even an inline outcome goes through `_fetch_result` if its tasks have stored blobs, which
         # must still exist. So does one for which `objection` names a file that differs in this run.
         # In that second case, `_fetch_result` withdraws the outcome and runs the tasks again.
-        is_at_hand = isinstance(location, bytes) and not (blobs and self._copies)
-        if is_at_hand and not self.files.objection(stage.index, reuse.lo, cast(bytes, location)):
-            self._settle(stage, reuse, cast(bytes, location))
-        elif self._copies is not None:
+        if (
+            isinstance(location, bytes)
+            and not blobs
+            and not self.files.objection(stage.index, reuse.lo, location)
+        ):
+            self._settle(stage, reuse, location)
+        else:
             self._fetch_count += 1
             self._fetching[self._fetch_count] = TaskRange(stage.index, reuse.lo, reuse.hi)
             self._nursery.start_soon(
-                self._fetch_result, self._fetch_count, stage, reuse, location, blobs, self._copies
+                self._fetch_result, self._fetch_count, stage, reuse, location, blobs
             )
 
     def _settle(self, stage: StageState, reuse: Reuse, body: Payload) -> None:
@@ -476,7 +477,6 @@ class Replayer:
         reuse: Reuse,
         location: Where,
         task_blobs: TaskBlobs,
-        copies: CopyManager,
     ) -> None:
         """Fetch a recorded result and settle its tasks.
 
@@ -501,9 +501,11 @@ class Replayer:
             self._stored_blobs.add(blob.blob, (stage.index, reuse.lo + task_offset))
         try:
             async with self._fetch_limit:
-                if all([await copies.has(blob) for blob in needed_blobs]):
+                if all([await self._copies.has(blob) for blob in needed_blobs]):
                     body = (
-                        await copies.fetch(location) if isinstance(location, Stored) else location
+                        await self._copies.fetch(location)
+                        if isinstance(location, Stored)
+                        else location
                     )
             if body is not None and (
                 changed_file := self.files.objection(stage.index, reuse.lo, body)
@@ -541,7 +543,7 @@ class Replayer:
         location = comparison.old.arguments
         (_, lo, hi) = comparison.work
         old_bytes = location if isinstance(location, bytes) else b""
-        if isinstance(location, Stored) and self._copies is not None:
+        if isinstance(location, Stored):
             async with self._fetch_limit:
                 body = await self._copies.fetch(location)
             if body is not None:

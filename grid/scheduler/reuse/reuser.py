@@ -58,7 +58,7 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.job import Stored
 from grid.replication.state.events import DIGEST_BYTES, StageClosed, StageOpened
 from grid.scheduler.ledger import Table
-from grid.scheduler.replay.calls import Arguments
+from grid.scheduler.replay.calls import keys_of
 from grid.scheduler.replay.items import kind_of
 from grid.scheduler.reuse.earlier import resources_of
 from grid.storage import payload as payloads
@@ -467,7 +467,7 @@ def _by_hash(
     # Each lookup is (first task, number of tasks, hash). A call's key is the hash that a segment
     # with only that call would have.
     lookups = [(lo, count, digest[:DIGEST_BYTES])]
-    keys_by_call = Arguments().keys_of(count, b"", data) if count > 1 else None
+    keys_by_call = keys_of(count, b"", data) if count > 1 else None
     lookups += [(task, 1, key) for task, keys in enumerate(keys_by_call or (), lo) for key in keys]
     for first, size, key in lookups:
         starts = earlier_stage.starts_by_hash.get(key, [])

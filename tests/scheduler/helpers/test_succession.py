@@ -35,6 +35,7 @@ from grid.scheduler.replay.replayer import Replayer
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.tasks.speculation import Speculator
 from grid.storage import payload as payloads
+from grid.storage.stored_blobs import StoredBlobs
 from grid.worker.stealing.remote_scheduler import RemoteScheduler
 from tests import seeds
 from tests.doubles.fakes import (
@@ -48,6 +49,7 @@ from tests.doubles.fakes import (
     segment_bytes,
 )
 from tests.doubles.material import LEADER, OTHER, THIEF
+from tests.scheduler.replay.test_replayer import Copies
 from tests.scheduler.test_scheduler import Driver
 
 pytestmark = pytest.mark.slow
@@ -182,7 +184,15 @@ class Leadership:
         scheduler.granted.leaders = recorder.succeed(LEADER.id, epoch)
         if world.job_state.stages:
             scheduler.start_replay(
-                Replayer(Recorded(world.job_state), scheduler, recorder, None, nursery)
+                Replayer(
+                    Recorded(world.job_state),
+                    scheduler,
+                    recorder,
+                    cast(Any, Copies()),
+                    nursery,
+                    StoredBlobs(),
+                    lambda: None,
+                )
             )
         self.driver = Driver(spool)
         self.producer = Producer(

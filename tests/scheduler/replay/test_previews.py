@@ -15,10 +15,11 @@ from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.matching import RecordMatcher
 from grid.scheduler.replay.reading import Recorded
 from grid.scheduler.replay.replayer import Replayer
+from grid.storage.stored_blobs import StoredBlobs
 from tests.scheduler.replay.compaction import compact, read
 from tests.scheduler.replay.test_compacted import one_map
 from tests.scheduler.replay.test_replay import F, P, cut, done, failed, fold, opened, segment
-from tests.scheduler.replay.test_replayer import Log
+from tests.scheduler.replay.test_replayer import Copies, Log
 from tests.scheduler.test_scheduler import ME, World
 
 BLOB = Stored(b"b" * 32, 9, 0, 9, (P,))
@@ -56,7 +57,15 @@ async def test_repeated_maps_are_counted_and_never_used_again(tmp_path):
         state, record = compacted(*events)
         recorder = EventRecorder(scheduler.job, ME, Log(state), None, world.spool)
         scheduler.recorder = recorder
-        replayer = Replayer(Recorded(state, record), scheduler, recorder, None, nursery)
+        replayer = Replayer(
+            Recorded(state, record),
+            scheduler,
+            recorder,
+            Copies(),
+            nursery,
+            StoredBlobs(),
+            lambda: None,
+        )
         scheduler.start_replay(replayer)
         before = scheduler.ledger.dropped.done
         producer = Producer(scheduler, world.driver.post, nested=False, replayer=replayer)

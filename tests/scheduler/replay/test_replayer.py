@@ -39,6 +39,7 @@ from grid.scheduler.replay.replayer import (
 )
 from grid.scheduler.tasks.claims import ClaimTable
 from grid.storage import payload as payloads
+from grid.storage.stored_blobs import StoredBlobs
 from tests.doubles.fakes import FUNCTION, result_bytes, segment_bytes
 from tests.scheduler.test_scheduler import ME, THIEF, World, values
 
@@ -67,6 +68,9 @@ class Copies:
         await trio.lowlevel.checkpoint()
         return stored.blob in self.held
 
+    async def fetch(self, stored: Stored) -> None:
+        await trio.lowlevel.checkpoint()
+
 
 class Led(World):
     """A leadership that records, and replays what is recorded."""
@@ -82,7 +86,15 @@ class Led(World):
         scheduler.recorder = recorder
         if job_state.stages:
             scheduler.start_replay(
-                Replayer(Recorded(job_state), scheduler, recorder, copies, nursery)
+                Replayer(
+                    Recorded(job_state),
+                    scheduler,
+                    recorder,
+                    copies or Copies(),
+                    nursery,
+                    StoredBlobs(),
+                    lambda: None,
+                )
             )
         self.producer = Producer(
             scheduler, self.driver.post, nested=False, replayer=scheduler.replayer
