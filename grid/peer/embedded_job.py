@@ -234,7 +234,7 @@ def _setup(
 def _defaults(options: dict[str, Any]) -> StageOptions:
     """Return the options for tasks that the script's header sets."""
     if problem := too_little_memory(options.get("memory"), "the header's memory"):
-        print(f"grid: {problem}", file=sys.stderr)
+        _tell(problem)
     return StageOptions(
         retries=options.get("retries", 0),
         task_timeout_s=options.get("task-timeout", 0.0),

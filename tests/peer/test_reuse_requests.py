@@ -16,7 +16,7 @@ from grid.peer.reuse.requests import ReuseRequests
         (["leader-unreachable", "refused", "too-old"], "the text of refused"),
         (["not-owner"], "the text of not-owner"),
         (["too-old", "no-room"], "disk space was running low"),
-        (["too-old", "unknown-method"], "its results were not kept"),
+        (["too-old", "too-old"], "its results were not kept"),
         (["leader-unreachable"], "none of the machines"),
     ],
 )

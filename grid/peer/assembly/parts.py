@@ -57,9 +57,6 @@ class Parts:
         lead: Leadership,
         stop: Callable[[], None],
     ) -> None:
-        self._local = local
-        self._net = net
-        self._work = work
         self._lead = lead
         profile = local.profile
         mesh = net.mesh
@@ -140,13 +137,13 @@ class Parts:
             self._offer_changed,
             local.machine.probe,
         )
-        self.in_order = [router, *self._list()]
+        self.in_order = [router, *self._list(local, net, work, lead)]
 
     def _offer_changed(self) -> None:
         self._lead.rest_controller.apply()
         self._lead.capacities.announce()
 
-    def _list(self) -> list[Part]:
+    def _list(self, local: Local, net: Connections, work: Work, lead: Leadership) -> list[Part]:
         """Return the parts in the order in which they hear of connections and start their tasks.
 
         - `Access` is first, because the others ask it what a connected peer may do.
@@ -157,10 +154,6 @@ class Parts:
         A *replica* is this peer's copy of a job's log, and a *run* executes a job that is led here.
         The *helper* asks other peers for work, and runs their jobs' tasks.
         """
-        local = self._local
-        net = self._net
-        work = self._work
-        lead = self._lead
         home = local.home
         profile = local.profile
         jobs = local.jobs

@@ -15,7 +15,7 @@ import math
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 import trio
 
@@ -24,6 +24,7 @@ from dht.address import DEFAULT_PORT, Address, format_address
 from grid.peer.home import ConfigError, Home, JoinOptions, parse_address
 from grid.peer.network import locations
 from grid.peer.network.tunnel import MeshTunnel
+from grid.protocol.errors import cause_of
 from grid.transport.mesh import Mesh, MeshHandler
 
 if TYPE_CHECKING:
@@ -121,7 +122,7 @@ async def open_port(
         try:
             address = await bind((host, port))
         except* OSError as errors:
-            error = _first(errors)
+            error = cast(OSError, cause_of(errors))
         else:
             if may_choose and remember:
                 home.remember_port(address[1])
@@ -145,10 +146,6 @@ async def free_address(home: Home, options: JoinOptions, network: Network) -> Ad
             return listener.address
 
     return await open_port(home, options, bind, remember=False)
-
-
-def _first(error: OSError | ExceptionGroup[OSError]) -> OSError:
-    return _first(error.exceptions[0]) if isinstance(error, ExceptionGroup) else error
 
 
 def port_note(options: JoinOptions, port: int) -> str:

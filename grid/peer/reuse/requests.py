@@ -297,7 +297,7 @@ class ReuseRequests:
         # No holder has answered. Turn their error codes (see `answer`) into one reason.
         if "no-room" in codes:
             why = "its results were dropped, because disk space was running low"
-        elif codes and all(code in ("too-old", "unknown-method") for code in codes):
+        elif set(codes) == {"too-old"}:
             why = "an earlier release or grid.connect() ran it, so its results were not kept"
         raise ControlError(
             "not-reusable", f"job {short_id(job)} can't be reused: {why}", WITHOUT_REUSE_HINT

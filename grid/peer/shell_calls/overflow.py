@@ -97,17 +97,17 @@ class _Sent:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
+@dataclass(eq=False)
 class Overflow:
-    """The bundles that one embedded grid has sent. `setup` is the first message from the host."""
+    """The bundles that one embedded grid has sent. `_setup` is the first message from the host."""
 
-    def __init__(
-        self, scheduler: Scheduler, store: BlobStore, link: Link, export: Export, setup: wire.Setup
-    ) -> None:
-        self._scheduler = scheduler
-        self._store = store
-        self._link = link
-        self._export = export
-        self._setup = setup
+    _scheduler: Scheduler
+    _store: BlobStore
+    _link: Link
+    _export: Export
+    _setup: wire.Setup
+
+    def __post_init__(self) -> None:
         self._stages: dict[int, _Stage] = {}
         self._sent: list[_Sent] = []
         self._shared_blobs: set[str] = set()

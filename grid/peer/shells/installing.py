@@ -12,7 +12,6 @@ The environment is shown until the user closes the stream.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
 import shutil
 import tempfile
@@ -24,6 +23,7 @@ import trio
 
 from grid.ipc import terminal
 from grid.peer.shells.copying import BROKEN, End
+from grid.peer.wheels.cache import sha256_of
 from grid.protocol.errors import PeerError
 from grid.storage import trees
 from grid.transport.streams import CHUNK_BYTES
@@ -89,12 +89,9 @@ def _unpack(folder: Path) -> tuple[str, str, list[Wheel]]:
     """Return the tarball's version of Python, its lock and its wheels."""
     sent = folder / "sent"
     tarball.unpack(folder / "sent.tar", sent)
-    wheels = []
-    for path in sorted(sent.glob("wheels/*")):
-        # The hash keeps a wheel with a false name out of the environments of other jobs.
-        with path.open("rb") as file:
-            digest = hashlib.file_digest(file, "sha256").hexdigest()
-        wheels.append(replace(Wheel.local(path), content_id=digest))
+    paths = sorted(sent.glob("wheels/*"))
+    # The hash keeps a wheel with a false name out of the environments of other jobs.
+    wheels = [replace(Wheel.local(path), content_id=sha256_of(path)) for path in paths]
     return (sent / "python").read_text(), (sent / "lock").read_text("utf-8"), wheels
 
 
