@@ -76,6 +76,12 @@ LIKE_DUCKDB = {
         *("epoch(a - TIMESTAMP '2000-01-01')", "a AT TIME ZONE 'UTC'"),
         "to_timestamp(n) < '9999-12-31'",
     ],
+    "constants": [
+        *("try_cast('9999/12/31' AS TIMESTAMP)", "try_cast(make_date(9999, 1, 1) AS TIMESTAMP)"),
+        *("TIMESTAMP '2024-01-31' + INTERVAL 500 YEAR", "TIMESTAMP '2024-01-31 10:00:00'::DATE"),
+        "TIMESTAMP '2024-01-01' + (TIMESTAMP '2024-01-01 00:00:01' - TIMESTAMP '2024-01-01') / 3",
+        *("DATE '2024-01-31'::TIMESTAMP", "DATE '2024-01-31'::TEXT", "DOUBLE '1.25'::INT"),
+    ],
     "text": [
         "strftime(a, '%Y-%m-%d %H:%M:%S.%f|%g|%-d %b %B %a %A %y %j %I %p %u %w %V %G %U %%')",
         *("strftime('%x %X %c', a)", "strftime(d, '%d.%m.%Y %H')", "strftime(utc, '%H:%M%z')"),
@@ -216,11 +222,19 @@ def test_translations_are_keys_of_groups(here: Path, duck: Any, table: Path) -> 
     assert rows[-2][1] == dt.datetime(9999, 1, 1)
 
 
+def test_constants_have_microseconds(here: Path) -> None:
+    import pyarrow as pa
+
+    result = grid.sql(f"SELECT {TIME} AS a, '2024-01-31'::DATETIME AS b, NULL::TIMESTAMP AS c")
+    assert result.to_arrow().schema.types == [pa.timestamp("us")] * 3
+
+
 def test_nanoseconds_of_a_table_are_kept(here: Path) -> None:
     import pyarrow as pa
 
     table = pa.table({"t": pa.array([1], pa.timestamp("ns"))})
-    query = """SELECT t::timestamp AS a, coalesce(t, now()) AS b, t > '1970-01-01' AS later,
+    query = """SELECT t::timestamp AS a, coalesce(t, now()) AS b,
+        t > '1970-01-01' AND t > TIMESTAMP '1970-01-01' AS later,
         t < '9999-12-31' AS earlier FROM n"""
     result = grid.sql(query, n=table).to_arrow()
     assert result["a"] == result["b"] == table["t"]

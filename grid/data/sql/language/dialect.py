@@ -68,6 +68,9 @@ class Reader(DuckDBParser):
         node = super()._parse_types(*args, **kwargs)
         if isinstance(node, exp.DataType):
             node.meta["text"] = self.sql[first.start : self._prev.end + 1]
+            # sqlglot would apply the casts of `DATE '2024-01-31'::TEXT` in the opposite order.
+            if self._match_pair(TokenType.STRING, TokenType.DCOLON, advance=False):
+                return exp.Cast(this=self._parse_primary(), to=node)
         return node
 
     def _parse_limit(

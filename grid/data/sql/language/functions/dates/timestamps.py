@@ -5,7 +5,7 @@ This is a part of translating a user's query for DataFusion, whose own choices c
 The unit. DataFusion counts nanoseconds since 1970 in 64 bits, which reach only from 1677 to 2262.
 It uses that unit for `now()` and the type TIMESTAMP, and converts a date or a string to it before
 comparing that with a timestamp. Tables often hold 9999-12-31 for "no end", so we use microseconds
-instead. Nanoseconds are kept where a table has them, and in constants that meet no column.
+instead. Nanoseconds are kept where a table has them, and in a constant with such digits.
 
 The zone. A date, a string or a timestamp without a zone should mean local time if it meets a
 timestamp that has one. DataFusion doesn't do that reliably, so we add explicit casts.
@@ -325,7 +325,7 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
     - TRY_CAST accepts more spellings, such as '2024/1/5', and 20240131 can be cast to a date.
     - A cast to a number gives nanoseconds wherever DataFusion alone would.
     - A cast to TIMESTAMP keeps the local time of a zone (see `_keeps_local_time`). It gives
-      microseconds, unless the value has nanoseconds already or is a constant within their range.
+      microseconds, unless the value has nanoseconds already or is a constant with such digits.
     """
     value = node.this
     target_type = node.args["to"]
@@ -355,11 +355,11 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
     is_instant = target_type.is_type("timestamptz")
     if _keeps_local_time(value) and not is_instant:
         value = build("to_local_time($1)", value)
-    if not is_a(value, "date", "timestamp", "text"):
+    if not is_a(value, "date", "timestamp", "text", "null"):
         return None
-    fits_nanoseconds = is_constant(value) and not is_far_date(value) and not unit_of(value)
+    has_nanoseconds = _may_have_nanoseconds(value) and not is_far_date(value)
     node.set("this", value)
-    digits = 9 if fits_nanoseconds or unit_of(value) == "ns" else 6
+    digits = 9 if has_nanoseconds or unit_of(value) == "ns" else 6
     target_type.meta["text"] = f"TIMESTAMPTZ({digits})" if is_instant else f"TIMESTAMP({digits})"
     node.meta["was_nanoseconds"] = True
     return None
