@@ -69,6 +69,7 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
     # A name in the query that the user has not given as a table may be a view.
     direct_names = views.named(query, given)
     used_views = _call(read_views, direct_names) if direct_names else {}
+    view_copies.check_submitted(used_views)
     if used_views and _sees_users_files():
         view_copies.check(used_views)
     # These are the columns that the queries treat as text, whatever their values look like.

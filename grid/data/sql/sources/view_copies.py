@@ -4,12 +4,17 @@ Releases up to 0.14.0 copied a view's local files to the grid. The copy of `/dat
 `data/a.csv` in the folder `View.copies`. Such a view doesn't record the machine that has the
 originals, so we compare with whatever this machine has at those paths. A table of which this
 machine has no file is not known to have changed.
+
+A submitted script may not see the user's files. `grid submit` therefore makes the comparison for
+every view, and passes its findings to the script in the variable `SUBMITTED`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import hashlib
+import json
 import os
 from collections.abc import Mapping
 from dataclasses import replace
@@ -18,10 +23,35 @@ from typing import Any
 from grid.api.extension import command, fs, has_magic, matcher, split, walk
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import places
-from grid.data.sql.sources.views import View
+from grid.data.sql.sources.views import View, Views
 
 CLOCK_ERROR_S = 60
 """The time by which the clock that dated a copy may have been ahead of this machine's."""
+SUBMITTED = "GRID_OUTDATED_VIEWS"
+"""The variable with the error of each outdated view, as JSON. The keys are `View.copies`."""
+
+
+def for_submission() -> dict[str, str]:
+    """Return the environment that tells a submitted script which views are outdated."""
+    store = Views()
+    errors = {}
+    for name in store.names():
+        # A damaged view fails by itself, in the queries that use it.
+        with contextlib.suppress(SqlError):
+            if view := store.get(name):
+                try:
+                    check({name: view})
+                except (SqlError, OSError) as error:
+                    errors[view.copies] = str(error)
+    return {SUBMITTED: json.dumps(errors)} if errors else {}
+
+
+def check_submitted(views: Mapping[str, View]) -> None:
+    """Raise SqlError if one of `views` was outdated when this script was submitted."""
+    errors = json.loads(os.environ.get(SUBMITTED, "{}"))
+    for view in views.values():
+        if view.copies in errors:
+            raise SqlError(errors[view.copies])
 
 
 def check(views: Mapping[str, View]) -> None:
