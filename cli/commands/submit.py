@@ -691,6 +691,12 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
         from grid.data.sql.sources import urls
 
         submission.env.update(urls.for_submission())
+    if "datafusion" in (submission.lock or ""):
+        from grid.data.sql.sources import view_copies
+
+        # A script that uses no view must run even while grid:// can't be read.
+        with contextlib.suppress(OSError, ControlError):
+            submission.env.update(view_copies.for_submission())
     if "cache" in options:
         submission.needs.append(Trait.CACHE)
     # These carry the user's language, time zone and umask. The peer puts them into the job's spec

@@ -126,7 +126,12 @@ def test_stored_view_with_copies_fails_where_its_files_have_changed(
 
     one.write_text("n\n11\n")
     check(one)
+    script = "import grid\nprint(len(grid.sql('SELECT 1')))\nprint(len(grid.sql('FROM o' + 'ld')))"
+    refused = first.job(script)
+    assert (refused.status, refused.out) == (1, "1\n")
+    assert f"{one} has changed" in " ".join(refused.err.split())
     one.write_text("n\n10\n")
+    runs(first.job(script), "1\n2\n")
     (folder / "notes.txt").touch()
     check(None)
     other.write_text("n\n1\n")
