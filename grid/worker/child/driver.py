@@ -124,7 +124,7 @@ def _fail_if_interrupted(driver_pid: int) -> None:
         shutdown.fail()
 
 
-def _attach(channel: Channel, setup: wire.Setup) -> Session:
+def _attach(channel: Channel, setup: wire.Setup) -> None:
     """Create the session, which sends the script's grid calls to the peer.
 
     If another machine takes the job over, that machine runs the script again (a replay). In a
@@ -172,7 +172,6 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
         # The comparer looks a stage up by its number, to describe a difference in words.
         comparer.stage_of = session.stages.by_number.get
         session.on_close.append(comparer.stop)
-    return session
 
 
 def _loader_for(session: Session, loader: SourceFileLoader) -> Any:

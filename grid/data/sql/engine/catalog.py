@@ -217,10 +217,9 @@ def register(
         ),
     ).check
     # 4. Now that all tables exist, add the SQL views, and search the query's plan for marks.
-    _add_views_and_check_marks(
-        session, tables, query, Registered(size, huge_columns, check), layouts, marks, frugal
-    )
-    return Registered(size, huge_columns, check)
+    facts = Registered(size, huge_columns, check)
+    _add_views_and_check_marks(session, tables, query, facts, layouts, marks, frugal)
+    return facts
 
 
 def _may_be_stored(table: Table, key: str) -> bool:

@@ -80,13 +80,10 @@ def call_each(download: Callable[..., T], calls: Sequence[tuple[Any, ...]]) -> l
             for index, args in enumerate(calls)
             if is_external(args[0])
         }
-        results = []
-        for index, args in enumerate(calls):
-            if index in futures:
-                results.append(futures[index].result())
-            else:
-                results.append(download(*args))
-        return results
+        return [
+            futures[index].result() if index in futures else download(*args)
+            for index, args in enumerate(calls)
+        ]
     finally:
         threads.shutdown(cancel_futures=True)
 

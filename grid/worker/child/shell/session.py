@@ -69,7 +69,6 @@ class Session:
         self.exit: terminal.Exit | None = None
         """The last message, once all output has been sent."""
         self._is_main = is_main
-        self._exit_code: int | None = None
         self._lock = threading.Lock()
         """Held while output is added and sent, so that a new reader misses and repeats none."""
         self._reader: Channel | None = None
@@ -136,8 +135,8 @@ class Session:
         reads_left = LAST_READS_MAX if self.has_terminal else math.inf
         linger_s = LOOK_S if self.has_terminal else LINGER_S
         sent_s = time.monotonic()
-        while not self._has_exited() or (files and reads_left):
-            has_exited = self._exit_code is not None
+        while (code := self._process.poll()) is None or (files and reads_left):
+            has_exited = code is not None
             reads_left -= int(has_exited)
             # A command closes its output just before it exits.
             wait_s = LOOK_S if files else LOOK_S / 10
@@ -152,19 +151,14 @@ class Session:
             if time.monotonic() > sent_s + PING_S:
                 sent_s = time.monotonic()
                 self.emit(1, b"")
-        assert self._exit_code is not None
-        return self._exit_code
+        assert code is not None
+        return code if code >= 0 else 128 - code
 
     def finish(self, exit_: terminal.Exit) -> None:
         """Send the exit status. This blocks while a reader is stalled."""
         with self._lock:
             self._send(exit_)
             self.exit = exit_
-
-    def _has_exited(self) -> bool:
-        if (code := self._process.poll()) is not None:
-            self._exit_code = code if code >= 0 else 128 - code
-        return self._exit_code is not None
 
     def emit(self, fd: int, data: bytes) -> None:
         """Add to the command's output. This blocks while a reader is stalled."""
@@ -267,7 +261,7 @@ class Session:
 
     def _signal(self, number: signal.Signals) -> None:
         """Signal the command's process group, and the one in its terminal's foreground."""
-        groups = [self.pid] if self._exit_code is None else []
+        groups = [self.pid] if self._process.returncode is None else []
         with contextlib.suppress(OSError):
             groups += [os.tcgetpgrp(self._input.fileno())] if self.has_terminal else []
         # A terminal without a foreground gives 0, which would mean the server's own group.
