@@ -118,10 +118,8 @@ def manifest_name(name: str) -> str:
     if not normal_name.startswith(".."):
         return normal_name
     parts = normal_name.split("/")
-    ups = sum(1 for part in parts if part == "..")
-    if ups:
-        return "/".join([f"@up{ups}", *parts[ups:]])
-    return "/".join(parts)
+    ups = parts.count("..")
+    return "/".join([f"@up{ups}", *parts[ups:]]) if ups else normal_name
 
 
 def plain_name(name: str) -> str:

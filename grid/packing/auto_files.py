@@ -643,12 +643,8 @@ def fixed_prefix(path: str) -> str:
     """
     if UNKNOWN not in path and (not patterns.has_magic(path) or _is_literal(path.lstrip(ROOTED))):
         return path
-    parts = []
-    for part in path.split("/"):
-        if UNKNOWN in part or patterns.has_magic(part):
-            break
-        parts.append(part)
-    return "/".join(parts) or ("/" if path.startswith("/") else ".")
+    folder, _ = patterns.split(path.replace(UNKNOWN, "*"))
+    return folder or "."
 
 
 def _is_hidden_below(folder: str | Path, path: str) -> bool:

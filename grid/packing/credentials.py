@@ -113,13 +113,12 @@ class Gate:
         return os.path.join(self._real_folder(folder), name)
 
 
-def may_send(path: str, specs: Iterable[FileSpec] = ()) -> bool:
+def may_send(path: str) -> bool:
     """Return whether a file, as it is at this moment, passes the gate. Raises PackError.
 
-    `specs` are the job's `--file` options. For many files, one `Gate` is faster, since it asks Git
-    only once.
+    For many files, one `Gate` is faster, since it asks Git only once.
     """
-    return Gate(specs).admits(os.path.abspath(path))
+    return Gate().admits(os.path.abspath(path))
 
 
 def objection(path: str) -> str:

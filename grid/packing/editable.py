@@ -96,7 +96,7 @@ def _places(files: NamedFiles, root: Path) -> dict[Path, Path]:
     Each Python file votes for the places in which it has the same path, or the same content.
     """
     sources = defaultdict(list)
-    for path in islice(whole_project.paths_of(root), auto_files.LOOKED_AT_MAX):
+    for path in islice(whole_project.Project(root).paths(), auto_files.LOOKED_AT_MAX):
         if path.startswith(f"{root}/") and not path.startswith(f"{root}/build/"):
             sources[os.path.basename(path)].append(path)
     votes: dict[Path, Counter[Path]] = defaultdict(Counter)

@@ -455,15 +455,10 @@ def _divide_files(
     if omitted:
         remedy = how_to_send(omitted[: auto_files.SHOWN_MAX], "to send it, ")
         notes.append(f"too large to send automatically: {auto_files.listed(omitted)}; {remedy}")
-    files = map(Path, (*priority_files, *automatic_files))
+    files = [*priority_files, *automatic_files]
     # The tarball's root will lie above all these folders. Those of `pack_files` count too, because
     # such files are placed into the same tree.
-    folders = [
-        *collector.bases,
-        *map(
-            Path, sorted({*map(os.path.dirname, (*priority_files, *automatic_files, *pack_files))})
-        ),
-    ]
+    folders = [*collector.bases, *map(Path, {*map(os.path.dirname, (*files, *pack_files))})]
     omitted_folders = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
     oversized = {
         *map(str, omitted_folders),
@@ -472,7 +467,10 @@ def _divide_files(
     # The third argument lists folders to create even if they stay empty. A job with `--after`
     # inherits other jobs' files, which may lie anywhere, so its tarball's root is that of the disk.
     tarball_contents = tarball.FolderSnapshot(
-        folders, files, [*collector.folders, *omitted_folders], "after" in submission.options
+        folders,
+        map(Path, files),
+        [*collector.folders, *omitted_folders],
+        "after" in submission.options,
     )
     return tarball_contents, pack_files, oversized
 

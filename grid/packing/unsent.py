@@ -118,7 +118,7 @@ class Scan:
         folders: Iterable[str] = (),
         oversized: Collection[str] = (),
         logs: str = "",
-        links: SharedLinks | None = None,
+        links: SharedLinks,
     ) -> None:
         """Scan the folders, beginning with those in which a job most likely looks.
 
@@ -354,7 +354,7 @@ class Scan:
         return not _with_parents([folder]).isdisjoint(self._bases)
 
     def _is_behind_kept_link(self, path: str) -> bool:
-        return self._links is not None and not _with_parents([path]).isdisjoint(self._links.targets)
+        return not _with_parents([path]).isdisjoint(self._links.targets)
 
     def _has_room(self) -> bool:
         return len(self._listed) < NAMES_MAX and self._entries_read < ENTRIES_MAX
@@ -423,7 +423,7 @@ class Scan:
 
     def _keeps_link(self, path: str) -> bool:
         """Return True if the tarball gets a link. In a personal folder, the job must name it."""
-        if not self._links or self.is_concealed(os.path.dirname(path)):
+        if self.is_concealed(os.path.dirname(path)):
             return False
         may_name = self._links.is_mentioned(path) or not self.is_concealed(path)
         return may_name and self._links.keep(path)

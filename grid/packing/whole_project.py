@@ -87,11 +87,6 @@ def choose(
     return chosen, [*filter(None, (summary, readers, dotfiles_line))]
 
 
-def paths_of(folder: Path) -> Iterator[str]:
-    """Yield the paths that the project around a folder may send, the nearest first."""
-    return Project(folder).paths()
-
-
 class Project:
     """The project around the folder `start`, or its part whose absolute paths are `is_wanted`."""
 

@@ -35,7 +35,7 @@ TOKEN = "ghp_" + "a1" * 18
 def test_credentials_are_told_from_data(desk, name, text, is_sent):
     write(desk, name, text)
     assert credentials.may_send(name) == is_sent
-    assert credentials.may_send(name, [(name, desk)])
+    assert credentials.Gate([(name, desk)]).admits(str(desk / name))
 
 
 @pytest.mark.slow
