@@ -99,14 +99,9 @@ def _rows(state: Catalogue, path: str, depth: int) -> Iterator[Row]:
     entries = state.table.entries(path, shallow=depth > 0)
     # The entries never change, but a blob's record may be gone by the time of a later page.
     contents = {blob: state.contents[blob] for _, entry in entries for blob in _blobs_of(entry)}
-    if all(map(_is_single_file, entries)):
+    if not any(isinstance(entry, Block) for _, entry in entries):
         return iter(sorted(_expand(entries, contents, path, depth), key=lambda row: row.path))
     return _expand(entries, contents, path, depth)
-
-
-def _is_single_file(item: tuple[str, Entry]) -> bool:
-    _, entry = item
-    return not isinstance(entry, Block)
 
 
 def _blobs_of(entry: Entry) -> Iterator[BlobId]:

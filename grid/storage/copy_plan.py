@@ -559,9 +559,7 @@ class CopyPlan:
         """Return when `plan` should be called again if nothing happens. Infinity means never."""
         if self._scan_incomplete:
             return -math.inf
-        return min(
-            self._retry_s, min((asked.until_s for asked in self._asked.values()), default=math.inf)
-        )
+        return min([self._retry_s, *(asked.until_s for asked in self._asked.values())])
 
     # ---- queries ----
 

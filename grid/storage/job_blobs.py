@@ -316,10 +316,8 @@ class JobData:
         try:
             if path:
                 guard = self.exchange is not None and self.exchange.hostile
-                return bytes(
-                    await self.store.adopt(Path(path), durable=False, owner=self.owner, guard=guard)
-                )
-            return bytes(await self.store.put(data, durable=False, owner=self.owner))
+                return await self.store.adopt(Path(path), owner=self.owner, guard=guard)
+            return await self.store.put(data, owner=self.owner)
         except StoreFull as error:
             raise BlobLostError(str(error)) from error
 
@@ -358,10 +356,8 @@ class JobData:
                 with suppress(StoreFull):
                     if self.store.can_spare(size, reserves=0.25):
                         guard = self.exchange.hostile
-                        return bytes(
-                            await self.store.adopt_file(
-                                private_file, durable=False, owner=self.owner, guard=guard
-                            )
+                        return await self.store.adopt_file(
+                            private_file, durable=False, owner=self.owner, guard=guard
                         )
                 self.files_waiting += 1
                 try:
@@ -442,11 +438,7 @@ class JobData:
         try:
             with self._room_for(link.lstat().st_size):
                 guard = self.exchange.hostile
-                return bytes(
-                    await self.store.adopt(
-                        link, durable=False, owner=self.owner, guard=guard, shared=True
-                    )
-                )
+                return await self.store.adopt(link, owner=self.owner, guard=guard, shared=True)
         finally:
             link.unlink(missing_ok=True)
 

@@ -174,10 +174,10 @@ def read(body: Payload) -> bytes:
 
 
 def read_part(body: Payload, offset: int, length: int) -> bytes:
-    """Return `length` bytes of a payload, which must have them. Raises OSError."""
+    """Return `length` bytes of a payload, or fewer at its end. Raises OSError."""
     if isinstance(body, bytes):
         return body[offset : offset + length]
-    return read(FileSlice(body.file, body.offset + offset, length))
+    return read(FileSlice(body.file, body.offset + offset, min(length, body.length - offset)))
 
 
 def release(body: Payload) -> None:

@@ -26,7 +26,7 @@ from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.evidence import HASH_BYTES
 from grid.storage import payload as payloads
-from grid.storage.payload import FileSlice, Payload
+from grid.storage.payload import Payload
 
 READ_BYTES: Final = 1 << 20
 
@@ -83,7 +83,7 @@ def join(pickles: Sequence[bytes], flags: int = 0) -> bytes:
 
 def flags_of(body: Payload) -> int:
     """Return the flags in a segment's header."""
-    return _read(body, FLAGS_AT, 1)[0]
+    return payloads.read_part(body, FLAGS_AT, 1)[0]
 
 
 def hash_of(body: Payload) -> bytes:
@@ -92,15 +92,9 @@ def hash_of(body: Payload) -> bytes:
     The hash leaves out the header's `PROBE_FLAGS`. These flags record which varying inputs the task
     read, such as the clock, and are not part of the task's result.
     """
-    head = bytearray(_read(body, 0, HEAD.size))
+    head = bytearray(payloads.read_part(body, 0, HEAD.size))
     head[FLAGS_AT] &= ~PROBE_FLAGS
     hasher = blake3(bytes(head))
     for at in range(HEAD.size, payloads.size_of(body), READ_BYTES):
-        hasher.update(_read(body, at, READ_BYTES))
+        hasher.update(payloads.read_part(body, at, READ_BYTES))
     return hasher.digest(HASH_BYTES)
-
-
-def _read(body: Payload, at: int, size: int) -> bytes:
-    if isinstance(body, bytes):
-        return body[at : at + size]
-    return payloads.read(FileSlice(body.file, body.offset + at, min(size, body.length - at)))

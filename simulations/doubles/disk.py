@@ -20,7 +20,7 @@ from typing import Final, TypeVar, TypeVarTuple, Unpack
 
 import trio
 
-from grid.storage.blobs.blob import Buffer
+from grid.ipc.frames import Buffer
 from grid.storage.blobs.disk import FILE_MODE
 
 T = TypeVar("T")

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import NewType, TypeAlias
+from typing import NewType
 
 from blake3 import blake3
 
 from dht.core.callbacks import NameOf
 from dht.core.identity import PeerId, short_hash, short_id
+from grid.ipc.frames import Buffer, size_of
 
 BlobId = NewType("BlobId", bytes)
 """The name of a blob: the 32-byte BLAKE3 hash of its content."""
-Buffer: TypeAlias = bytes | bytearray | memoryview
 
 BLOB_ID_BYTES = 32
 CHUNK_BYTES = 1 << 20
@@ -89,9 +89,7 @@ BLOB_ERRORS = (BlobUnavailable, BlobMissing, BadBlob, StoreFull, ValueError)
 
 def blob_id(*buffers: Buffer) -> BlobId:
     """Return the name of the blob whose content is the concatenation of `buffers`."""
-    hasher = blake3(
-        max_threads=blake3.AUTO if total_bytes(buffers) >= PARALLEL_HASH_BYTES_MIN else 1
-    )
+    hasher = blake3(max_threads=blake3.AUTO if size_of(buffers) >= PARALLEL_HASH_BYTES_MIN else 1)
     for buffer in buffers:
         hasher.update(buffer)
     return BlobId(hasher.digest())
@@ -102,10 +100,6 @@ def blob_id_from_hex(text: str) -> BlobId:
     if len(text) != 2 * BLOB_ID_BYTES or text.strip("0123456789abcdef"):
         raise ValueError(f"{text[:80]!r} is not a valid blob name")
     return BlobId(bytes.fromhex(text))
-
-
-def total_bytes(buffers: tuple[Buffer, ...]) -> int:
-    return sum(b.nbytes if isinstance(b, memoryview) else len(b) for b in buffers)
 
 
 def chunk_count(size: int) -> int:

@@ -23,8 +23,9 @@ from typing import Protocol, TypeVar, TypeVarTuple, Unpack
 import trio
 from blake3 import blake3
 
+from grid.ipc.frames import Buffer
 from grid.platform import files
-from grid.storage.blobs.blob import PARALLEL_HASH_BYTES_MIN, BlobId, Buffer, chunk_span
+from grid.storage.blobs.blob import PARALLEL_HASH_BYTES_MIN, BlobId, chunk_span
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")

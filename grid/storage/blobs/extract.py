@@ -12,7 +12,6 @@ opens it (see `grid.platform.stubs`). Every function here blocks.
 
 from __future__ import annotations
 
-import errno
 import os
 import stat
 from collections.abc import Callable, Iterator
@@ -23,7 +22,7 @@ from pathlib import Path
 
 from grid.ipc import patterns
 from grid.platform import stubs
-from grid.platform.files import copy_some
+from grid.platform.files import copy_range
 from grid.storage.blobs.disk import CREATE_FLAGS, FILE_MODE
 from grid.storage.blobs.manifest import InputFile
 from grid.storage.trees import FOLDER_FLAGS
@@ -56,7 +55,7 @@ class Extractor:
         """
         with source.open("rb", buffering=0) as pack:
             for file in files:
-                write = partial(_copy, pack.fileno(), offset=file.offset, size=file.size)
+                write = partial(copy_range, pack.fileno(), offset=file.offset, length=file.size)
                 if is_watched:
                     with self._replacing(file) as temp:
                         _create(self._root, temp, file, write)
@@ -160,19 +159,10 @@ def fill(path: Path, source: Path, table: stubs.Table) -> None:
         if (content := table.content_of(target)) is not None:
             try:
                 with source.open("rb", buffering=0) as blob:
-                    _copy(blob.fileno(), target, content.offset, status.st_size)
+                    copy_range(blob.fileno(), target, content.offset, status.st_size)
             finally:
                 os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
             table.unmark(target)
-
-
-def _copy(source: int, target: int, offset: int, size: int) -> None:
-    end = offset + size
-    while offset < end:
-        copied = copy_some(source, target, offset, end - offset)
-        if not copied:
-            raise OSError(errno.EIO, "the pack ends before the file that it should hold")
-        offset += copied
 
 
 def _open_subfolder(folder: int, part: str) -> int:

@@ -42,6 +42,7 @@ from pathlib import Path
 
 from dht.core.callbacks import Clock
 from dht.core.identity import short_hash
+from grid.ipc.frames import Buffer, size_of
 from grid.storage.blobs import disk as files
 from grid.storage.blobs.blob import (
     BLOB_BYTES_MAX,
@@ -49,10 +50,8 @@ from grid.storage.blobs.blob import (
     SMALL_BYTES_MAX,
     BlobId,
     BlobMissing,
-    Buffer,
     StoreFull,
     blob_id,
-    total_bytes,
 )
 from grid.storage.blobs.disk import Disk, RealDisk, allocated, unlink_quietly
 from grid.storage.blobs.layout import StorePaths
@@ -156,7 +155,7 @@ class BlobStore:
         power cut once this method returns. A caller that already knows the hash can pass it as
         `blob`. Raises StoreFull or OSError.
         """
-        size = total_bytes(buffers)
+        size = size_of(buffers)
         if size <= SMALL_BYTES_MAX and not durable:
             return self.put_now(buffers, owner)
         if blob is None and size > CHUNK_BYTES:
@@ -515,7 +514,7 @@ class BlobStore:
 
     async def _write(self, blob: BlobId, buffers: tuple[Buffer, ...], *, sync: bool) -> bool:
         """Write the blob's file. Return False if it already had a verified file, which stays."""
-        size = total_bytes(buffers)
+        size = size_of(buffers)
         temp = self._layout.temp()
         await self._room.write(
             self.disk, size, lambda: files.write_file(self.disk, temp, buffers, sync=sync)

@@ -13,7 +13,7 @@ from typing import Any
 
 import trio
 
-from grid.storage.blobs.blob import Buffer
+from grid.ipc.frames import Buffer
 from grid.storage.blobs.disk import FILE_MODE, RealDisk
 
 

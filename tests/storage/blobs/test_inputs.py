@@ -245,7 +245,7 @@ async def test_pack_shorter_than_its_files(job: Job) -> None:
 
     job.packs = Careless(job.store)
     tree = await job.open()
-    with pytest.raises(OSError, match="ends before"):
+    with pytest.raises(OSError, match="too early"):
         await tree.materialize("b")
     assert job.extracted().keys() <= {"a"}
 
@@ -260,7 +260,7 @@ async def test_full_disk_is_told(
         raise OSError(28, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(extract, "copy_some", full)
+        patch.setattr(extract, "copy_range", full)
         with pytest.raises(StoreFull, match="the disk is full"):
             await tree.materialize("a")
     assert job.extracted() == {}
