@@ -249,20 +249,17 @@ class WorkerHandle:
         path, data, shared = self._arguments(bundle, held, spool)
         bundle.attempt = stage.attempts.get(bundle.lo, 0)
         timed = bool(options.task_timeout_s)
-        leading_fields = (
-            bundle.number,
-            bundle.stage,
-            function.number,
-            held.segment.first,
-            bundle.lo,
-            bundle.hi,
-        )
         # `probed` has the tasks whose results differed between machines under `--verify`. With
         # `probe`, the worker looks for the cause.
         probe = stage.probed is not None and stage.probed.touches(bundle.lo, bundle.hi)
         self.post(
             wire.Run(
-                *leading_fields,
+                bundle.number,
+                bundle.stage,
+                function.number,
+                held.segment.first,
+                bundle.lo,
+                bundle.hi,
                 bundle.attempt,
                 path,
                 timed,

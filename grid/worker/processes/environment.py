@@ -265,7 +265,7 @@ async def ensure(
     cache_dir: Path,
     nursery: Nursery | None = None,
     installer: Installer | None = None,
-    wheels: Sequence[Wheel | Path] = (),
+    wheels: Sequence[Wheel] = (),
     is_needed: Callable[[], bool] = lambda: False,
 ) -> Environment:
     """Return the environment for the packages in `lock_text`, building it first if it is not in
@@ -293,10 +293,8 @@ async def ensure(
     # These imports are late because they would slow down every start of the peer.
     from grid.worker.processes.conda import lock
     from grid.worker.processes.installer import Installer
-    from grid.worker.processes.wheels import Wheel
 
     cache_dir = _folder(cache_dir)
-    job_wheels = [Wheel.local(wheel) if isinstance(wheel, Path) else wheel for wheel in wheels]
     job_installer = installer or Installer()
     # `conda_lock` is the lock's conda section, if any. `solution` is its list for this machine.
     conda_lock = lock.read(lock_text)
@@ -339,16 +337,16 @@ async def ensure(
                     rattler_env.prefix,
                     job_installer,
                     lock_text,
-                    job_wheels,
+                    wheels,
                     venv.parent,
                 )
                 return
-        await job_installer.install(lock_text, job_wheels, venv)
+        await job_installer.install(lock_text, wheels, venv)
 
     # The key covers the job's wheels as well as its lock. A lock accepts the hashes of all
     # platforms' wheels, so a job could send another platform's wheel under a false name. The broken
     # environment must not be shared with other jobs that have the same lock.
-    key_text = "".join([lock_text, *(f"\n{wheel.name} {wheel.content_id}" for wheel in job_wheels)])
+    key_text = "".join([lock_text, *(f"\n{wheel.name} {wheel.content_id}" for wheel in wheels)])
     # Installed conda packages contain their absolute path, so the key covers `cache_dir`. Their
     # install scripts run only in a sandbox, and have network access only if `builds` is set. Both
     # affect the result, so the key covers them too.

@@ -149,10 +149,8 @@ class Memory:
         process_bytes = process_kib << 10
         shared, kernel = ownerless_bytes()
         # Other programs can't have more than the whole machine has, so follow any decrease.
-        self._others_shared, self._others_kernel = (
-            min(self._others_shared, shared),
-            min(self._others_kernel, kernel),
-        )
+        self._others_shared = min(self._others_shared, shared)
+        self._others_kernel = min(self._others_kernel, kernel)
         if process_bytes + shared + kernel <= exact_above:
             return Used(process_bytes + shared + kernel)
         network = _own_network(proc_folders)

@@ -152,8 +152,7 @@ class Reservations:
 
     def held_by(self, job: bytes) -> Resources:
         """Return the resources that are kept for a job."""
-        reservation = self.by_job.get(job)
-        return reservation.needs if reservation and reservation.state is State.GRANTED else NOTHING
+        return self.by_job[job].needs if self.is_granted(job) else NOTHING
 
     def is_granted(self, job: bytes) -> bool:
         """Return True if a job has a granted reservation, even one without a core."""

@@ -506,7 +506,6 @@ class Helper:
             if answer.fence > steal.epoch:
                 self._outgoing.post(victim, JobsWanted())
             return _Answer(
-                granted=False,
                 hints=tuple(map(PeerId, answer.hints[: limits.HINTS_MAX])),
                 parked=answer.parked,
             )

@@ -209,19 +209,16 @@ class RemoteScheduler:
         """
         self.runner.scheduler = self
         self.intake.functions = functions
-        tasks_by_stage = self.held()
         task_ranges = tuple(
-            (stage, *part) for stage, tasks in tasks_by_stage.items() for part in tasks
+            (stage, *part) for stage, tasks in self.held().items() for part in tasks
         )
         # A helper's result names its task's block of arguments by that block's hash, `blob` (see
         # `_segment_name`). A leader may not have set `blob` for tasks that it ran itself. `digest`
         # is the same hash, if it was computed already.
         for stage, lo, hi in task_ranges:
             if held_stage := self.runner.store.stages.get(stage):
-                for held_segment in (
-                    held_stage.held[segment.first]
-                    for segment in held_stage.segments.overlapping(lo, hi)
-                ):
+                for segment in held_stage.segments.overlapping(lo, hi):
+                    held_segment = held_stage.held[segment.first]
                     held_segment.blob = held_segment.digest or hash_of(held_segment.body or b"")
         grant = Grant(self.job, self.epoch, self._me, 0, task_ranges, ())
         self.intake.chains.add([Link(self._me, grant, sign(grant, GRANT_DOMAIN, self._identity))])
@@ -631,13 +628,8 @@ class RemoteScheduler:
         for worker in self.runner.workers:
             if worker.token == message.token:
                 if path is not None and isinstance(to_worker, wire.Result):
-                    to_worker = wire.Result(
-                        to_worker.stage,
-                        to_worker.lo,
-                        to_worker.hi,
-                        self.runner.spool.link(str(path)),
-                        to_worker.skip,
-                    )
+                    link = self.runner.spool.link(str(path))
+                    to_worker = msgspec.structs.replace(to_worker, path=link)
                     path = None
                 worker.post(to_worker, path.read_bytes() if path else message.body)
                 return

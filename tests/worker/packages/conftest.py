@@ -53,7 +53,8 @@ class Machine:
 
     async def install(self, lock: str, wheels: Sequence[Wheel | Path] = ()) -> dict[str, str]:
         """Return the source of each module in the lock's environment."""
-        built = await ensure(lock, python_minor(), self.cache, None, self.installer, wheels)
+        sent = [Wheel.local(each) if isinstance(each, Path) else each for each in wheels]
+        built = await ensure(lock, python_minor(), self.cache, None, self.installer, sent)
         return _modules(Path(built.sites[0]))
 
 
