@@ -66,7 +66,7 @@ WRITTEN_BY_INSTALLERS: Final = re.compile(
 )
 
 
-class _Cached(Distribution):
+class CachedDistribution(Distribution):
     """A package whose metadata is parsed once. The standard class parses it at every access."""
 
     def __init__(self, standard: Distribution) -> None:
@@ -99,7 +99,9 @@ class Installed:
     def distributions(self) -> dict[str, Distribution]:
         """The environment's packages by their normalized names."""
         by_name: dict[str, Distribution] = {}
-        for distribution in map(_Cached, distributions(path=list(self.environment.sites))):
+        for distribution in map(
+            CachedDistribution, distributions(path=list(self.environment.sites))
+        ):
             by_name.setdefault(canonicalize_name(distribution.metadata["Name"] or ""), distribution)
         return {
             name: distribution
@@ -246,7 +248,7 @@ class Installed:
         request = Request(sorted(missing), preferred=self.versions(), installed=with_versions)
         # The grid may have no machine of the other platform, so a failure must not stop the job.
         with contextlib.suppress(PackError):
-            return [each for each in resolver.resolve(request) if each.name not in present]
+            return [each for each in resolver.attempt(request) if each.name not in present]
         return []
 
     def files(self, name: str) -> Sizes:

@@ -161,6 +161,26 @@ class Resolver:
             self.remember(pinned.write(packages, self.temporary).read_bytes(), cache_file)
         return packages
 
+    def attempt(self, request: Request) -> Packages:
+        """Resolve a request that the job can do without. Raises PackError.
+
+        Nobody corrects such a request, so it would fail again for every job. The cache therefore
+        also remembers that the indexes can't satisfy it.
+        """
+        cache_file = self._cache_file(request).with_suffix(".txt")
+        with contextlib.suppress(OSError):
+            if is_fresh(cache_file):
+                raise PackError(cache_file.read_text("utf-8"))
+        try:
+            return self.resolve(request)
+        except PackError as error:
+            # An outage or a refused login may be over soon. uv reports the latter as a missing
+            # package, with a hint that begins with "An index".
+            reason = str(error.__cause__)
+            if "unsatisfiable" in reason and "An index" not in reason:
+                self.remember(reason.encode(), cache_file)
+            raise
+
     def export(self, folder: Path, *options: str) -> Packages:
         """Return the packages in a lock file of uv, which `options` select. Raises PackError."""
         # `OWN_NAME` is peergrid itself. Jobs never install it, because every machine has it.
