@@ -31,6 +31,7 @@ from grid.ipc.errors import PackError
 from grid.packing import credentials, imports, libraries, tarball
 from grid.packing.own_code.import_path import is_peergrid
 from grid.packing.packages import pinned
+from grid.packing.packages.installed import CachedDistribution
 from grid.packing.packages.resolver import Request, Resolver
 from grid.packing.terms import NamedFiles, Notes, canonicalize_name
 from grid.worker.processes.environment import REFUSED
@@ -94,8 +95,8 @@ def _distributions(
     a list of all others.
     """
     to_pin: _Pinned = {}
-    to_send = []
-    for distribution in distributions(path=list(sites)):
+    to_send: list[Distribution] = []
+    for distribution in map(CachedDistribution, distributions(path=list(sites))):
         name = canonicalize_name(distribution.metadata["Name"] or "")
         if not name or name == pinned.OWN_NAME or name in to_pin:
             continue
@@ -186,7 +187,7 @@ def _lock(
             return ""
         try:
             # `complete` says that the pins list every package, so no dependencies are added.
-            packages = resolver.resolve(Request(pins, complete=True))
+            packages = resolver.attempt(Request(pins, complete=True))
         except PackError as error:
             # The cause is uv's error, which names the unknown packages only in its text.
             why = error.message

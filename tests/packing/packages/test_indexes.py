@@ -6,8 +6,10 @@ from pathlib import Path
 import platformdirs
 import pytest
 
+from grid.ipc.errors import PackError
+from grid.packing import notebook
 from grid.packing.packages import wheels
-from grid.packing.packages.resolver import Resolver
+from grid.packing.packages.resolver import Request, Resolver
 from tests.doubles.packages import USER, pin, project, sdist, serve, wheel
 
 pytestmark = pytest.mark.slow
@@ -285,3 +287,32 @@ def test_a_private_wheel_is_unpacked_once_unless_its_copy_is_damaged(desk, compa
     kept.write_bytes(b"damaged")
     assert desk.packages("import acme", header) == {"acme": "company"}
     assert fetched == ["acme", "acme"]
+
+
+def test_second_session_does_not_ask_again_for_a_package_that_the_index_lacks(desk, tmp_path):
+    site = tmp_path / "site-packages"
+    for name in "acme", "unpublished":
+        metadata = site / f"{name}-1.0.dist-info/METADATA"
+        metadata.parent.mkdir(parents=True)
+        metadata.write_text(f"Name: {name}\nVersion: 1.0\n")
+
+    def pack():
+        return notebook.pack([str(site)], Resolver(), tmp_path / "code", alone=False, works=False)
+
+    lock, notes = pack()
+    assert ("acme==1.0" in lock, "unpublished" in lock, notes) == (True, False, [])
+    desk.public.requests.clear()
+    assert pack() == (lock, notes)
+    assert not [path for path in desk.public.requests if "unpublished" in path]
+
+
+def test_refused_login_is_not_remembered_as_a_missing_package(desk, tmp_path, monkeypatch):
+    request = Request(["acme==1.0"], complete=True)
+    with serve(tmp_path / "locked", password="opensesame") as index:
+        wheel(index.folder, "acme", "company")
+        monkeypatch.setenv("UV_DEFAULT_INDEX", index.url)
+        with pytest.raises(PackError):
+            Resolver().attempt(request)
+        netrc = desk.write("netrc", f"machine 127.0.0.1 login {USER} password opensesame")
+        monkeypatch.setenv("NETRC", str(netrc))
+        assert [package.pin for package in Resolver().attempt(request)] == ["acme==1.0"]
