@@ -220,7 +220,8 @@ def run(line: str, folder: Path, home: Path) -> tuple[float, str]:
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     env = os.environ | {"GRID_HOME": str(home), "XDG_CACHE_HOME": f"{home}-cache", "PATH": path}
     # An activated environment would send all of this one's packages with each shell.
-    for name in "VIRTUAL_ENV", "PYTHONUNBUFFERED", "PYTHONDONTWRITEBYTECODE":
+    env["VIRTUAL_ENV"] = ""
+    for name in "PYTHONUNBUFFERED", "PYTHONDONTWRITEBYTECODE":
         env.pop(name, None)
     began_s = time.perf_counter()
     done = subprocess.run(

@@ -59,7 +59,7 @@ def main(words: list[str]) -> None:
     parser.add_argument("--files", type=int, default=20_000)
     files = parser.parse_args(words).files
     # A shell would get all packages of an activated environment.
-    os.environ.pop("VIRTUAL_ENV", None)
+    os.environ["VIRTUAL_ENV"] = ""
     with tempfile.TemporaryDirectory() as root, Grid(Path(root)) as grid:
         laptop = desk_in(grid).laptop
         make_project(laptop.folder, files)

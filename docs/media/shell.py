@@ -40,7 +40,7 @@ def roll_until(film: Film, terminal: Terminal, text: str) -> None:
 def main() -> None:
     """Record the whole story."""
     # The script's own packages are not part of the story.
-    os.environ.pop("VIRTUAL_ENV", None)
+    os.environ["VIRTUAL_ENV"] = ""
     with tempfile.TemporaryDirectory() as folder:
         (project := Path(folder) / "project").mkdir()
         (project / "train.py").write_text(TRAIN)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import shutil
 import sys
 import sysconfig
 from collections.abc import Iterator
@@ -146,6 +147,19 @@ def environments(project: Project | None) -> list[PythonEnvironment]:
         for prefix in prefixes
     )
     return list(dict.fromkeys(filter(None, candidates)))
+
+
+def environment_on_path() -> PythonEnvironment | None:
+    """Return the virtual or conda environment that the command `python` runs, if there is one.
+
+    An empty VIRTUAL_ENV says that the user works in no environment.
+    """
+    python = shutil.which("python")
+    if not python or os.environ.get("VIRTUAL_ENV") == "":
+        return None
+    prefix = Path(python).absolute().parent.parent
+    is_environment = (prefix / "pyvenv.cfg").exists() or (prefix / "conda-meta").exists()
+    return _environment(prefix) if is_environment else None
 
 
 def read_toml(path: Path) -> TomlTable:

@@ -109,7 +109,7 @@ def test_no_planted_secret_reaches_a_colleague(peers, way, tmp_path, monkeypatch
     laptop, colleague = peers
     laptop.folder = tmp_path
     # A shell and `--as-is` would otherwise send all packages of the tests' own environment.
-    monkeypatch.delenv("VIRTUAL_ENV", raising=False)
+    monkeypatch.setenv("VIRTUAL_ENV", "")
     for name, text in FILES.items():
         write(tmp_path, name, text)
     token = GIVEN + way.replace(" ", "")

@@ -53,7 +53,7 @@ def peer(one, tmp_path, monkeypatch):
 )
 def test_no_name_reaches_a_colleague(peers, folder, way, tmp_path, monkeypatch):
     laptop, colleague = peers
-    monkeypatch.delenv("VIRTUAL_ENV", raising=False)
+    monkeypatch.setenv("VIRTUAL_ENV", "")
     home = tmp_path / "people/ann"
     marker = f"sent from {tmp_path.name}"
     for name in "x", "Documents/y", "job.py", "project/job.py":

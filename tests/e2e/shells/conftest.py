@@ -10,7 +10,7 @@ from tests.e2e.shells.desks import Desk, desk_in
 @pytest.fixture(autouse=True)
 def _no_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     """A shell would get all packages of the tests' own environment, if that is activated."""
-    monkeypatch.delenv("VIRTUAL_ENV", raising=False)
+    monkeypatch.setenv("VIRTUAL_ENV", "")
 
 
 @pytest.fixture(scope="module", params=["sandbox", "no-sandbox"])

@@ -87,7 +87,7 @@ def desk(tmp_path, public, monkeypatch):
         for version in ("1.0", "2.0"):
             wheel(public.folder, name, f"public {version}", version)
     for name in ("VIRTUAL_ENV", "CONDA_PREFIX"):
-        monkeypatch.delenv(name, raising=False)
+        monkeypatch.setenv(name, "")
     (tmp_path / "desk").mkdir()
     monkeypatch.chdir(tmp_path / "desk")
     return Desk(tmp_path / "desk", public)

@@ -29,7 +29,7 @@ def check(scenario: Scenario, python: Path | None = None) -> Outcome:
         mock.patch.dict(os.environ),
     ):
         # A shell would get all packages of an activated environment.
-        os.environ.pop("VIRTUAL_ENV", None)
+        os.environ["VIRTUAL_ENV"] = ""
         return referee.check(scenario, RealPeers(grid, python))
 
 
