@@ -30,7 +30,8 @@ the lock. With `--with pandas`, which depends on numpy, rule 2 is enough.
 With `--as-is`, nothing shows what a command or a tool will import. Unless it has `-r`, it gets all
 packages of the environment in which the user works. A script gets the plug-ins and optional imports
 that it would find there (`optional.py`), unless a header, a lock or `-r` decides its packages. If
-there is no such environment, a shell gets what `uv sync` would install from the project's lock.
+there is no such environment, a shell gets what `uv sync` would install from the project's lock, or
+else the packages of the environment whose `python` is on the PATH.
 
 A file of `-r` may also be a conda environment file. If its packages include Python, they replace
 the project and the user's environment, and only `--with`, `-r` and the header add to them.
@@ -354,6 +355,10 @@ class _Chooser:
             if wanted.is_shell and locks:
                 # The last one includes the tools for development.
                 return self._all_locked(locks[-1])
+            if wanted.is_shell and (on_path := projects.environment_on_path()):
+                from grid.packing.packages.installed import Installed
+
+                return self._all_of(Installed(on_path))
         has_named_packages = self._named or self._requirement_files
         if not has_named_packages and not self._imports.foreign:
             return Choice(resolver)

@@ -307,3 +307,19 @@ def test_package_that_only_a_mac_requires_and_can_install_goes_only_to_macs(desk
     }
     limited = {each.name: each.condition for each in installed._with_mac_markers(public)}
     assert limited == dict.fromkeys(tags, "") | {"objc": " ; sys_platform == 'darwin'"}
+
+
+def test_shell_gets_the_environment_on_the_path_unless_the_project_has_a_lock(desk, monkeypatch):
+    def packages():
+        script, header = desk.write("job.py"), Header(exists=False)
+        wanted = choose.Wanted(script, header, whole_environment=True, is_shell=True)
+        return [package.pin for package in choose.choose(wanted).packages]
+
+    environment(desk, "tool==2.0", name="../elsewhere")
+    monkeypatch.setenv("PATH", str(desk.folder.parent / "elsewhere/bin"), prepend=os.pathsep)
+    monkeypatch.setenv("VIRTUAL_ENV", "")
+    assert packages() == []
+    monkeypatch.delenv("VIRTUAL_ENV")
+    assert packages() == ["tool==2.0"]
+    locked(desk, "acme")
+    assert packages() == ["acme==1.0"]
