@@ -121,8 +121,10 @@ class OutputStream:
     def _show_print(self, event: Printed, body: bytes) -> None:
         # Text that a task writes to stdout is also sent with the task's result, and then appears in
         # the script's stdout. On a terminal, showing this event too would print the text twice.
-        if event.fd != 1 or not sys.stdout.isatty():
+        if event.fd != 1:
             self._prints.show(event.stage, event.index, body)
+        elif not sys.stdout.isatty():
+            self._prints.show_copy(event.stage, event.index, body)
 
     def _unseen(self, name: str, offset: int, body: bytes) -> bytes:
         """Return the part of an output event's `body` that has not been shown yet."""

@@ -176,6 +176,8 @@ def job_cells(job: JobRow, width: int, retries: Mapping[str, JobRow]) -> Cells:
     state = state_and_place(job)
     style = STATE_STYLES.get(state, "cyan")
     done = f"{job.done:,}/{job.total:,}"
+    if job.open and job.state in LIVE_STATES:
+        done += "+"
     progress = bar(job.done, job.total, BAR_CHARS)
     if state == "done" and job.done >= job.total:
         done = f"{job.done:,}"

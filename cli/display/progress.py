@@ -40,6 +40,12 @@ logs JOB --task STAGE:INDEX` shows a task's full output.
 """
 PRINT_LINES_BURST = 200
 PRINT_LINE_CHARS_MAX = 2000
+COPIED_TASKS_MAX = 20
+"""If more tasks than this begin to print within `LINE_INTERVAL_S`, only the long ones' stdout is
+copied to stderr.
+"""
+PRINTING_TASKS_MAX = 4096
+"""The time of a task's first print is kept for this many tasks, more than run at once."""
 RATE_SAMPLES_MAX = 30
 """A transfer's rate is measured over this many of its latest reports."""
 USUAL = ("driver", "installing", "starting")
@@ -166,6 +172,9 @@ class Progress:
             return [("  ".join(words), "dim"), *failures]
         rate = (done - done_at_start) / elapsed_s if elapsed_s > 0.2 else 0.0
         words = progress_words(done, total, rate, stage.left_s or 0)
+        # The total of an open stage may still grow.
+        if stage.open:
+            words[0] += "+"
         # This count is the whole job's so far, and includes runs whose results were not used. It
         # could contradict the job's last line, so it is left out of every line that stays.
         if self._machines and is_terminal(sys.stderr):
@@ -188,6 +197,24 @@ class Prints:
         self._tokens = float(PRINT_LINES_BURST)
         self._refilled_s = now()
         self._left_out = 0
+        self._first_print_s: dict[tuple[int, int], float] = {}
+        self._newest_tasks_s: deque[float] = deque(maxlen=COPIED_TASKS_MAX + 1)
+        """The latest values of `_first_print_s`."""
+
+    def show_copy(self, stage: int, index: int, body: bytes) -> None:
+        """Show a copy of a task's stdout, unless the task is one of many short ones.
+
+        Their text soon reaches the script's stdout, and its copies would bury what is on stderr.
+        """
+        now_s, task, newest_s = self._now(), (stage, index), self._newest_tasks_s
+        if task not in self._first_print_s:
+            self._first_print_s[task] = now_s
+            newest_s.append(now_s)
+            if len(self._first_print_s) > PRINTING_TASKS_MAX:
+                del self._first_print_s[next(iter(self._first_print_s))]
+        are_many = len(newest_s) > COPIED_TASKS_MAX and now_s - newest_s[0] < LINE_INTERVAL_S
+        if not are_many or now_s - self._first_print_s[task] >= LONG_S:
+            self.show(stage, index, body)
 
     def show(self, stage: int, index: int, body: bytes) -> None:
         """Show the lines in `body` that have text. Lines over the rate limit are only counted."""

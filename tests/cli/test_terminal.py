@@ -21,9 +21,11 @@ from rich.cells import cell_len
 
 from cli.commands.status import Rate
 from cli.display.console import Console, render
+from cli.display.jobs import job_cells
 from cli.display.overview import overview, plain_machines
 from cli.display.progress import Prints, Progress
 from cli.display.text import clean, table, wrap_line
+from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import ControlError, typed
 from grid.ipc.phrases import bar, format_duration, format_size
@@ -397,6 +399,35 @@ def test_prints_left_out_are_counted(capsys: pytest.CaptureFixture[str]) -> None
         == "… 10 printed lines left out. To see all output of a task: grid logs abcdef01 --task STAGE:INDEX"
     )
     assert lines[201:] == ["[1:3] y"]
+
+
+def test_stdout_of_many_short_tasks_is_not_copied(capsys: pytest.CaptureFixture[str]) -> None:
+    now_s = 0.0
+    prints = Prints("abcdef0123", now=lambda: now_s)
+    for index in range(3000):
+        now_s = index / 100
+        prints.show_copy(0, index, b"short\n")
+    prints.show(0, 2999, b"a warning\n")
+    prints.show_copy(0, 0, b"still running\n")
+    now_s += 60
+    prints.show_copy(1, 0, b"after the rush\n")
+    prints.close()
+    assert capsys.readouterr().err.splitlines() == [
+        *(f"[0:{index}] short" for index in range(20)),
+        "[0:2999] a warning",
+        "[0:0] still running",
+        "[1:0] after the rush",
+    ]
+
+
+def test_total_that_may_still_grow_has_a_plus(capsys: pytest.CaptureFixture[str]) -> None:
+    now_s = 0.0
+    progress = Progress(now=lambda: now_s)
+    now_s = 10.0
+    progress.take("progress", progress_event(total=9, open=True))
+    assert capsys.readouterr().err.endswith("  5/9+\n")
+    row = JobRow(id="a", name="f", state="running", leader="", submitted_s=0, total=9, open=True)
+    assert job_cells(row, 80, {})["done"] == "0/9+"
 
 
 def test_throughput_is_measured_between_looks() -> None:
