@@ -20,7 +20,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from cli.commands.results import logs, point_to_results
-from cli.commands.submit import Job, detached, say_how_to_fetch
+from cli.commands.submit import Job, detached, download_files, say_how_to_fetch
 from cli.display.console import console, is_terminal
 from cli.display.text import short
 from cli.errors import DETACHED, Exit, UsageError, status_of_outcome
@@ -130,10 +130,15 @@ def retry(
                     packages.restore(visit, job_id)
                     return visit.run()
             logs(new_id, follow=True, task=None, json=False)
-            if status := status_of_outcome(client.ask(Ending, "wait", job=new_id)):
-                return status
-            if (description := client.ask(Description, "show", job=new_id)).files:
+            status = status_of_outcome(client.ask(Ending, "wait", job=new_id))
+            # The jobs of a sweep would overwrite each other's files.
+            is_here = folders.of_job(home, new_id) == os.getcwd() and not selection.is_many
+            if is_here and (target := folders.target_of(home, new_id)):
+                download_files(client, new_id, target, status)
+            elif not status and (description := client.ask(Description, "show", job=new_id)).files:
                 point_to_results(new_id, description)
+            if status:
+                return status
         return 0
 
     with select("retry", words, every, state) as selection:
@@ -192,4 +197,6 @@ def _submit(
         say_how_to_fetch(old.name, ids[0], in_place=job.in_place)
     folders.remember(home, ids[0], folders.of_job(home, old.id))
     folders.remember_ports(home, ids[0], folders.ports_of(home, old.id))
+    if target := folders.target_of(home, old.id):
+        folders.remember_target(home, ids[0], target)
     return ids[0], status

@@ -467,8 +467,13 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
         return
     is_interactive = is_terminal(sys.stderr)
     # On a terminal, the message below already includes the id.
-    if not (is_interactive and is_terminal(sys.stdout)):
+    if job.detach and not (is_interactive and is_terminal(sys.stdout)):
         console.data(id_)
+    elif not is_interactive:
+        console.say(f"job {id_}")
+    # A retry without `--detach` goes on to show the job, so nobody is about to close the machine.
+    if not (job.detach or job.is_shell):
+        warning, copies = "", []
     shutdown_advice = f" {warning[:1].upper()}{warning[1:]}." if warning else ""
     # This command ends now, and so can't withdraw the advice later.
     if warning.startswith("leave this machine on"):
@@ -567,8 +572,10 @@ def _follow(
         # After a job in place, refresh this machine's NFS cache so that the job's files show.
         see_files(output_stream.client, output_stream.job)
         report_end(output_stream.client, output_stream.job, outcome)
-        _download_files(output_stream, job, output, status)
+        target = _target_of(job, output)
+        download_files(output_stream.client, output_stream.job, target, status)
         if status and home is not None:
+            folders.remember_target(home, output_stream.job, target)
             job.remember(home, output_stream.job)
             reruns.offer(home, output_stream.client, output_stream.job)
     except Detached:
@@ -583,9 +590,16 @@ def _follow(
     return status
 
 
-def _download_files(
-    output_stream: OutputStream, job: Job, output: Path | None, status: int
-) -> None:
+def _target_of(job: Job, output: Path | None) -> folders.Target:
+    # A program that is not sent, such as gzip, gets a made-up path in the working folder.
+    script = (job.command.program.file or "program") if job.command else job.script
+    arguments = job.command.mentioned if job.command else job.arguments
+    return folders.Target(
+        str(output or ""), str(script), [word for word in arguments if "../" in word]
+    )
+
+
+def download_files(client: Client, id_: str, target: folders.Target, status: int) -> None:
     """Download the job's files.
 
     If the job itself failed, a download error is only printed, so that the command still exits with
@@ -593,20 +607,15 @@ def _download_files(
     """
     from cli.download import OUTPUT_PREFIX, fetch, fetch_in_place, history_of
 
-    client, id_ = output_stream.client, output_stream.job
+    script = Path(target.script)
     try:
         files = client.ask(Result, "result", job=id_, stdout=False).files
         history = history_of(Home.open().path, client, id_)
-        # The script's folder limits where files may be written. A program that is not sent, such as
-        # gzip, gets a made-up path in the working folder.
-        script = Path(job.command.program.file or "program") if job.command else job.script
-        if output is None:
-            # Each file goes where a local run would have put it. That may be above the working
-            # folder if the user's arguments name such a path.
-            arguments = job.command.mentioned if job.command else job.arguments
-            fetch_in_place(client, id_, files, script, arguments, history=history)
+        if target.output:
+            fetch(client, id_, files, Path(target.output), OUTPUT_PREFIX, script, history=history)
         else:
-            fetch(client, id_, files, output, OUTPUT_PREFIX, script, history=history)
+            # Each file goes where a local run would have put it.
+            fetch_in_place(client, id_, files, script, target.arguments, history=history)
     except ControlError as error:
         if status == 0:
             raise

@@ -10,7 +10,7 @@ import json
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from grid.storage.disk import write_file
 
@@ -21,6 +21,17 @@ FOLDERS: Final = "folders.json"
 """The file in the home that maps the ids of jobs to their folders."""
 FOLDERS_MAX: Final = 1_000
 """Only this many jobs are kept, because the file is rewritten for each new one."""
+
+
+class Target(NamedTuple):
+    """The place to which `grid submit` downloads a job's files, relative to the working folder."""
+
+    output: str
+    """The folder of `--output`, or ""."""
+    script: str
+    """The job's script, whose folder limits where files may be written."""
+    arguments: list[str]
+    """The arguments that name a path above the working folder, and so allow files there."""
 
 
 def remember(home: Home, job: str, folder: str = os.curdir) -> None:
@@ -53,6 +64,17 @@ def remember_output(home: Home, job: str, folder: str) -> None:
 def output_of(home: Home, *jobs: str) -> str:
     """Return the `--output` of the first of these shell jobs that has one, or ""."""
     return next(filter(None, (of_job(home, f"{job} output") for job in jobs)), "")
+
+
+def remember_target(home: Home, job: str, target: Target) -> None:
+    """Save where a failed job's files were downloaded, so that those of its retry follow them."""
+    _store(home, f"{job} target", json.dumps(target))
+
+
+def target_of(home: Home, job: str) -> Target | None:
+    """Return what `remember_target` has saved for a job."""
+    saved = of_job(home, f"{job} target")
+    return Target(*json.loads(saved)) if saved else None
 
 
 def remember_fetched(home: Home, job: str, folder: str) -> None:

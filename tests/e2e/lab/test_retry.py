@@ -96,6 +96,19 @@ def test_another_machine_repairs_a_pipeline_with_the_offered_line(
     assert "no job has failed because of it" in peer("retry", "work").error
 
 
+@pytest.mark.parametrize("folder", ["", "results"])
+def test_retry_ends_as_the_submission_would_have(peer: Peer, fault: Path, folder: str) -> None:
+    peer.script(f"[ ! -e {fault.parent}/$1 ] || exit 7; echo $1 | tee out$1.txt\n", "work.sh")
+    options = ["--output", folder] if folder else []
+    assert peer("submit", *options, "--array", "1-3", "work.sh").status == 1
+    assert peer("retry").status == 1
+    fault.unlink()
+    done = peer("retry")
+    runs(done, "1\n2\n3\n")
+    assert "this machine" not in done.err
+    assert (peer.folder / folder / "out2.txt").read_text() == "2\n"
+
+
 def test_later_jobs_that_can_not_follow_are_named(peer: Peer, fault: Path) -> None:
     work, _ = pipeline(peer)
     other = queue(peer, "--", "true")
@@ -144,7 +157,7 @@ def test_mended_script_is_sent_with_reuse_and_retry_goes_on_from_it(
 def test_job_whose_retries_have_failed_offers_the_commands_of_the_newest(peer, fault):
     work, _ = pipeline(peer)
     for _ in range(2):
-        newest = peer("retry", work).out.split()[0][:8]
+        newest = peer("retry", work).err.partition("job ")[2][:8]
     said = peer("wait", work).err
     assert f"It was retried as {newest}, without success" in said
     assert f"grid retry {newest}" in said
