@@ -423,16 +423,24 @@ def end_line(name: str, outcome: Ending, description: Description) -> Line:
     if status := status_of_outcome(outcome):
         return [(f"{name} failed with exit status {status}", "red"), elapsed_span]
     tasks = sum(stage.done for stage in description.stages)
+    failed = sum(stage.failed for stage in description.stages)
+    if _has_handled_exceptions(description):
+        tasks, failed = tasks + failed, 0
     machines = sum(bool(tally.done) for tally in description.peers.values())
     work_summary = (
         f": {plural(tasks, 'task')} on {plural(machines, 'machine')}" if tasks and machines else ""
     )
-    if failed := sum(stage.failed for stage in description.stages):
+    if failed:
         work_summary += f"{';' if work_summary else ':'} {plural(failed, 'task')} failed"
     if description.verify:
         work_summary += f"; {checks_of(description)}"
     duration = f" in {elapsed}" if elapsed else ""
     return [(f"{name} finished", "green"), (duration + work_summary, "")]
+
+
+def _has_handled_exceptions(description: Description) -> bool:
+    """Return whether tasks' exceptions were ordinary results, as they are in a pool at home."""
+    return Trait.AS_IS in description.needs and description.state == "finished"
 
 
 def ending_lines(client: Client, job: str, description: Description) -> Lines:
@@ -446,7 +454,7 @@ def ending_lines(client: Client, job: str, description: Description) -> Lines:
     if error:
         lines = [[(f"{name} {'failed' if has_failed else 'ended'}", "red"), (f": {error}", "")]]
     failures = [stage for stage in description.stages if stage.failed]
-    for stage in failures[-STAGES_MAX:]:
+    for stage in () if _has_handled_exceptions(description) else failures[-STAGES_MAX:]:
         tasks = f"{plural(stage.failed, 'task')} of {stage.name}"
         if Trait.COMMANDS in description.needs:
             tasks = plural(stage.failed, "command")

@@ -58,6 +58,20 @@ def test_the_closing_line_counts_failed_tasks(one):
     assert "; 2 tasks failed" in done.err
 
 
+def test_an_exception_that_a_pools_caller_catches_is_no_failure(one):
+    script = """
+import concurrent.futures, operator
+if __name__ == "__main__":
+    with concurrent.futures.ProcessPoolExecutor(2) as pool:
+        print(pool.submit(operator.truediv, 1, 2).result())
+        print(type(pool.submit(operator.truediv, 1, 0).exception()).__name__)
+"""
+    done = one("submit", "--as-is", one.script(script))
+    assert (done.status, done.out) == (0, "0.5\nZeroDivisionError\n"), done.err
+    assert done.err.endswith(": 2 tasks on 1 machine\n")
+    assert "failed" not in one("status", "last").out.partition("\n\n")[0]
+
+
 def test_the_setting_reaches_a_submitted_job(one):
     script = one.script(HEAD + "list(grid.map(note, range(3)))\nprint(seen)")
     done = one._command([*PROGRAM, "submit", script], GRID_CHECK_CHANGES="0").finish()
