@@ -15,7 +15,7 @@ from typing import Any, Final
 from cli.commands.jobs import findings_of
 from cli.commands.results import ending_lines
 from cli.commands.watching.tasks import task_lines, task_name
-from cli.display.jobs import LIVE_STATES, reason_lines, remark_lines
+from cli.display.jobs import LIVE_STATES, reason_lines, remark_lines, state_word
 from cli.display.overview import upgrade_line
 from cli.display.text import (
     Line,
@@ -28,6 +28,7 @@ from cli.display.text import (
     unfolded,
     wrap_lines,
 )
+from cli.options import job_rows
 from cli.records import NotableTasks, Notified, OfJob, TaskRun
 from grid.ipc.answers.jobs import Description, Explanation, time_queued
 from grid.ipc.control_client import Client, typed
@@ -48,7 +49,7 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
     show_answer = client.call("show", job=job, reach=True)
     description = typed(Description, show_answer)
     explanation = typed(Explanation, explain_answer)
-    lines = state_lines(client, description, explanation, tasks)
+    lines = state_lines(client, description, explanation, tasks, _shell_state(client, description))
     if advice := upgrade_line(explanation.updates or ()):
         lines.append([(advice, "yellow")])
     lines += remarks
@@ -71,6 +72,13 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
     )
     json_parts = [OfJob(job), show_answer, explain_answer, findings, tasks, notified]
     return json_parts, [*lines, [], *next_commands]
+
+
+def _shell_state(client: Client, job: Description) -> str:
+    """Return the tables' word for a running shell job, whose shell may be open on no machine."""
+    if job.state != "running" or Trait.SHELLS not in job.needs:
+        return ""
+    return next((state_word(row) for row in job_rows(client.call("jobs")) if row.id == job.id), "")
 
 
 def state_lines(

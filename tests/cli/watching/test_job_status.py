@@ -13,11 +13,12 @@ import pytest
 from cli.commands import status as command
 from cli.main import main
 from cli.trace.reading import JobTrace, TraceReader
-from grid.ipc.answers.jobs import Explanation, Reason
+from grid.ipc.answers.jobs import Explanation, JobRow, Reason
 from grid.ipc.control_client import ControlError, plain
 from grid.peer import notification
 from grid.peer.home import Home
 from grid.protocol.reports import trace
+from grid.protocol.traits import Trait
 from tests.cli.watching.made_traces import MadeJob
 from tests.cli.watching.test_tasks import mixed
 
@@ -45,13 +46,19 @@ class Peer(contextlib.nullcontext):
 def status(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> Status:
-    def run(found: JobTrace, *words: str, reasons: Sequence[Reason] = (), traced: bool = True):
+    def run(
+        found: JobTrace,
+        *words: str,
+        reasons: Sequence[Reason] = (),
+        traced: bool = True,
+        rows: Sequence[JobRow] = (),
+    ):
         def read(*_: object) -> JobTrace:
             if not traced:
                 raise ControlError("unknown-job", "the job has just been removed")
             return found
 
-        peer = Peer(show=found.job, explain=Explanation([*reasons]), jobs=[])
+        peer = Peer(show=found.job, explain=Explanation([*reasons]), jobs=[*rows])
         monkeypatch.setattr(command, "open_client", lambda: (Home(tmp_path), peer))
         monkeypatch.setattr(command, "resolve_job", lambda *_: found.job.id)
         monkeypatch.setattr(TraceReader, "read", read)
@@ -147,3 +154,19 @@ def test_failure_of_the_notification(status: Status, tmp_path: Path):
     notification.store(tmp_path / notification.FOLDER / made.job.id, failed)
     assert "the command of --notify was killed after 10m" in status(made)
     assert json.loads(status(made, "--json"))["notify"] == "failed"
+
+
+@pytest.mark.parametrize(
+    ("facts", "word"),
+    [
+        ({}, "running"),
+        ({"wait_reason": "no machine runs the shell"}, "waiting"),
+        ({"reachable": False}, "silent"),
+    ],
+)
+def test_shell_is_running_only_while_a_machine_has_it(status: Status, facts: Any, word: str):
+    found = with_running(50).trace()
+    found.job.needs = [Trait.SHELLS]
+    common: Any = {"name": "shell", "state": "running", "leader": "", "submitted_s": 0}
+    row = JobRow(id=found.job.id, is_shell=True, **common, **facts)
+    assert f"(abababab) is {word}" in status(found, rows=[row])
