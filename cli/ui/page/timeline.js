@@ -241,6 +241,7 @@ function legendOf(trace) {
     trace.lanes.some((lane) => lane.spans.has("memory")) &&
       entry("curve", `largest worker's memory, 0 to ${formatSize(trace.memoryScale)}`),
     has((span) => span.failed) && entry("failed", "a task failed", "×"),
-    trace.lanes.flatMap((lane) => ofKind(lane, "lead")).length > 1 && entry("change", "new leader"),
+    trace.lanes.flatMap((lane) => ofKind(lane, "lead")).length > 1 &&
+      entry("change", "the job moved to another machine"),
   ];
 }
