@@ -35,6 +35,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final
 
 from grid.api import patches
@@ -118,6 +119,8 @@ class Prints:
             path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600
         )
         os.unlink(path)
+        self.file_end = partial(os.lseek, self._file, 0, os.SEEK_END)
+        """Returns the file's size. It runs after most tasks, and a method would be slower."""
         os.dup2(self._file, 1)
         self._empty_file: tuple[int, int, int] | None = _state_of(1)
         """The state that descriptor 1 has while it refers to the file, and that is empty."""
@@ -199,7 +202,7 @@ class Prints:
 
     def _file_size(self) -> int:
         """Return the number of bytes in the file that have not been taken yet."""
-        end = os.lseek(self._file, 0, os.SEEK_END)
+        end = self.file_end()
         # A subprocess may have truncated the file.
         if end < self._base:
             self._base = 0
@@ -207,7 +210,7 @@ class Prints:
 
     def is_quiet(self) -> bool:
         """Return True if `take` has nothing to do. This check needs no lock."""
-        return not (self.noted or self._held) and os.lseek(self._file, 0, os.SEEK_END) == self._base
+        return not (self.noted or self._held) and self.file_end() == self._base
 
     def mark(self) -> int:
         """Return the present position in the running task's stdout, for `since`.

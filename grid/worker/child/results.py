@@ -269,7 +269,7 @@ class Reporter:
         """Store the one result in `large_writer`, and report its name in a segment of its own."""
         took_ns = time.monotonic_ns() - self._charged_until_ns
         # Send the earlier results, because `_writer` is about to be replaced.
-        self.flush(printed=False)
+        self.flush()
         parts, size = large_writer.finish()
         try:
             blob_hash = self._session.requests.put(parts, size)
@@ -403,17 +403,14 @@ class Reporter:
         """Send `data` as a part of the stderr of the task `index`."""
         self._session.channel.send(wire.Print(self._run.stage, index, 2), data)
 
-    def flush(self, printed: bool = True) -> None:
+    def flush(self) -> None:
         """Send the results collected so far.
-
-        With `printed`, stdout is first checked for text that C code has written since the last
-        `take_prints`.
 
         Tasks in one worker share the objects from `grid.put`. If a task has modified such an
         object, other tasks' results may be wrong. The worker then exits instead of sending them.
         """
         with self._lock:
-            self.flush_at_ns = self._report_results(printed) + FLUSH_NS
+            self.flush_at_ns = self._report_results() + FLUSH_NS
             self._send_reports()
 
     def _send_reports(self) -> None:
@@ -431,7 +428,7 @@ class Reporter:
             self._session.channel.defer(report, *parts)
         self._session.channel.send(last, *last_parts)
 
-    def _report_results(self, printed: bool) -> int:
+    def _report_results(self) -> int:
         """Queue a `wire.Done` for the collected results, if any. Return the present time in ns."""
         with self._lock:
             self._prints.flush()
@@ -453,12 +450,6 @@ class Reporter:
                 cache.overhead_s = 0.0
             if not count:
                 return now_ns
-            # C code may have written to stdout. We can't tell during which task, so attach that
-            # output to the first unreported task. If Python has printed too (`noted`), all the text
-            # is collected anyway when the running task ends.
-            if printed and not self._prints.noted:
-                self.take_prints(self._first_unreported)
-                self._prints.flush()
             try:
                 self._make_done(count, now_ns)
             finally:
@@ -590,7 +581,7 @@ class Reporter:
         `kind` is a value of `wire.Failure.kind`, such as "raised" or "unpicklable".
         """
         with self._lock:
-            self._report_results(printed=True)
+            self._report_results()
             all_effects = TaskEffects()
             for task_effects in self._pop_effects(index + 1).values():
                 all_effects.extend(task_effects)

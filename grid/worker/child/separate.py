@@ -88,11 +88,6 @@ class SeparateReporter(Reporter):
             ):
                 self.flush()
 
-    def _report_results(self, printed: bool) -> int:
-        # Never collect printed output here, because the timing of a flush must not affect the bytes
-        # of a result.
-        return super()._report_results(printed=False)
-
     def _take_outside(self, index: int) -> TaskEffects:
         """Print warnings about a task's writes outside the job's folder, and return no effects."""
         effects = super()._take_outside(index)

@@ -12,6 +12,9 @@ time limit. It does its bookkeeping at two other points:
 - Right after a task that has asked for it. Hooks on printing, warnings, `grid.map` and the like add
   a label to the list `_cleanup_reasons`, and the loop only tests whether that list is empty.
 
+No hook sees C code or `os.write` write to stdout. The loop therefore reads the size of the stdout
+file after each task, unless the tasks provably can't run such code (see `_may_write_unseen`).
+
 For example, a bundle of 1,000 trivial tasks may run in groups of 1, 4, 16, 64, 256 and 659. If task
 30 prints, only that task is followed by `_after_task`, which attaches the text to its result. To
 follow the code, read `run` and then `_run_all`. The constructor builds the parts and their hooks.
@@ -41,6 +44,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NoReturn
 
+from grid.api.analysis import purity
 from grid.api.errors import GridError, tell
 from grid.api.folders import folder, opens, outside_writes, touches
 from grid.api.folders.effects import TaskEffects
@@ -60,7 +64,7 @@ from grid.worker.child.checkpoints import WorkerAttempt
 from grid.worker.child.loading import LoadedFunction, Loader, OutdatedWorkerError
 from grid.worker.child.open_files import OpenFiles
 from grid.worker.child.prints import Prints
-from grid.worker.child.results import SCALARS_MAX, Reporter
+from grid.worker.child.results import SCALAR_TYPES, SCALARS_MAX, Reporter
 from grid.worker.child.seeding import Seeder
 from grid.worker.child.stopwatch import Stopwatch
 from grid.worker.child.task_warnings import TaskWarnings
@@ -73,6 +77,8 @@ because the worker's background thread also sends them.
 """
 GROUP_GROWTH: Final = 4
 GROUP_TASKS_MAX: Final = 1024
+PROOF_TASKS_MIN: Final = 256
+"""For fewer tasks, a system call after each costs less than the proof that it is needless."""
 PRINTED: Final = "its prints"
 """The label in `TaskLoop._cleanup_reasons` for a task that may have written to stdout."""
 
@@ -310,12 +316,11 @@ class TaskLoop:
         self.stopwatch.open(
             run, lambda at: self._argument_text.of_task(loaded.function, kind, items[at - run.lo])
         )
-        self._run_all(run, call, items)
+        self._run_all(run, call, items, _may_write_unseen(loaded.function, items))
         self._cell[3] = last = reporter.taken_until - 1
         self.session.task = (run.stage, last, run.attempt)
         self._cell[0] = -1
-        # `printed=False` skips another check for text on stdout, which `_run_all` has collected.
-        reporter.flush(printed=False)
+        reporter.flush()
         # The rest comes after the last result has been sent, so that the result is not delayed.
         # `_tidy.due` is true if tasks have changed the process's settings.
         self.stopwatch.close()
@@ -345,7 +350,9 @@ class TaskLoop:
         loaded.watch_again()
         self._seeder.spares_torch = loaded.has_own_seed = self._seeder.has_users_seed()
 
-    def _run_all(self, run: wire.Run, call: Callable[[Any], Any], items: Sequence[Any]) -> None:
+    def _run_all(
+        self, run: wire.Run, call: Callable[[Any], Any], items: Sequence[Any], checks_stdout: bool
+    ) -> None:
         """Run the bundle's tasks in groups, and do the periodic work between the groups."""
         # Local variables are faster than attributes in the hot loop.
         cell = self._cell
@@ -357,6 +364,7 @@ class TaskLoop:
         bundle = run.bundle
         scalars = reporter.scalars
         scalar_types = reporter.scalar_types
+        stdout_size = self.prints.file_end
         arguments = iter(items)
         # The peer enforces a time limit from `cell[1]`, so each timed task needs its own group.
         one_at_a_time = run.timed
@@ -381,6 +389,8 @@ class TaskLoop:
                     value = call(item)
                     if cleanup_reasons:
                         self._after_task(None)
+                    elif checks_stdout and stdout_size():
+                        reporter.take_prints(index)
                 except ChannelClosed:
                     raise
                 except BaseException as error:
@@ -396,13 +406,14 @@ class TaskLoop:
             now_ns = stopwatch.ended(group.stop)
             if reporter.taken_until == group.start:
                 break  # No task of this group has run.
-            # We can't tell which task of the group wrote the files or text that are left, so they
-            # go with its first unreported one. The next tasks will probably write too, and run one
-            # at a time so that each one's output is sent with its own result.
+            # We can't tell which task of the group wrote the files that are left, so they go
+            # with its first unreported one. The next tasks will probably write too, and run one at
+            # a time so that each one's files are sent with its own result.
             if self._take_files(group.start):
                 one_at_a_time = True
-            if not self.prints.is_quiet() and reporter.take_prints(group.start):
-                one_at_a_time = True
+            # Any text that is left comes from a finalizer, a thread or a program.
+            if not self.prints.is_quiet():
+                reporter.take_prints(group.start)
             # Stop if the bundle is finished or recalled. Otherwise prepare the next group.
             if group.stop == run.hi:
                 break
@@ -416,7 +427,7 @@ class TaskLoop:
                 group_size = 1
             next_count = min(group_size, run.hi - group.stop)
             if now_ns >= reporter.flush_at_ns or len(scalars) + next_count > SCALARS_MAX:
-                reporter.flush(printed=False)
+                reporter.flush()
 
     def _take_files(self, index: int) -> bool:
         """Attach any changed files to the result of task `index`. Return True if there were any."""
@@ -599,6 +610,16 @@ def _reporter_for(setup: wire.Setup) -> type[Reporter]:
     from grid.worker.child.separate import SeparateReporter
 
     return SeparateReporter
+
+
+def _may_write_unseen(function: Callable[..., Any], items: Sequence[Any]) -> bool:
+    """Return False only if these tasks can't write to stdout except through `sys.stdout`."""
+    return not (
+        len(items) >= PROOF_TASKS_MIN
+        and purity.is_closed(function, [function])
+        # An argument of another type could bring code of its own.
+        and SCALAR_TYPES.issuperset(map(type, items))
+    )
 
 
 def _next_group_size(group_size: int, elapsed_ns: int) -> int:

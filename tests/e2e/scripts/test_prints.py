@@ -158,6 +158,41 @@ def test_quick_tasks_keep_their_own_prints(three: list[Peer]) -> None:
     assert peer("logs", job, "--task", "0:101").out == "task 101\nerror 101\n"
 
 
+RARELY = """
+import ctypes, os, time
+import grid
+
+def work(x):
+    if x % 1000 == 777:
+        os.write(1, b"descriptor\\n")
+    if x == 2500:
+        ctypes.CDLL(None).puts(b"C")
+        # Earlier results are sent meanwhile, and must not take this text along.
+        time.sleep(0.6)
+    return x if x < 4000 else str(x)
+
+class Loud:
+    def __neg__(self):
+        return os.write(1, b"argument\\n")
+
+def negate(x):
+    return -x
+
+for x in grid.map(work, range(6000)):
+    print(x)
+for x in grid.map(negate, [Loud() if x % 1000 == 777 else x for x in range(6000)]):
+    print(x)
+"""
+
+
+def test_rare_writes_to_the_descriptor_keep_their_places(three: list[Peer]) -> None:
+    plain = RARELY.replace("grid.map", "map")
+    serial = subprocess.run(
+        [sys.executable, "-u", "-c", plain], capture_output=True, text=True, check=True
+    )
+    assert three[0].job(RARELY).out.splitlines() == serial.stdout.splitlines()
+
+
 FAILS = """
 import grid
 
