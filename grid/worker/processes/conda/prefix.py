@@ -103,7 +103,9 @@ async def install(
     for new_folder in (store, path):
         new_folder.mkdir(parents=True, exist_ok=True)
     download = {"files": missing_urls, "system": solution.system, "store": str(store)}
-    await ask(rattler, channels, store.parent, "download", installer.build_limits, **download)
+    # As for jobs, limits apply only where there is a sandbox, because measuring needs /proc.
+    limits = installer.build_limits if installer.sandbox else None
+    await ask(rattler, channels, store.parent, "download", limits, **download)
     for pkg in solution.packages:
         os.link(store / pkg.sha256, folder / pkg.file)
     # 2. Unpack them in the sandbox. `installer.builds` is True if packages may use the network.
