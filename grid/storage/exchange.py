@@ -10,7 +10,8 @@ the two folders by `rename`, which neither follows a link nor opens the file.
 - The process that wrote a file may still have it open, and may truncate or change it. The peer must
   therefore never map such a file into memory: reading a mapping beyond the file's new end would
   kill the peer with SIGBUS. To store a file from a sandboxed job, the peer must store a copy, which
-  the job can't change.
+  the job can't change. A file lease can't prove that no descriptor is left, because it misses those
+  opened with `O_PATH`.
 """
 
 from __future__ import annotations

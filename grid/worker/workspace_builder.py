@@ -8,6 +8,8 @@ sandbox, installs the packages, places the files, starts the processes, and yiel
 - Paths from the job are untrusted, and none of them may lead outside that folder.
 - A job with `--in-place` works in the user's shared folder instead, and only while this machine has
   a *folder lease*. That is a file which it keeps touching, in a folder called the job's *marker*.
+  Its `code/` holds only what the grid generates. It is kept so that the files in the sandbox's
+  `/tmp` and home come back as in any other job.
 - The job's code never runs in the peer's own process.
 - Closing the workspace kills all of the job's processes on this machine.
 - Large input files may begin as *stubs*: placeholders that are downloaded (filled) when first

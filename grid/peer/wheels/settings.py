@@ -2,7 +2,8 @@
 
 uv can't save a wheel as a file, so `index.py` downloads wheels itself. To reach the same indexes,
 it needs uv's credentials, certificates and proxies. Each credential is tied to one origin (scheme,
-host and port), and is sent only there, even after a redirect.
+host and port), and is sent only there, even after a redirect. Unlike uv, we use no SOCKS proxy
+and no keyring program.
 
 Everything here blocks, and so runs in a thread.
 """

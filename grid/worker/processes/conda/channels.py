@@ -183,7 +183,10 @@ class Channels(msgspec.Struct):
 
 
 def _merged(earlier: Any, later: Any) -> Any:
-    """Merge two files' values as conda does: maps by key, and lists with the later file's first."""
+    """Merge two files' values as conda does: maps by key, and lists with the later file's first.
+
+    Unlike conda, ignore the marks `#!top` and `#!bottom`.
+    """
     if isinstance(earlier, dict) and isinstance(later, dict):
         return earlier | {key: _merged(earlier.get(key), later[key]) for key in later}
     if isinstance(earlier, list) and isinstance(later, list):
