@@ -81,7 +81,7 @@ class SettingFlags(Flags, frozen=True):
     share: Repeated = _jobs(
         metavar="PATH[:rw]",
         help="Let jobs read this folder, or also write it with :rw. Repeatable. "
-        'Use "" to share nothing.',
+        'The folders replace those shared before. Use "" to share nothing.',
     )
     allow_network: bool | None = _jobs(
         "--allow-network/--no-network", help="Also run jobs that ask for the network."
