@@ -36,7 +36,7 @@ from grid.data.sql.writing import targets
 from grid.ipc.answers.following import Result
 from grid.ipc.control_client import Client, ControlError, NoPeer
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import command
+from grid.ipc.phrases import command, plural
 from grid.ipc.temporary import TemporaryFolder
 from grid.packing.terms import OptionValues
 from grid.peer.home import Home, parse_size
@@ -183,7 +183,8 @@ def run(
         arguments: tuple[object, ...] = query, tables.texts, result_format, result_name
         deliver: Deliver = partial(_deliver_file, result_name, output)
         if layout and output and fs.is_url(output):
-            arguments, deliver = (*arguments[:3], output, layout), lambda files: None
+            arguments = (*arguments[:3], output, layout)
+            deliver = partial(_report_rows, output, layout)
         elif layout and output:
             model = targets.model_of(output) if layout[1] == "append" else None
             arguments += ((layout[0], targets.DEFERRED), model and tuple(model))
@@ -334,6 +335,13 @@ def _deliver_table(
     parts = [(name, files[f"{index}.{number}"]) for number, name in enumerate(names)]
     with _failing():
         targets.publish_locally(output, *layout, parts, model)
+    _report_rows(output, layout, files)
+
+
+def _report_rows(output: str, layout: Layout, files: Files) -> None:
+    """Say how many rows the table `output` has received."""
+    rows = plural(int(b"".join(files[targets.ROW_COUNT])), "row")
+    console.say(f"{'Appended' if layout[1] == 'append' else 'Wrote'} {rows} to {output}")
 
 
 def _deliver_file(name: str, output: str | None, files: Files) -> None:

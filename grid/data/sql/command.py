@@ -115,7 +115,7 @@ def _write_table(
     """Write the query's result as a table. An append compares the columns' names first."""
     from grid.data.sql import query
     from grid.data.sql.writing import columns
-    from grid.data.sql.writing.targets import Model, model_of
+    from grid.data.sql.writing.targets import ROW_COUNT, Model, model_of
 
     model = Model(*model_fields) if model_fields else None
 
@@ -125,6 +125,7 @@ def _write_table(
             columns.matched(names, columns.of_table(present))
 
     is_append = model or if_exists == "append"
-    query.run(text, sources, check if is_append else None)._write_table(
-        path, keys, if_exists, model
-    )
+    result = query.run(text, sources, check if is_append else None)
+    # This comes first, so that it can't fail a job that has already changed the table.
+    Path(ROW_COUNT).write_text(str(len(result)))
+    result._write_table(path, keys, if_exists, model)

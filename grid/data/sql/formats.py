@@ -14,6 +14,7 @@ import contextlib
 import functools
 import itertools
 import os
+import re
 import sys
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator
@@ -55,6 +56,22 @@ ROW_GROUP_BYTES = 16 << 20
 """The in-memory size of a Parquet row group, which is the smallest unit that a task can read."""
 MEASURED_ROWS = 1000
 """The number of leading rows that determine the column widths of an aligned table."""
+_TYPE_NAMES = {
+    "bool": "BOOLEAN",
+    "int8": "TINYINT",
+    "int16": "SMALLINT",
+    "int32": "INTEGER",
+    "int64": "BIGINT",
+    "string": "VARCHAR",
+    "binary": "BLOB",
+    "date32": "DATE",
+    "date64": "DATE",
+    "time32": "TIME",
+    "time64": "TIME",
+    "duration": "INTERVAL",
+    "month_day_nano_interval": "INTERVAL",
+}
+"""The SQL names of Arrow's types. The others, such as `double`, have the same name in both."""
 
 
 def _name(path: StrPath) -> PurePath:
@@ -277,6 +294,26 @@ def _values(column: Any) -> list[Any]:
     # Python's times end in the year 9999 and have no nanoseconds.
     except (OverflowError, ValueError):
         return list(nested.converted(column, _is_temporal, as_text).to_pylist())
+
+
+def type_name(kind: Any) -> str:
+    """Return DuckDB's name for an Arrow type."""
+    name = re.split(r"[\[(<]", str(kind))[0].removeprefix("large_").removesuffix("_view")
+    if name == "dictionary":
+        return type_name(kind.value_type)
+    if name == "extension":
+        return str(kind.extension_name).removeprefix("arrow.").upper()
+    if name.endswith("list"):
+        return f"{type_name(kind.value_type)}[]"
+    if name == "struct":
+        return f"STRUCT({', '.join(f'{each.name} {type_name(each.type)}' for each in kind)})"
+    if name.startswith("decimal"):
+        return f"DECIMAL({kind.precision},{kind.scale})"
+    if name.startswith("uint"):
+        return f"U{_TYPE_NAMES[name[1:]]}"
+    if name == "timestamp" and kind.tz:
+        return "TIMESTAMP WITH TIME ZONE"
+    return _TYPE_NAMES.get(name, name.upper())
 
 
 def as_text(column: Any) -> Any:

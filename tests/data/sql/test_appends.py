@@ -6,6 +6,7 @@ import json
 import math
 import os
 import random
+import re
 import uuid
 from collections import Counter
 from decimal import Decimal
@@ -161,6 +162,53 @@ def test_values_that_fit_are_stored_in_the_tables_type(here, values, kind, expec
 def test_values_that_would_change_are_refused(values, kind):
     with pytest.raises((ValueError, pa.ArrowException)):
         lossless.converted(pa.array(values), pa.field("v", kind))
+
+
+def refusal(rows):
+    with pytest.raises(SqlError, match="Nothing was changed") as caught:
+        append(rows)
+    return str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("first", "cell", "stored"),
+    [
+        ("'x'", "1.50", "1.50"),
+        ("'x'", "TRUE", "TRUE"),
+        ("'x'", "2:30 PM", "2:30 PM"),
+        ("0.5::DOUBLE", '"1,50"', 1.5),
+    ],
+)
+def test_the_advised_reader_stores_what_the_file_means(here, first, cell, stored):
+    append(f"""SELECT 1 AS n, {first} AS "Bo's note" """)
+    (here / "day.csv").write_text(f"n,bo's note\n2,{cell}\n")
+    message = refusal("FROM 'day.csv'")
+    assert not re.search("(?i)cast|wider|replace", message)
+    append("FROM " + message[message.index("read_csv") :].replace("FILE", "day.csv"))
+    assert list(grid.sql("FROM 'out' WHERE n = 2")) == [(2, stored)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "values", "name", "misfit"),
+    [
+        (pa.float64(), ["10.50", None, "twelve", "4", "five"], "DOUBLE", "twelve"),
+        (pa.date32(), ["2027-01-08", "09/01/2027"], "DATE", "09/01/2027"),
+        (pa.int64(), ["7", "07"], "BIGINT", "07"),
+        (pa.int64(), [7, 7.5], "BIGINT", "7.5"),
+        (pa.list_(pa.int8()), [[1], [2, 300]], "TINYINT[]", "300"),
+    ],
+)
+def test_a_refusal_names_the_sql_type_and_the_value(here, kind, values, name, misfit):
+    foreign(here, pa.schema({"v": kind}).empty_table())
+    message = refusal({"v": values})
+    assert f"column v is {name}, and the value '{misfit}' doesn't fit" in message
+    assert ("--replace" in message) != isinstance(values[0], str)
+
+
+def test_a_missing_or_an_extra_column_changes_nothing(here):
+    append("SELECT 1 AS n, 2 AS m")
+    assert "lack the column m" in refusal("SELECT 1 AS n")
+    assert "no column k" in refusal("SELECT 1 AS n, 2 AS m, 3 AS k")
 
 
 def test_nan_fits_a_narrower_float():

@@ -34,7 +34,10 @@ def summary(peer, table):
 def test_the_command_writes_appends_and_replaces(grid, table):
     peer = grid.found()
     write = "-o", table, "--partition-by", "k"
-    runs(peer("sql", ROWS.format(3, 10), *write, within_s=INSTALL_S), "")
+    runs(first := peer("sql", ROWS.format(3, 10), *write, within_s=INSTALL_S), "")
+    assert first.err.splitlines()[-1] == f"Wrote 10 rows to {table}"
+    runs(empty := peer("sql", ROWS.format(3, 0), *write, "--append"), "")
+    assert empty.err.splitlines()[-1] == f"Appended 0 rows to {table}"
     assert "exists already" in peer("sql", ROWS.format(3, 10), *write).err
     appends = [peer.begin("sql", ROWS.format(4, 10), *write, "--append") for _ in range(3)]
     assert [each.finish().status for each in appends] == [0, 0, 0]

@@ -9,10 +9,12 @@ from __future__ import annotations
 import re
 from typing import Any, Final, NamedTuple
 
+from grid.data.sql import formats
 from grid.data.sql.arrow import pa, pq
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files import partitions
 from grid.data.sql.parquet import types
+from grid.data.sql.reading.options import literal, sql_type
 from grid.data.sql.writing import lossless
 from grid.data.sql.writing.targets import Model
 
@@ -92,7 +94,8 @@ def matched(names: list[str], columns: Columns) -> list[str]:
     ]
     if problems:
         raise SqlError(
-            f"can't append: {', and '.join(problems)}. Select {', '.join(wanted)}, "
+            f"can't append: {', and '.join(problems)}. Nothing was changed. "
+            f"Select {', '.join(wanted)}, "
             "with AS to rename a column, or NULL AS NAME for one that you lack"
         )
     return found
@@ -110,9 +113,26 @@ def fitted(rows: Any, columns: Columns) -> Any:
             arrays[field.name] = array if takes_any else lossless.converted(array, field)
         except (ValueError, pa.ArrowException) as error:
             raise SqlError(
-                f"can't append: the table's column {field.name} is {field.type}, and the new "
-                f"values don't fit ({error}). Nothing was changed. To give the column a wider "
-                f"type, write SELECT * REPLACE (CAST({field.name} AS TYPE) AS {field.name}) "
-                "FROM the table over it, with --replace. Or change the values, as with CAST"
+                f"can't append: the table's column {field.name} is "
+                f"{formats.type_name(field.type)}, and {error}. Nothing was changed. "
+                f"{_advice(field, array.type)}"
             ) from None
     return pa.table(arrays)
+
+
+def _advice(field: Any, given: Any) -> str:
+    """Return what to do about values of the type `given` that don't fit the column `field`."""
+    # A CAST to text would come too late, because the reader has already turned 1.50 into 1.5.
+    if lossless.family(field.type) == "text":
+        option = literal({field.name: "VARCHAR"})
+        return f"To keep a file's spelling, read it as text: read_csv('FILE', types = {option})"
+    # One odd cell makes a whole column text. With a given type, the reader names that cell's row.
+    if lossless.family(given) == "text" and (name := sql_type(field.type)):
+        option = literal({field.name: name})
+        return (
+            f"Correct the value, or read the column as {name}: read_csv('FILE', types = {option})"
+        )
+    return (
+        "Correct the new values. If they are right, first --replace the table with a query "
+        "on itself that casts the column to a type that holds them"
+    )

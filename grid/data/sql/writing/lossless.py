@@ -13,8 +13,11 @@ from typing import Any
 
 from grid.data.sql import formats
 from grid.data.sql.arrow import pa, pc
+from grid.data.sql.errors import shortened
 from grid.data.sql.parquet import nested, types
 
+VALUE_CHARS = 60
+"""An error shows at most this many characters of a value."""
 _FAMILIES = {
     "number": ("int", "uint", "halffloat", "float", "double", "decimal"),
     "text": ("string", "large_string"),
@@ -44,23 +47,29 @@ def converted(array: Any, field: Any) -> Any:
     if nested.shape(kind) and nested.shape(kind) == nested.shape(array.type):
         return _nested(array, kind)
     if not _are_related(array.type, kind):
-        raise ValueError(f"the new rows have {array.type}")
-    result = _cast(array, kind)
-    back = _cast(result, array.type)
+        raise ValueError(f"the new rows have {formats.type_name(array.type)}")
+    result = _cast_or_refuse(array, kind)
+    back = _cast_or_refuse(result, array.type)
     # NaN is the only value that differs from itself.
     changed = array.filter(pc.and_(pc.not_equal(array, back), pc.equal(array, array)))
     if len(changed):
-        raise ValueError(f"the value {formats.as_text(changed[:1])[0]} would change")
+        raise _misfit(changed)
     return result
 
 
-def _family(kind: Any) -> str:
+def _misfit(array: Any) -> ValueError:
+    value = shortened(formats.as_text(array[:1])[0].as_py(), VALUE_CHARS)
+    return ValueError(f"the value {value!r} doesn't fit it")
+
+
+def family(kind: Any) -> str:
+    """Return the kind of value that an Arrow type holds, such as "text" or "number"."""
     names = (name for name, starts in _FAMILIES.items() if str(kind).startswith(starts))
     return next(names, str(kind))
 
 
 def _are_related(source: Any, target: Any) -> bool:
-    families = _family(source), _family(target)
+    families = family(source), family(target)
     if families == ("moment", "moment"):
         # A time without a zone counts as UTC. Beside another zone, it could also be a local time.
         zones = {getattr(each, "tz", None) for each in (source, target)}
@@ -73,13 +82,25 @@ def _are_related(source: Any, target: Any) -> bool:
     return families[0] == families[1]
 
 
+def _cast_or_refuse(array: Any, kind: Any) -> Any:
+    """Cast `array`, or raise a ValueError that names the first value that Arrow refuses."""
+    try:
+        return _cast(array, kind)
+    except pa.ArrowInvalid:
+        # Arrow doesn't say in which row it failed, so search each half.
+        if middle := len(array) // 2:
+            _cast_or_refuse(array[:middle], kind)
+            _cast_or_refuse(array[middle:], kind)
+        raise _misfit(array) from None
+
+
 def _cast(array: Any, kind: Any) -> Any:
     # Arrow's own casts take 0.1 for the binary fraction that is nearest to it, and refuse a decimal
     # type that is too narrow for some integer. Text avoids both.
     has_decimal = pa.types.is_decimal(array.type) or pa.types.is_decimal(kind)
     if has_decimal and not pa.types.is_integer(kind):
         array = formats.as_text(array.cast(pa.float64()) if array.type == pa.float32() else array)
-    elif _family(kind) == "text":
+    elif family(kind) == "text":
         array = formats.as_text(array)
     return array.cast(kind)
 
@@ -87,7 +108,7 @@ def _cast(array: Any, kind: Any) -> Any:
 def _extension(array: Any, field: Any) -> Any:
     """Convert to a type such as UUID or JSON, both of which a query sees as text."""
     kind = field.type
-    if kind == pa.uuid() and _family(array.type) == "text":
+    if kind == pa.uuid() and family(array.type) == "text":
         texts = array.to_pylist()
         return pa.array([None if text is None else uuid.UUID(text).bytes for text in texts], kind)
     storage = converted(array, field.with_type(kind.storage_type))
@@ -101,7 +122,7 @@ def _nested(array: Any, kind: Any) -> Any:
     members = nested.members(kind)
     names = types.names_in(array.type, kind)
     if len(names) != len(members) or {*names} != {each.name for each in members}:
-        raise ValueError(f"the new rows have {array.type}")
+        raise ValueError(f"the new rows have {formats.type_name(array.type)}")
     if nested.shape(kind) != "struct":
         return nested.with_parts(array, [*map(converted, nested.parts(array), members)]).cast(kind)
     # The fields of a null struct have arbitrary values, which must not count.

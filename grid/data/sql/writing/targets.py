@@ -38,6 +38,8 @@ DEFERRED: Final = "deferred"
 """With this mode, the script of `grid sql` only hands the files to the command, which writes the
 local table. The disk on which the script runs then has no say in the partitions' names.
 """
+ROW_COUNT: Final = "row-count"
+"""The file in which the script of `grid sql` tells the command how many rows it has written."""
 OWN_FILE: Final = re.compile(
     r"([^/]+=[^/]*/)*"
     r"((\._)?part-\d{5,}-\d{5,}-[0-9a-f]{32}-[0-9a-f]{8}\.parquet|_SUCCESS|\.DS_Store)"

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import re
 from decimal import Decimal
-from typing import Any
 
 from sqlglot import exp
 
+from grid.data.sql.formats import type_name
 from grid.data.sql.language.dialect import build, write
 from grid.data.sql.language.engine import any_is_a, is_a, type_of
 from grid.data.sql.language.functions.calls import Call, function, templates
@@ -52,23 +52,6 @@ templates(
         "sort_array": "array_sort($1)",
     }
 )
-
-_TYPE_NAMES = {
-    "bool": "BOOLEAN",
-    "int8": "TINYINT",
-    "int16": "SMALLINT",
-    "int32": "INTEGER",
-    "int64": "BIGINT",
-    "string": "VARCHAR",
-    "binary": "BLOB",
-    "date32": "DATE",
-    "date64": "DATE",
-    "time32": "TIME",
-    "time64": "TIME",
-    "duration": "INTERVAL",
-    "month_day_nano_interval": "INTERVAL",
-}
-"""The SQL names of Arrow's types. The others, such as `double`, have the same name in both."""
 
 
 @function("ceiling")
@@ -214,25 +197,7 @@ def _typeof(call: Call) -> Replacement:
     if (kind := type_of(value)) is None:
         return build("arrow_typeof($1)", value)
     # The argument must stay in the query, because it may be what makes the query an aggregate.
-    return build("coalesce($1, arrow_typeof($2))", _type_name(kind), value)
-
-
-def _type_name(kind: Any) -> str:
-    """Return DuckDB's name for an Arrow type."""
-    name = re.split(r"[\[(<]", str(kind))[0].removeprefix("large_").removesuffix("_view")
-    if name == "dictionary":
-        return _type_name(kind.value_type)
-    if name.endswith("list"):
-        return f"{_type_name(kind.value_type)}[]"
-    if name == "struct":
-        return f"STRUCT({', '.join(f'{each.name} {_type_name(each.type)}' for each in kind)})"
-    if name.startswith("decimal"):
-        return f"DECIMAL({kind.precision},{kind.scale})"
-    if name.startswith("uint"):
-        return f"U{_TYPE_NAMES[name[1:]]}"
-    if name == "timestamp" and kind.tz:
-        return "TIMESTAMP WITH TIME ZONE"
-    return _TYPE_NAMES.get(name, name.upper())
+    return build("coalesce($1, arrow_typeof($2))", type_name(kind), value)
 
 
 @rule(*COMPARISONS)
