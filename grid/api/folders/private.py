@@ -111,6 +111,12 @@ EDITOR_FILES: Final = (
     r"|\.java/\.userPrefs)(/|$)"
 )
 """A pattern for the start of the names of editors' files, which are neither returned nor named."""
+SETTINGS: Final = (
+    r"home/\.(config/|local/share/)?(ipython|jupyter|matplotlib|keras/keras\.json)(/|$)"
+)
+"""A pattern for the start of the names of the settings that well-known tools write when they start.
+They are not named as left behind, but a job whose own code names their folder gets them back.
+"""
 OMITTED_MAX: Final = 1000
 """The maximum number of paths that a process remembers in order to name them as left behind."""
 CACHE_HINT_BYTES: Final = 200_000_000
@@ -272,7 +278,10 @@ class Private:
         def note(folder: str) -> None:
             times[folder] = lstat(folder).st_ctime_ns
 
-        if any(_walk(path, self._may_hold_results, note)):
+        def accepts(each: str) -> bool:
+            return self._may_hold_results(each) and not re.match(SETTINGS, self.name(each))
+
+        if any(_walk(path, accepts, note)):
             return True
         # A folder that has changed in this tick of the clock may change again without a new time.
         if times and max(times.values()) < began_ns:

@@ -150,6 +150,14 @@ def test_all_that_stays_is_named_once_except_for_caches(workers: list[Worker]) -
     assert worker.private.take_omitted() == ["home/.later"]
 
 
+def test_settings_of_known_tools_are_not_named(workers: list[Worker]) -> None:
+    worker = workers[0]
+    worker.task(".ipython/profile_default/a", ".local/share/jupyter/a", ".keras/keras.json")
+    assert worker.private.take_omitted() == []
+    worker.task(".local/share/runs/a", ".keras/model.h5")
+    assert sorted(worker.private.take_omitted()) == ["home/.keras", "home/.local"]
+
+
 def test_a_file_deep_in_a_tree_that_was_long_empty_is_named(workers: list[Worker]) -> None:
     worker = workers[0]
     (deep := worker.home / ".runs/a/b").mkdir(parents=True)
