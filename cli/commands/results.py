@@ -71,12 +71,22 @@ def logs(
         if job == "last" and home.last_job and is_terminal(sys.stdout):
             known = client.ask(Description, "show", job=job_id)
             console.note(f"This is the log of your last job, {known.name} ({short(job_id)}).")
-        ask = partial(client.stream, "logs", job=job_id, follow=follow, stage=stage, index=index)
-        outcome = typed(Logs, _watch(client, job_id, ask)).outcome
-        # `outcome` says how the job has ended. There is none while it runs, or for a task's log.
+        outcome = print_log(client, job_id, follow, stage, index)
         if outcome and not json and (follow or outcome.state == "failed"):
             report_end(client, job_id, outcome)
             _offer_rerun(home, client, job_id, outcome)
+
+
+def print_log(
+    client: Client,
+    job: str,
+    follow: bool = False,
+    stage: int | None = None,
+    index: int | None = None,
+) -> Ending | None:
+    """Print a log, and return how the job has ended, or None while it runs or for a task's log."""
+    ask = partial(client.stream, "logs", job=job, follow=follow, stage=stage, index=index)
+    return typed(Logs, _watch(client, job, ask)).outcome or None
 
 
 def _watch(

@@ -209,9 +209,10 @@ def download_command(name: str, job: str) -> str:
 def files_line(names: Sequence[str], size: int, where: str = "", hint: str = "") -> Line:
     """Describe the files that a job made: "2 files in this folder: a.png and b.csv (1.2 MiB)".
 
-    Hidden paths come last, because a tool's cache would otherwise crowd out the user's own work.
+    Hidden paths and backups such as a.~1~ come last, because they would otherwise crowd out the
+    user's own work.
     """
-    names = sorted(names, key=lambda name: "/." in f"/{name}".replace("/..", ""))
+    names = sorted(names, key=lambda name: bool(re.search(r"(^|/)\.(?!\./)|~$", name)))
     return [
         (plural(len(names), "file"), "green"),
         (f"{where}: {listed(names)} ({format_size(size)}){hint}", ""),

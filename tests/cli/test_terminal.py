@@ -24,7 +24,7 @@ from cli.display.console import Console, render
 from cli.display.jobs import job_cells
 from cli.display.overview import overview, plain_machines
 from cli.display.progress import Prints, Progress
-from cli.display.text import clean, table, wrap_line
+from cli.display.text import clean, files_line, table, wrap_line
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import ControlError, typed
@@ -620,3 +620,8 @@ def test_status_shows_offers_and_the_whole_reason_for_a_rest_in_80_columns() -> 
     assert f"0.5/2 RTX 4090 24G big,ssd {why}" in words(plain_machines(status))[2]
     titles = words(overview(status_of(peers=[machine(1, **plain)]), 80, 24))[2]
     assert titles == "machine cores memory link"
+
+
+def test_results_are_named_before_backups_and_hidden_files() -> None:
+    _, (names, _) = files_line([".a", "a.~1~", "b/.c", "../d", "e"], 0)
+    assert names.startswith(": ../d, e ")

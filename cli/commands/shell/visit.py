@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from cli.commands.results import logs, point_to_results, see_files
+from cli.commands.results import logs, point_to_results, print_log, see_files
 from cli.commands.shell import keyboard
 from cli.commands.shell.keyboard import Keyboard
 from cli.commands.shell.sync import Sync
@@ -101,7 +101,9 @@ class Visit:
         if exit_.goes_on:
             console.say(f"The shell goes on. To return to it: grid shell {id_}")
             return 0
-        status = self._finish() if self._is_main else exit_.status
+        status = (
+            self._finish(has_seen_end=keyboard.has_terminal()) if self._is_main else exit_.status
+        )
         return GRID_FAILED if self._has_lost_output else status
 
     @contextlib.contextmanager
@@ -299,14 +301,20 @@ class Visit:
         self._finish()
         raise ControlError("job-ended", text, f"nothing was run. {hint}")
 
-    def _finish(self) -> int:
-        """Show an ended shell's log, fetch its files, and return its exit status."""
+    def _finish(self, *, has_seen_end: bool = False) -> int:
+        """Show an ended shell's log, fetch its files, and return its exit status.
+
+        If the user `has_seen_end` on a terminal, an exit status alone is not reported as a failure,
+        as under ssh. A plain `exit` passes on the status of whichever command came last.
+        """
         with Client.open(self.home.path) as client:
             console.busy("Waiting for the shell's files")
             outcome = client.ask(Result, "result", job=self.job, stdout=False)
             see_files(client, self.job)
             # A shell's log has only the grid's own lines, which name errors and files left behind.
-            if outcome.error or outcome.is_idle or outcome.state != "cancelled":
+            if has_seen_end and outcome.state == "failed" and not (outcome.error or outcome.signal):
+                print_log(client, self.job)
+            elif outcome.error or outcome.is_idle or outcome.state != "cancelled":
                 logs(self.job, follow=False, task=None, json=False)
             self._fetch_once(client, outcome.files)
             # After a failure, `logs` has made this offer.

@@ -109,6 +109,8 @@ def test_a_retry_says_first_where_its_files_come_from_and_repeats_no_old_line(de
         shell.press("touch work; sleep 999 & exit 1\r")
         assert shell.finish() == 1
         assert "killed what still ran" in shell.text
+        assert "failed with" not in shell.text
+        assert f"grid retry {job}" not in shell.text
     assert f"why: grid status {job}" in laptop("jobs", job).out
     assert "exit status 1" in laptop("status", job).out
     with Shell(laptop, "retry", job) as again:
