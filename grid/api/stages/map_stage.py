@@ -532,8 +532,11 @@ class MapStage(Stage):
             self._unwanted = True
             self.session.flusher.soon(self)
             raise
-        except BaseException:
+        except BaseException as failure:
             self.cancel("an error was raised, so the remaining results are not wanted")
+            # The message says it all, and a notebook would show the source of each of our frames.
+            if isinstance(failure, GridError):
+                failure.__traceback__ = None
             raise
 
     def _take(self, deadline: Deadline) -> Arrived | None:

@@ -199,6 +199,29 @@ print(*grid.map(look, [2, 1]))
     assert "a task looked for data1/x.csv, but grid.connect() doesn't send" in done.stderr
 
 
+def test_a_notebook_gets_the_error_of_a_missed_file_once_and_briefly(peer):
+    (peer.folder / "k.txt").write_text("1")
+    text = """
+import sys, traceback, grid
+sys.ps1 = ">>> "
+grid.connect()
+try:
+    list(grid.map(lambda name: open(name).read(), ["k.txt"]))
+except grid.GridError as error:
+    print(len(traceback.extract_tb(error.__traceback__)), error)
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", text],
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
+        env=peer.environment(),
+        cwd=peer.folder,
+    )
+    assert done.stdout.startswith("1 a task looked for k.txt"), done.stderr
+    assert "k.txt" not in done.stderr
+
+
 @sees_programs
 def test_large_tables_with_a_header_keep_all_rows_in_any_order_of_results(peer):
     script = """

@@ -24,12 +24,14 @@ from collections.abc import Iterable, Iterator
 from itertools import filterfalse
 from typing import Final
 
+from grid.api.errors import GridError
 from grid.api.folders import opens, outside_writes, unsent_messages
 from grid.api.folders.changes import Key
 from grid.api.folders.effects import Read, Reading
 from grid.api.folders.merging import siblings
 from grid.api.folders.merging.arrivals import Arrivals
 from grid.api.patches import exists
+from grid.api.pickling.module_origin import is_interactive
 from grid.platform import open_log
 
 READS_MAX: Final = 10_000
@@ -108,5 +110,10 @@ def check_own_folder(arrivals: Arrivals, name: str, is_pattern: bool, key: Key) 
     matches = glob.iglob(pattern, root_dir=arrivals.root, recursive=True)
     # The user's modules are the only files that such a job gets.
     missed = next((each for each in matches if not each.endswith((".py", "__pycache__"))), None)
-    if missed is not None:
-        outside_writes.current.fail(unsent_messages.missed_in_session(arrivals.shown(missed)))
+    if missed is None:
+        return
+    text = unsent_messages.missed_in_session(arrivals.shown(missed))
+    # In a notebook or the REPL, `fail` would print the error in addition to raising it.
+    if is_interactive():
+        raise GridError(text)
+    outside_writes.current.fail(text)
