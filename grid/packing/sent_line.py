@@ -4,7 +4,7 @@ A job fails if its Python code misses a file. It can't tell when a C library or 
 does, and such a program may silently give another result. The user therefore learns beforehand of
 the unsent files that programs are likely to read:
 
-    sent with the job: a.bam; not sent: some files. If the job needs any, add --file a.bam.bai
+    sent with the job: a.bam; not sent: a.bam.bai. If the job needs any, add --file a.bam.bai
 
 The line offers no option for a file that may hold secrets, and names it only if the job does.
 """
@@ -84,9 +84,7 @@ def describe(
     harmless = filterfalse(credentials.objection, paths)
     if named := [*islice(harmless, dotfiles.NAMES_MAX)]:
         options = dotfiles.file_options(named) + (" and so on" if any(harmless) else "")
-        # A shell has no line of what is sent, from which its user could tell what is missing.
-        names = dotfiles.names_of(named) if is_shell else "some files"
-        parts.append(f"not sent: {names}. If the job needs any, add {options}")
+        parts.append(f"not sent: {dotfiles.names_of(named)}. If the job needs any, add {options}")
     if secrets := [*filter(credentials.objection, filter(collector.hidden.__contains__, paths))]:
         parts.append(f"{dotfiles.as_secrets(secrets)}. Pass values with --env NAME")
     return ["; ".join(parts)] if parts else []
@@ -127,7 +125,11 @@ def _likeliest(
             continue
         if UNREAD.search(path, len(top)):
             continue
-        is_mentioned = {name, os.path.basename(shown)} & collector.words
+        is_result = downloads.key_of(path) in results
+        # A script mentions the files that it writes, so run1/loss.csv counts only by "run1".
+        is_mentioned = os.path.basename(shown) in collector.words or (
+            name in collector.words and not is_result
+        )
         if shown != path and objection(shown):
             shown = path
         if path in collector.hidden:
@@ -140,7 +142,7 @@ def _likeliest(
             mentioned.append(shown)
         elif scan.is_concealed(path):
             continue
-        elif not (UNLIKELY.search(path, len(top)) or downloads.key_of(path) in results):
+        elif not (UNLIKELY.search(path, len(top)) or is_result):
             others.append(shown)
     others.sort(key=lambda path: not os.path.basename(path).startswith("."))
     if is_shell:

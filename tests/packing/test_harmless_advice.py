@@ -73,6 +73,7 @@ def test_results_builds_and_other_scripts_are_offered_only_if_mentioned(desk, mo
     downloads.record(["results.csv", "run1/model.pt", "gone"])
     assert of_command(read("true")).notes == []
     assert offered(of_command(read("echo", "x/run1"))) == ["run1"]
+    assert packed(desk, "open('model.pt', 'w')").notes == []
     write(desk, "results.csv", "edited")
     assert offered(of_command(read("true"))) == ["results.csv"]
 

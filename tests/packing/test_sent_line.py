@@ -47,7 +47,7 @@ def test_one_line_says_what_is_sent_and_what_is_not(desk: Path) -> None:
     assert packed(desk, "open('a.csv')").notes == ["sent with the job: a.csv"]
     assert packed(desk, "", files=["a.csv"]).notes == []
     fill(desk, "a.it's new")
-    rest = "not sent: some files. If the job needs any, add --file 'a.it'\"'\"'s new'"
+    rest = "not sent: a.it's new. If the job needs any, add --file 'a.it'\"'\"'s new'"
     assert packed(desk, "open('a.csv')").notes == [f"sent with the job: a.csv; {rest}"]
     assert packed(desk, "", files=["a.csv"]).notes == [rest]
 
