@@ -22,7 +22,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from dht.core.callbacks import NamesOf
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, short_id
 from grid.ipc.answers.jobs import Reason
 from grid.scheduler.helpers.retries import BANNED
 from grid.scheduler.obstacles import Machines, in_words
@@ -308,6 +308,22 @@ def _waits_for(
         code = "no-free-slot"
         what = "a free core and memory" if needs.memory_bytes else "a free core"
     return code, f"is waiting for {what}", f"are waiting for {what}"
+
+
+def progress_text(reasons: list[Reason], job: bytes) -> str:
+    """Return the reasons as one line for a job's progress, or "" if tasks are running.
+
+    The jobs that hold the slots are not listed. Their times grow, so a log would get the line again
+    and again.
+    """
+    codes = {reason.code for reason in reasons}
+    if not codes.isdisjoint(RUNNING):
+        return ""
+    if "busy" not in codes:
+        return "; ".join(reason.text for reason in reasons)
+    # That the leader runs no tasks itself is not the cause if other machines would.
+    texts = [reason.text for reason in reasons if reason.code not in ("busy", "no-slot")]
+    return "; ".join([*texts, f"other jobs hold the slots (see: grid explain {short_id(job)})"])
 
 
 def concerns_machines(reasons: Iterable[Reason], for_progress: bool) -> bool:

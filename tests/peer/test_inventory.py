@@ -7,13 +7,16 @@ import re
 from collections import Counter
 from contextlib import suppress
 
+import msgspec
 import pytest
 import trio
 
+from grid.ipc.answers.jobs import Reason
 from grid.ipc.control_client import ControlError
 from grid.peer.members import inventory, polling
 from grid.peer.members.inventory import Inventory
 from grid.platform.nvidia import Card
+from grid.scheduler.waiting import progress_text
 from grid.worker import gpu_devices
 from grid.worker.processes.environment import python_minor
 from simulations import programs, world
@@ -120,6 +123,10 @@ def test_a_laptop_is_told_who_holds_the_tagged_machine_and_since_when(play):
         (code, _), (_, text) = await explain(laptop, untagged)
         assert code == "no-slot"
         assert text.startswith("sweep has held 4 slots on h1 and h2 for")
+        answer = await laptop.ask("explain", {"job": untagged})
+        reasons = msgspec.convert(answer["reasons"], list[Reason])
+        line = f"other jobs hold the slots (see: grid explain {untagged[:8]})"
+        assert progress_text(reasons, bytes.fromhex(untagged)) == line
 
         slots_of(big).rest("paused")
         await trio.sleep(1)

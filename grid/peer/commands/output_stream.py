@@ -31,7 +31,7 @@ from grid.ipc.control_client import ControlError
 from grid.protocol import limits
 from grid.protocol.job import JobId
 from grid.protocol.transcript import Span, Transcript
-from grid.scheduler.waiting import RUNNING
+from grid.scheduler.waiting import progress_text
 
 if TYPE_CHECKING:
     from grid.peer.control import Call
@@ -216,8 +216,7 @@ class OutputStream:
         with suppress(ControlError), trio.move_on_after(EXPLAIN_S):
             answer, _ = await self._queries.ask(self._job, "explain", {"for_progress": True})
             reasons = answer.reasons
-        is_running = any(reason.code in RUNNING for reason in reasons)
-        text = "" if is_running else "; ".join(reason.text for reason in reasons)[: limits.TEXT_MAX]
+        text = progress_text(reasons, self._job)[: limits.TEXT_MAX]
         if text or self._must_clear:
             self._must_clear = bool(text)
             quiet_s = trio.current_time() - self._last_activity_s
