@@ -21,7 +21,7 @@ from contextlib import suppress
 
 import msgspec
 
-from cli.display.console import console
+from cli.display.console import console, with_hint
 from cli.errors import FAILED, Exit
 from cli.options import JSON, saved_options
 from cli.parameters import option
@@ -80,8 +80,8 @@ def _show(check: Check) -> None:
     mark, style = {True: ("ok", "green"), False: ("FAIL", "red"), None: ("note", "yellow")}[
         check.ok
     ]
-    hint = f". Try: {check.hint}" if check.hint else ""
-    console.lines([[(f"{mark:<4}", style), (f"  {check.name:<8} {check.text}{hint}", "")]])
+    text = with_hint(check.text, check.hint)
+    console.lines([[(f"{mark:<4}", style), (f"  {check.name:<8} {text}", "")]])
 
 
 def _checks() -> Iterator[Check]:

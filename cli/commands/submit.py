@@ -483,6 +483,7 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
             f" {'Copies are' if len(copies) > 1 else 'A copy is'} on {listed(copies)}: "
             "you can close this machine."
         )
+    job.print_notes()
     if failure := accepted.failure:
         console.say(f"{job.called} has failed ({short(id_)}): {failure}", "red")
     elif accepted.state == "failed" and accepted.status:
@@ -500,7 +501,6 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
                 (shutdown_advice, "yellow" if warning else ""),
             ]
         )
-    job.print_notes()
     if is_interactive and job.detach and not job.is_shell:
         # A short job may have ended while the command waited for its copies.
         if accepted.state not in ENDED:

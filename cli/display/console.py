@@ -44,7 +44,15 @@ _EMPTY_STYLE = "90"
 _WRAP_OFF, _WRAP_ON = "\x1b[?7l", "\x1b[?7h"
 _ERASE_DOWN = "\r\x1b[J"
 # A hint that begins with one of these is a command, and is printed after "Try:".
-_PROGRAMS = ("grid ", "pip ", "uv ")
+_PROGRAMS = ("grid ", "pip ", "uv ", "sudo ", "nvidia-smi")
+
+
+def with_hint(message: str, hint: str) -> str:
+    """Return the message, followed by the hint as a sentence of its own if there is one."""
+    if not hint:
+        return message
+    advice = f"Try: {hint}" if hint.startswith(_PROGRAMS) else hint[:1].upper() + hint[1:]
+    return f"{message.rstrip('.')}{'' if message.endswith('?') else '.'} {advice}"
 
 
 class StdoutClosed(Exception):
@@ -188,10 +196,7 @@ class Console:
             with contextlib.suppress(StdoutClosed):
                 self.record(Failed(Problem(error.code, message, hint)))
             return
-        if hint:
-            advice = f"Try: {hint}" if hint.startswith(_PROGRAMS) else hint[:1].upper() + hint[1:]
-            message = f"{message.rstrip('.')}{'' if message.endswith('?') else '.'} {advice}"
-        self.say_line([("error:", "red"), (f" {message}", "")])
+        self.say_line([("error:", "red"), (f" {with_hint(message, hint)}", "")])
 
     # -- live lines
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import errno
 import json
+import math
 import os
 from contextlib import ExitStack, suppress
 from typing import Any, Final
@@ -42,6 +43,8 @@ from grid.storage.blobs.blob import StoreFull, blob_id_from_hex
 from grid.storage.exchange import Exchange
 
 POLL_S: Final = 0.25
+QUIET_S: Final = 5.0
+"""A handover of the catalogue is mentioned only once it has taken this long."""
 STALLED_S: Final = 30.0
 """A leaving peer waits for other peers to copy its files. It gives up after this long without
 progress.
@@ -307,6 +310,7 @@ class FileService:
         peers = self.node.peers
         last_usage = None
         last_progress_s = 0.0
+        explain_at_s = trio.current_time() + QUIET_S
         while True:
             other_statuses = [
                 status for status in (await peers.survey()).values() if not status.leaving
@@ -322,13 +326,14 @@ class FileService:
             is_in_group = not standings or any(
                 peers.me in peers_of(standing.members) for standing in standings
             )
-            # `last_usage` is None only in the first pass, so each note is sent at most once.
-            if last_usage is None and is_in_group and standings:
+            if trio.current_time() > explain_at_s and is_in_group and standings:
+                explain_at_s = math.inf
                 await note(
                     "handing over the catalogue of grid://. If the other machines can't reach "
                     f"each other without this one, this step ends after about {STALLED_S:.0f} s"
                 )
             health = await self._health()
+            # `last_usage` is None only in the first pass, so this note is sent at most once.
             if last_usage is None and health.only_here and other_statuses:
                 await note(f"handing over {health.only_here} of the files in grid://")
             # Any change in the other peers' disk usage counts as progress.

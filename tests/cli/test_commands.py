@@ -448,6 +448,7 @@ def test_doctor_without_a_peer(grid: Grid) -> None:
     text = grid("doctor").stdout
     assert "ok    python" in text
     assert "note  peer" in text
+    assert "on a grid. To start a grid: grid join -d" in text
     assert "ports" in text
 
 

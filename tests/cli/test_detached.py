@@ -52,12 +52,12 @@ def test_id_alone_is_on_stdout_and_what_it_is_worth_on_stderr(
     events: list[Event] = [
         ("submitted", {"job": JOB}, b""),
         ("note", {"text": warning}, b""),
-        ("accepted", {"job": JOB}, b""),
+        ("accepted", {"job": JOB, "notes": ["a note"]}, b""),
     ]
     assert detached(job, home, iter(events)) == 0
     out, err = capfd.readouterr()
     advice = f"L{warning[1:]}. Once the job has ended, you can close this machine."
-    assert (out, err) == (f"{JOB}\n", f"job.py ({JOB[:8]}) is running. {advice}\n")
+    assert (out, err) == (f"{JOB}\n", f"a note\njob.py ({JOB[:8]}) is running. {advice}\n")
     assert home.remembered[-1] == JOB
 
 
