@@ -258,7 +258,7 @@ def _result(selection: Selection, into: Path | None, now: bool, json: bool, job_
     def ask() -> Stream:
         if staging:
             staging.begin(client)
-        return client.stream("result", job=job_id, stdout=True)
+        return client.stream("result", job=job_id, stdout=True, saved="files" if into else "names")
 
     # With `--json`, the output is collected for the record instead of being printed.
     collected = bytearray() if json else None

@@ -115,7 +115,8 @@ def retry(
 
     def follow(job_id: str) -> int:
         for new_id in retries[job_id]:
-            if Trait.SHELLS in client.ask(Description, "show", job=new_id).needs:
+            needs = client.ask(Description, "show", job=new_id).needs
+            if Trait.SHELLS in needs:
                 from cli.commands.shell import keyboard, packages, ports
                 from cli.commands.shell.visit import Visit
 
@@ -129,6 +130,11 @@ def retry(
                 with visit.cancelling_if_unused(), forwarding:
                     packages.restore(visit, job_id)
                     return visit.run()
+            if Trait.RESUMABLE in needs:
+                console.note(
+                    "A program that resumes first repeats the earlier job's output, with its "
+                    'errors. The new output follows the line "the program starts again".'
+                )
             logs(new_id, follow=True, task=None, json=False)
             status = status_of_outcome(client.ask(Ending, "wait", job=new_id))
             # The jobs of a sweep would overwrite each other's files.

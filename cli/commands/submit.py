@@ -609,7 +609,7 @@ def download_files(client: Client, id_: str, target: folders.Target, status: int
 
     script = Path(target.script)
     try:
-        files = client.ask(Result, "result", job=id_, stdout=False).files
+        files = client.ask(Result, "result", job=id_, stdout=False, saved="files").files
         history = history_of(Home.open().path, client, id_)
         if target.output:
             fetch(client, id_, files, Path(target.output), OUTPUT_PREFIX, script, history=history)

@@ -28,6 +28,7 @@ from grid.ipc.answers.following import (
     Copying,
     Ending,
     File,
+    FolderPage,
     Logs,
     Note,
     PackageIndex,
@@ -51,6 +52,7 @@ from grid.peer.archive.archive import BATCH_JOBS
 from grid.peer.commands.detaching import Detaching
 from grid.peer.commands.downloads import Download, Holders
 from grid.peer.commands.output_stream import OutputStream
+from grid.peer.commands.saved_files import SavedFiles, page_of, set_aside
 from grid.peer.control import Call, job_in
 from grid.peer.jobs import snapshots
 from grid.peer.jobs.job_answers import STOPPING
@@ -338,13 +340,20 @@ class Commands:
     async def result(self, call: Call) -> Result:
         """Wait for the job to end, and return its outcome with the list of its output files.
 
-        If "stdout" is set, the script's stdout is streamed in the meantime.
+        If "stdout" is set, the script's stdout is streamed in the meantime. If "saved" is set, the
+        list includes the files that only a resumable program's snapshot has. With the value
+        "names", those can't be downloaded, which saves fetching the snapshot.
         """
         job = job_in(call.params)
         ending = await OutputStream(
             call, self.queries, job, stdout=0 if call.params.get("stdout") else -1
         ).to_end()
         files = await self._files(job, has_ended=True)
+        if wanted := call.params.get("saved"):
+            holders = Holders(self.queries, self.node, job)
+            saved = SavedFiles(holders, self.services, names_only=wanted == "names")
+            for file in await saved.besides(call, await self.queries.show(job), files):
+                files.append(set_aside(file, job.hex()))
         # A job with files counts as fetched only once the command has written them (`downloaded`).
         if not files:
             self.owner_requests.report_fetched(job)
@@ -373,7 +382,12 @@ class Commands:
 
     async def snapshots(self, call: Call) -> None:
         """Send lists of the files that a running job has written so far."""
-        await snapshots.send_all(call, self.queries, job_in(call.params))
+        job = job_in(call.params)
+        shown = await self.queries.show(job)
+        current = await snapshots.send_all(call, self.queries, job, shown)
+        saved = SavedFiles(Holders(self.queries, self.node, job), self.services)
+        if files := await saved.besides(call, shown, current):
+            await call.event("snapshot", FolderPage(), page_of(files))
 
     async def _files(self, job: JobId, has_ended: bool) -> list[File]:
         """Return the list of the job's output files, which may arrive in several parts.

@@ -9,13 +9,14 @@ job.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from dht.core.identity import peer_from_hex
-from grid.ipc.answers.following import FolderPage
+from grid.ipc.answers.following import File, FolderPage
 from grid.ipc.control_client import ControlError
 from grid.peer.asking import for_each
 from grid.protocol import listing
@@ -26,6 +27,7 @@ from grid.storage import trees
 from grid.storage.blobs.blob import StoreFull
 
 if TYPE_CHECKING:
+    from grid.ipc.answers.jobs import Description
     from grid.peer.control import Call
     from grid.peer.job_registry import JobRegistry
     from grid.peer.jobs.queries import JobQueries
@@ -59,9 +61,14 @@ class Snapshots:
         return FolderPage(left_out, [peer.hex() for peer in helpers]), listing.pack_page(files)
 
 
-async def send_all(call: Call, queries: JobQueries, job: JobId) -> None:
-    """Send a command one event for each machine that runs the job, or a note of its failure."""
-    description = await queries.show(job)
+async def send_all(
+    call: Call, queries: JobQueries, job: JobId, description: Description
+) -> list[File]:
+    """Send a command one event for each machine that runs the job, or a note of its failure.
+
+    Return the files that the events have listed.
+    """
+    files: list[File] = []
     names = queries.local.jobs.names
 
     async def ask(machine: str) -> list[str]:
@@ -74,11 +81,15 @@ async def send_all(call: Call, queries: JobQueries, job: JobId) -> None:
             await call.note(f"the job's files on {names([peer])} are left out: {why}")
             return []
         await call.event("snapshot", snapshot, page)
+        # The command reports a damaged page.
+        with suppress(ValueError):
+            files.extend(listing.unpack_page(page))
         return list(snapshot.helpers)
 
     if description.leader:
         await for_each(ask, await ask(description.leader))
     else:
         await call.note(
-            "the job has no leader at the moment, so no files can be fetched: try again later"
+            "the job has no leader at the moment, so its newest files are left out: try again later"
         )
+    return files

@@ -67,7 +67,9 @@ def test_a_cut_connection_through_a_relay_comes_back_with_all_output(lab: Lab) -
 
 
 @pytest.mark.parametrize("cause", ["began to rest", "was lost"])
-def test_an_interrupted_shell_ends_with_a_clear_line_and_retry_has_its_files(grid: Grid, cause):
+def test_an_interrupted_shell_ends_with_a_clear_line_and_retry_has_its_files(
+    grid: Grid, tmp_path, cause
+):
     _, laptop, station = desk_in(grid)
     with Shell(laptop, "shell") as shell:
         job = shell.ready().job
@@ -83,6 +85,9 @@ def test_an_interrupted_shell_ends_with_a_clear_line_and_retry_has_its_files(gri
         assert f"the shell has ended, because ws {cause}" in shell.text
         assert shell.is_cooked
     assert not any("bash" in pid.arguments[:1] for pid in spare.processes())
+    got = tmp_path / "got"
+    laptop("result", job, "-o", str(got))
+    assert [path.read_text() for path in got.rglob("notes.txt")] == ["kept-2\n"]
     with Shell(laptop, "retry", job) as shell:
         assert "kept-2" in shell.ready().run("cat notes.txt")
         shell.press("exit\r")
