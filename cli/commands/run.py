@@ -127,6 +127,7 @@ def _prepare(
 
     from grid.worker.processes import environment
     from grid.worker.processes.installer import Installer
+    from grid.worker.processes.wheels import Wheel
     from grid.worker.sandbox.probe import probe
     from grid.worker.sandbox.sandbox import Sandbox
 
@@ -137,7 +138,7 @@ def _prepare(
         console.note(note)
     with tempfile.TemporaryDirectory() as staging:
         shipment = ship(choice, Path(staging))
-        wheels = [Path(wheel) for wheel in shipment.wheels]
+        wheels = [Wheel.local(Path(wheel)) for wheel in shipment.wheels]
         ensure = partial(environment.ensure, shipment.lock or "", shipment.python, cache)
         # The post-link scripts of conda packages run only in a sandbox.
         installer = Installer(Sandbox(probe().bwrap) if choice.conda and probe().bwrap else None)
