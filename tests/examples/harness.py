@@ -53,9 +53,9 @@ END_POLL_S = 5.0
 """The pause between two checks that a job has not ended too early. A check asks every peer."""
 
 
-def source(example: str) -> str:
+def source(example: str, folder: Path = ROOT / "examples") -> str:
     """Return the text of a file of examples/, with its edit from `SMALLER`."""
-    text = (ROOT / "examples" / example).read_text()
+    text = (folder / example).read_text()
     if example not in SMALLER:
         return text
     before, after = SMALLER[example]

@@ -5,7 +5,7 @@
 It compares four things:
 
 - The signatures, options, exit statuses and JSON formats in the snapshots of `record.py`.
-- The status, output and files of each example, as a job on two peers.
+- The status, output and files of each of the release's examples, as a job on two peers.
 - What the programs of the script oracle's sample print, with `python job.py` and on two peers.
 - The cost of all these, and of the everyday commands. A cost is the processor time of the whole
   machine, because no process accounts for a sandbox that it has killed. Use a quiet machine.
@@ -34,7 +34,7 @@ from typing import Any
 from uv import find_uv_bin
 
 from tests.e2e.scripts.oracle.generator import COPIES
-from tests.e2e.scripts.oracle.runs import CURRENT, MODES, Installation, installed
+from tests.e2e.scripts.oracle.runs import CURRENT, MODES, Installation, installed, is_available
 from tests.e2e.scripts.oracle.search import Search
 from tests.e2e.scripts.oracle.seeds import generate
 from tests.e2e.scripts.oracle.test_oracle import SEEDS, WIDE_SEEDS
@@ -42,7 +42,7 @@ from tests.examples.harness import ONE_THREAD, extra_options, source
 from tests.examples.test_examples import left
 from tests.program import ROOT
 from tests.upgrade import manual, snapshot, tour
-from tests.upgrade.releases import PREVIOUS, probe, python_of
+from tests.upgrade.releases import COMMITS, PREVIOUS, probe, python_of
 
 ACCEPTED: dict[str, str] = {}
 """Maps a pattern for an intended difference to the words of CHANGELOG.md that announce it."""
@@ -118,12 +118,19 @@ def compare(name: str, old: Side, new: Side, rounds_min: int = 2) -> list[str]:
     return changed(name, was, now) + grown(name, old.cost_s, new.cost_s)
 
 
-def example(script: str, installation: Installation) -> Facts:
+def examples_of_release(folder: Path) -> Path:
+    """Unpack the previous release's examples below `folder`. Today's may need today's features."""
+    git = ["git", "-C", str(ROOT), "archive", COMMITS[PREVIOUS], "examples"]
+    subprocess.run(["tar", "-x", "-C", folder], input=subprocess.check_output(git), check=True)
+    return folder / "examples"
+
+
+def example(examples: Path, script: str, installation: Installation) -> Facts:
     """Submit an example. Return its status, each line that it prints, and its files' hashes."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name, "examples")
-        shutil.copytree(ROOT / "examples", folder, ignore=shutil.ignore_patterns("__pycache__"))
-        (folder / script).write_text(source(script))
+        shutil.copytree(examples, folder)
+        (folder / script).write_text(source(script, examples))
         before = left(folder)
         run = installation.grid(
             "submit", *extra_options(script), *ONE_THREAD, script, folder=folder
@@ -146,6 +153,7 @@ def command(line: str, installation: Installation) -> Facts:
 def oracle(mode: str, installation: Installation) -> Facts:
     """Return how each program of the oracle's sample compares with its serial run."""
     programs = [generate(seed).without(COPIES) for seed in (*SEEDS, *WIDE_SEEDS)]
+    programs = [each for each in programs if all(map(is_available, each.needs))]
     results = Search(installation, mode).check(programs, parallel=2)
     return {f"seed {result.program.seed}": result.verdict for result in results}
 
@@ -168,8 +176,9 @@ def differences(python: Path, folder: Path) -> Iterator[str]:
     promised = {fact: value for fact, value in was.items() if fact in recorded}
     steps = manual.announced((ROOT / "CHANGELOG.md").read_text())
     yield from snapshot.broken(snapshot.without_announced(promised, now, steps), now)
-    scripts = sorted({path.name for path in ROOT.glob("examples/*.py")}.difference(LEFT_OUT))
-    programs = {script: partial(example, script) for script in (*scripts, "project/main.py")}
+    examples = examples_of_release(folder)
+    scripts = sorted({path.name for path in examples.glob("*.py")}.difference(LEFT_OUT))
+    programs = {each: partial(example, examples, each) for each in (*scripts, "project/main.py")}
     programs |= {f"grid {line}": partial(command, line) for line in EVERYDAY}
     with installed(python.parent) as old, installed(CURRENT) as new:
         old.start_peers()
