@@ -227,7 +227,7 @@ def test_progress_lines_ask_little_and_not_at_all_while_tasks_run(play):
         async with trio.open_nursery() as nursery:
             for _ in range(10):
                 nursery.start_soon(follow, job)
-        assert "has held 6 slots on h1, h2 and h3" in told[-1]["text"]
+        assert told[-1]["text"].startswith("other jobs hold the slots")
         assert story.described.total() <= 20 * inventory.PROGRESS_REQUESTS_PER_S + len(others)
 
     play(plot, 4)
