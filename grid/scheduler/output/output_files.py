@@ -280,10 +280,12 @@ async def _store(
     moved there, and so leaves the script's folder. Small files are copied into one pack.
     """
     exchange = place.spool.exchange
-    first_name = batch[0][0]
+    first_name, mode, *_ = batch[0]
     if has_own_blob := _needs_own_blob(batch[0]):
         folder, name = os.path.split(first_name)
         with trees.opened(top, folder, stat.S_IRWXU) as folder_fd:
+            if not mode & stat.S_IRUSR:
+                trees.make_readable(folder_fd, name)
             path = exchange.take_from(folder_fd, name)
     else:
         path = exchange.private_path()
