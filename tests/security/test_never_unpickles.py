@@ -23,7 +23,8 @@ from tests.program import ROOT
 
 pytestmark = pytest.mark.slow
 
-USERS = ("grid.api", "grid.data", "grid.worker.child", "grid.packing.commands.late")
+SHELL_CALLS = "grid.peer.shell_calls"
+USERS = ("grid.api", "grid.data", "grid.worker.child", "grid.packing.commands.late", SHELL_CALLS)
 """The code that runs in a job's processes. It is followed only as far as other code uses it."""
 LOADERS = tuple(
     f"{module}.{name}"
@@ -46,6 +47,8 @@ NOT_FOLLOWED = {
     "grid.api.settings.modules.Modules",
     # the session of a script, for files that a job stored; those in grid:// need none
     "grid.api.session.current.current",
+    # only the embedded grid of a process in a shell makes one, inside that job's sandbox
+    f"{SHELL_CALLS}.shell.Shell",
 }
 """The names that are not followed, because the peer and commands use only their parts that don't
 unpickle. The test with the audit hook, below, covers both at run time.
@@ -139,6 +142,19 @@ def test_no_import_leads_to_code_that_unpickles() -> None:
     assert ways_to_unpickling(["grid.worker.child.worker"]), (
         "the walk finds nothing even where there is something"
     )
+
+
+def test_only_the_embedded_grid_imports_the_code_for_calls_from_a_shell() -> None:
+    importers = {
+        module
+        for module in FILES
+        if any(
+            name.startswith(f"={SHELL_CALLS}") for each in uses(module).values() for name in each
+        )
+    }
+    assert {each for each in importers if not each.startswith(SHELL_CALLS)} == {
+        "grid.peer.embedded_job"
+    }
 
 
 WATCHED = """
