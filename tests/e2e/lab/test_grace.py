@@ -23,7 +23,7 @@ def test_a_retry_keeps_a_longer_time(grid):
     header = '# /// script\n# [tool.grid]\n# grace = "5m"\n# ///\n'
     code = "from grid.api.session.current import current; print(current().setup.grace_s); exit(1)"
     assert desk.job(header + code).out == "300.0\n"
-    assert desk("retry", "last").out.endswith("\n300.0\n")
+    assert desk("retry", "last").out == "300.0\n"
 
 
 @either_form
