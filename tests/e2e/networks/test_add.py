@@ -25,7 +25,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Done, runs
 from tests.e2e.networks.lab import Lab
 from tests.program import ROOT, until
-from tests.upgrade.releases import COMMITS, V0_10_0, in_history
+from tests.upgrade.releases import COMMITS, PREVIOUS, in_history
 
 pytestmark = [pytest.mark.full, pytest.mark.clocks("failures")]
 
@@ -41,7 +41,7 @@ mkdir /run/sshd
 exec {sshd} -D -e -f /dev/null -h {root}/host_key -o AuthorizedKeysFile={root}/key.pub \
     -o StrictModes=no -o PidFile=none
 """
-NO_PYTHON = "for each in /usr/bin/python3*; do mount --bind /dev/null $each; done"
+NO_PYTHON = "for each in $(find /usr/bin /usr/local/bin -name 'python3*' -xtype f); do mount --bind /dev/null $each; done"
 SYSTEMCTL = f"""#!{PYTHON}
 import os, shlex, subprocess, sys
 from pathlib import Path
@@ -190,10 +190,10 @@ def test_one_command_enrols_five_machines_and_names_two_that_fail(site: Site) ->
 
 
 def test_same_command_upgrades_five_machines_while_a_job_runs(site: Site) -> None:
-    if not in_history(V0_10_0):
-        pytest.skip(f"git's history has no release {V0_10_0}. Try: git fetch --unshallow")
+    if not in_history(PREVIOUS):
+        pytest.skip(f"git's history has no release {PREVIOUS}. Try: git fetch --unshallow")
     (clone := site.root / "clone").mkdir()
-    archive = subprocess.check_output(["git", "-C", ROOT, "archive", COMMITS[V0_10_0]])
+    archive = subprocess.check_output(["git", "-C", ROOT, "archive", COMMITS[PREVIOUS]])
     subprocess.run(["tar", "-x", "-C", clone], input=archive, check=True)
     for user in USERS:
         local = site.root / user / ".local"
@@ -206,7 +206,11 @@ def test_same_command_upgrades_five_machines_while_a_job_runs(site: Site) -> Non
         how = "--service" if host == "ws1" else "-d"
         join = f"~/.local/bin/grid join {how} --slots 1 {' '.join(site.share)} -"
         site.type(host, f"sh -c 'PATH=~/bin:$PATH {join}'", invite)
-    job, members = site.begin_job_on_all(), site.alive()
+    members = until(lambda: len(ids := site.alive()) == 1 + len(HOSTS) and ids, "all are alive")
+    # A job of today's release would not run on the hosts, so one of them submits it.
+    submit = f"~/.local/bin/grid submit -d {' '.join(site.gate.options)} job.py"
+    job = site.type("ws4", f"sh -c 'mkdir work && cd work && cat >job.py && {submit}'", JOB)
+    until(lambda: site.gate.seen(*{*members} - {site.desk.id}), "each host runs a task")
     assert all("/uv/tools/" in each for each in site.pythons().values())
 
     done = site.add(*HOSTS)
