@@ -144,6 +144,9 @@ class CatalogueReplica:
         """
         if not self.has_lease():
             raise NoAnswer("this peer does not lead the catalogue")
+        # An event from this machine has not been decoded yet. If one of its numbers is too large,
+        # no replica could read the log from that entry on.
+        msgspec.msgpack.decode(msgspec.msgpack.encode(event), type=Event)
         term = self._own_term
         self._batch.add([event], boot_time_s())
         self.loop.wake()

@@ -196,3 +196,17 @@ async def test_packs_survive_the_loss_of_a_holder(world: World, autojump_clock: 
     assert await writer.files() == {"first": b"1", **files}
     await writer.ask(file_requests.Remove(("d",), recursive=True))
     await until(lambda: all(host.held == 1 for host in hosts if host.running))
+
+
+async def test_a_part_beyond_the_largest_blob_is_refused_and_harms_no_replica(
+    world: World, autojump_clock: object
+) -> None:
+    (host,) = await world.add(1)
+    await host.put({"first": b"1"})
+    (host.home / "pack").write_bytes(b"x")
+    request = file_requests.WritePacked((("a", "pack"),), overwrite=True, parts={"a": (0, 1 << 41)})
+    with pytest.raises(OSError) as refusal:
+        await host.ask(request)
+    assert refusal.value.errno == errno.E2BIG
+    await host.put({"second": b"2"})
+    assert await host.files() == {"first": b"1", "second": b"2"}
