@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -132,6 +132,8 @@ class Asker:
             presence=PRESENCE,
             cancellations=self.cancellations,
             holdings=NoKeepers(),
+            node=Mock(),
+            services=Mock(),
             hosted=SimpleNamespace(held_files=NoKeepers()),
             job_list=job_list(self.odd.get("jobs")),
         )

@@ -58,9 +58,12 @@ class SavedFiles(SnapshotFiles):
         # The names of a very long list are in its pages, so we can't tell which are missing.
         if listing.PLACEHOLDER in present:
             return []
+        # The known files of a job with a single program are its own, and newer than its snapshot.
+        if present and sum(stage.total for stage in shown.stages) <= 1:
+            return []
         self.files = dict(present)
         try:
-            await self._add_snapshots(shown.id, fills_gaps=True)
+            await self._add_snapshots(shown.id)
             # A retry that has never started has only the snapshots of the job that it repeats.
             if shown.reuses and not self.files:
                 await self._add_snapshots(shown.reuses)

@@ -96,20 +96,14 @@ class SnapshotFiles(ABC):
     async def _keep(self, pack: Path, size: int) -> BlobId:
         """Move a pack into the store, and return its name."""
 
-    async def _add_snapshots(self, job: str, *, fills_gaps: bool = False) -> None:
-        """Add the files of each of the job's programs that has not succeeded.
-
-        With `fills_gaps`, a job's only program is skipped if `files` has any, since those are its
-        own and are more recent.
-        """
+    async def _add_snapshots(self, job: str) -> None:
+        """Add the files of each of the job's programs that has not succeeded."""
         try:
             _, answer = await self._queries.ask(JobId(bytes.fromhex(job)), "programs", {})
             cwd, notes = codec.decode(answer, tuple[str, list[bytes]])
             refs = [codec.decode(note, Saved).record for note in notes]
         except (ControlError, codec.CodecError) as error:
             self.failure = str(error)
-            return
-        if fills_gaps and self.files and len(refs) == 1:
             return
         for ref in filter(None, refs):
             try:
