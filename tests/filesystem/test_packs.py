@@ -205,8 +205,7 @@ async def test_a_part_beyond_the_largest_blob_is_refused_and_harms_no_replica(
     await host.put({"first": b"1"})
     (host.home / "pack").write_bytes(b"x")
     request = file_requests.WritePacked((("a", "pack"),), overwrite=True, parts={"a": (0, 1 << 41)})
-    with pytest.raises(OSError) as refusal:
+    with pytest.raises(OSError, match=f"Errno {errno.E2BIG}"):
         await host.ask(request)
-    assert refusal.value.errno == errno.E2BIG
     await host.put({"second": b"2"})
     assert await host.files() == {"first": b"1", "second": b"2"}

@@ -66,7 +66,7 @@ def test_waiting_item_adds_its_snapshot_to_the_files_of_a_finished_one(grid, sto
     story.reaches("saved", 2)
     until(lambda: desk.show(job)["stages"][0]["done"] == 1, "the first item has finished")
     pause(desk)
-    until(lambda: desk.status()["slots"]["busy"] == 0, "the worker has taken its last snapshot")
+    until(lambda: not desk.status()["peers"][0]["slots"]["busy"], "the last snapshot is taken")
     assert desk("cancel", job).status == 0
     desk("result", job, "-o", "got")
     assert files_in(desk.folder / "got") == {"1": "x", f"grid-{job[:8]}/unfinished/2": "x"}
