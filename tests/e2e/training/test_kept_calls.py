@@ -28,10 +28,11 @@ results = parallel(joblib.delayed(Model().fit)(run) for run in (0, 0, RUN))
 """
 SEARCH = """
 import joblib
+from sklearn.callback import FitCallback
 from sklearn.linear_model import LogisticRegression
 from sklearn.model_selection import GridSearchCV
 
-class Callback:
+class Callback(FitCallback):
     def setup(self, estimator, context):
         if context.parent is not None:
             note("callback")

@@ -82,7 +82,9 @@ def test_seed_covers_torch_unless_the_user_has_seeded_it(grid: Grid) -> None:
 
 
 SWEEP = """
-import logging
+import argparse, logging
+# Hydra 1.3 has a help text that is no string, which argparse refuses from Python 3.14 on.
+argparse._ActionsContainer._check_help = lambda *_: None
 torch, hydra, tqdm = map(borrow, ("torch", "hydra", "tqdm"))
 log = logging.getLogger("sweep")
 torch.manual_seed(0)
