@@ -7,6 +7,7 @@ lacks them.
 from __future__ import annotations
 
 import os
+import posix
 import re
 import resource
 import select
@@ -60,6 +61,15 @@ def children(pid: int) -> list[int]:
     them.
     """
     return [int(word) for word in read_kernel_file(f"/proc/{pid}/task/{pid}/children").split()]
+
+
+def is_only_child(pid: int | None) -> bool:
+    """Return True if /proc shows that no thread of this process has any other child."""
+    with suppress(OSError):
+        threads = posix.listdir("/proc/self/task")  # The grid watches `os.listdir`.
+        lists = (read_kernel_file(f"/proc/self/task/{each}/children") for each in threads)
+        return [int(word) for text in lists for word in text.split()] == [pid]
+    return False
 
 
 def groups_of(pids: list[int]) -> list[int]:

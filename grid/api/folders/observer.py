@@ -27,6 +27,7 @@ import enum
 import os
 import shlex
 import stat
+import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from os import stat as os_stat  # This is the function without the grid's patches.
@@ -266,6 +267,11 @@ def expect_listing(path: str) -> None:
 def has_run_programs() -> bool:
     """Return True if this process has had a child since the last `forget`, however it began."""
     reap_counter, has_children = processes.children_state()
+    # From Python 3.14 on, any lock of multiprocessing, such as tqdm's, starts the resource tracker.
+    # That process uses none of the job's files.
+    module = sys.modules.get("multiprocessing.resource_tracker")
+    if has_children and (tracker := getattr(module, "_resource_tracker", None)):
+        has_children = not processes.is_only_child(tracker._pid)
     return has_children or reap_counter != _reap_counter_baseline
 
 
