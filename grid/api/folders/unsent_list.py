@@ -143,8 +143,10 @@ class Names:
         sandbox = self._setup.sandbox
         if sandbox is None:
             return exists(path) or not self._setup.is_remote
-        nearest = next(filter(exists, self.upwards(path)), "/")
-        is_hidden = nearest != path and nearest in sandbox.facades
+        # Look only at a facade's own entry. What lies deeper may be on a file server that doesn't
+        # answer, and the job's processes must start all the same.
+        tops = (each for each in self.upwards(path) if os.path.dirname(each) in sandbox.facades)
+        is_hidden = not exists(next(tops, "/"))
         return not (is_hidden or outside_writes.current.is_private(path))
 
     def is_inside(self, path: str) -> bool:
