@@ -156,8 +156,9 @@ def compare_maps() -> None:
     """Print the calls per second in a shell with two cores, and after `grid.connect()`."""
     with tempfile.TemporaryDirectory() as root, Grid(Path(root)) as grid:
         _, laptop, station = desk_in(grid, "--tag", "host")
+        # A connected process brings all its packages, and the helpers must build PySpark.
         for _ in range(2):
-            grid.join(station, slots=4)
+            grid.join(station, "--allow-network", slots=4)
         script = laptop.script(MAPS)
         in_shell = piped(laptop, "--tag", "host", "--cpus", "2", "--", "python", script).stdout
         connected = subprocess.check_output(
