@@ -63,7 +63,7 @@ def children(pid: int) -> list[int]:
     return [int(word) for word in read_kernel_file(f"/proc/{pid}/task/{pid}/children").split()]
 
 
-def is_only_child(pid: int | None) -> bool:
+def _is_only_child(pid: int) -> bool:
     """Return True if /proc shows that no thread of this process has any other child."""
     with suppress(OSError):
         threads = posix.listdir("/proc/self/task")  # The grid watches `os.listdir`.
@@ -147,14 +147,18 @@ def may_have_children() -> bool:
     return True
 
 
-def children_state() -> tuple[int, bool]:
+def children_state(ignored_pid: int | None = None) -> tuple[int, bool]:
     """Return a number that grows whenever a child is reaped, and True if a child still exists.
 
-    The second value is False on a system that can't tell.
+    The second value is False on a system that can't tell. Where /proc lists the children, the one
+    with `ignored_pid` doesn't count.
     """
-    # The page faults of a child are added here when it is reaped, and every process has some.
-    faults = resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt
-    return faults, _waitid is not None and may_have_children()
+    has_children = _waitid is not None and may_have_children()
+    if has_children and ignored_pid:
+        has_children = not _is_only_child(ignored_pid)
+    # The page faults of a child are added here when it is reaped, and every process has some. They
+    # are read last, so that a child which another thread reaps meanwhile shows in one of the two.
+    return resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt, has_children
 
 
 def reap(clean_up: Callable[[int], None]) -> tuple[int, int] | None:

@@ -266,12 +266,11 @@ def expect_listing(path: str) -> None:
 
 def has_run_programs() -> bool:
     """Return True if this process has had a child since the last `forget`, however it began."""
-    reap_counter, has_children = processes.children_state()
     # From Python 3.14 on, any lock of multiprocessing, such as tqdm's, starts the resource tracker.
     # That process uses none of the job's files.
     module = sys.modules.get("multiprocessing.resource_tracker")
-    if has_children and (tracker := getattr(module, "_resource_tracker", None)):
-        has_children = not processes.is_only_child(tracker._pid)
+    tracker = getattr(module, "_resource_tracker", None)
+    reap_counter, has_children = processes.children_state(tracker._pid if tracker else None)
     return has_children or reap_counter != _reap_counter_baseline
 
 
