@@ -142,7 +142,7 @@ class Names:
         """Return True if the job sees the user's own `path`, and so whether it still exists."""
         sandbox = self._setup.sandbox
         if sandbox is None:
-            return exists(path) or not self._setup.is_remote
+            return not self._setup.is_remote or exists(path)
         # Look only at a facade's own entry. What lies deeper may be on a file server that doesn't
         # answer, and the job's processes must start all the same.
         tops = (each for each in self.upwards(path) if os.path.dirname(each) in sandbox.facades)
