@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 # could fail there.
 from grid import platform  # noqa: F401
 
-__version__ = "0.15.0"
+__version__ = "0.16.0"
 
 if TYPE_CHECKING:
     from grid.api.actors.handles import Actor as Actor
