@@ -173,6 +173,18 @@ def split(pattern: str) -> tuple[str, str]:
     return folder, "/".join(parts[count:])
 
 
+def upwards(path: str) -> Iterator[str]:
+    """Yield a path and the folders above it. For example, "a/b" gives "a/b" and "a".
+
+    Use this instead of a loop that waits for "/" or "". The parent of "//" is "//" again, and such
+    a path survives `abspath`, so the loop would never end for the tail of a URL.
+    """
+    while path:
+        yield path
+        parent = posixpath.dirname(path)
+        path = "" if parent == path else parent
+
+
 def is_hidden(path: str, is_file: bool) -> bool:
     """Return whether `path` is a dotfile or in a dot folder, which is sent only if it is named.
 

@@ -276,7 +276,9 @@ class Scan:
 
         If nothing in data/ is sent, data/2024/a.csv gives data.
         """
-        while (folder := os.path.dirname(path)) not in self._sent_folders:
+        for folder in patterns.upwards(os.path.dirname(path)):
+            if folder in self._sent_folders:
+                break
             path = folder
         return path
 

@@ -90,7 +90,7 @@ from grid.api.folders.observer import Action
 from grid.api.pickling import serialize
 from grid.api.refs import Ref
 from grid.ipc import wire
-from grid.ipc.patterns import LINKED, RECEIPTS
+from grid.ipc.patterns import LINKED, RECEIPTS, upwards
 from grid.ipc.phrases import first_few
 from grid.platform import open_log
 from grid.platform.files import writers
@@ -350,8 +350,8 @@ class Folder:
             FileChange(each.name, REMOVED) for each in removals(changed, self._start_states)
         ]
         # 3. Undo the changes. Open files and their parent folders stay for the next task.
-        for name in list(still_open):
-            while name := os.path.dirname(name):
+        for open_name in list(still_open):
+            for name in upwards(os.path.dirname(open_name)):
                 still_open[name] = changed.get(name) or self._start_states[name]
         self._start_states.update(still_open)
         self._left_open.update(still_open)

@@ -235,9 +235,10 @@ def _absolute(call: patches.Call, given: Any) -> str:
     try:
         path = os.fsdecode(given)
         is_below_descriptor = call.kwargs.get("dir_fd") is not None and not os.path.isabs(path)
-        return (
-            os.path.abspath(path) if path and "\0" not in path and not is_below_descriptor else ""
-        )
+        if not path or "\0" in path or is_below_descriptor:
+            return ""
+        # `abspath` keeps two leading slashes, which the kernel takes for one.
+        return os.path.abspath(path).replace("//", "/")
     except (TypeError, OSError):
         return ""
 

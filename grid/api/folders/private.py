@@ -549,24 +549,20 @@ class Journal:
         """
         if self._is_used_here(path):
             return True
-        lock_path = path
         # Probe the file and then each parent: "/tmp/a/b.csv", "/tmp/a/". Holds are shared locks, so
         # an exclusive lock fails if another worker has one. The walk succeeds at the top, or at a
         # folder that this task uses or holds. It must stop before one of our own holds, because a
         # process has only one lock on a byte, and the probe's unlock would release it.
-        while self._try_lock(lock_path, fcntl.LOCK_EX | fcntl.LOCK_NB) and self._try_lock(
-            lock_path, fcntl.LOCK_UN
-        ):
-            path = os.path.dirname(path)
-            lock_path = f"{path}/"
-            if (
-                path in self._private.roots
-                or path == "/"
-                or path in self._used_folders
-                or {path, lock_path} & self._held
-            ):
-                return True
-        return False
+        lock_path = path
+        for folder in patterns.upwards(os.path.dirname(path)):
+            if not self._try_lock(lock_path, fcntl.LOCK_EX | fcntl.LOCK_NB):
+                return False
+            self._try_lock(lock_path, fcntl.LOCK_UN)
+            lock_path = f"{folder}/"
+            is_used = folder in self._used_folders or {folder, lock_path} & self._held
+            if is_used or folder in self._private.roots:
+                break
+        return True
 
     def _catch_up(self) -> None:
         """Read the journal's new lines, and charge their byte counts to the sandbox's

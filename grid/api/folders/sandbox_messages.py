@@ -31,7 +31,7 @@ from grid.api.folders import observer, outside_writes, unsent_list
 from grid.api.folders.observer import Action, Event
 from grid.api.module_lookup import frame_module, top_package
 from grid.api.patches import exists
-from grid.ipc import advice, phrases, wire
+from grid.ipc import advice, patterns, phrases, wire
 
 _OFFLINE: Final = (
     r"(?i)network is unreachable|name resolution|name or service not known"
@@ -86,14 +86,13 @@ def hides(path: str, sandbox: wire.SandboxInfo) -> bool:
     private folder, the machine may have the file. If /data is a visible folder, the file really is
     missing. So is a path that the job itself has removed.
     """
-    path = os.path.abspath(path)
-    while path != "/" and not exists(path):
+    for each in patterns.upwards(os.path.abspath(path)):
+        if exists(each):
+            return os.path.realpath(each) in (*sandbox.facades, *sandbox.private)
         # `outside_writes.current` tracks the job's changes in the private folders.
-        if outside_writes.current.has_removed(path):
-            return False
-        path = os.path.dirname(path)
-    path = os.path.realpath(path)
-    return path in sandbox.facades or path in sandbox.private
+        if outside_writes.current.has_removed(each):
+            break
+    return False
 
 
 def how_to_share(folder: str, mode: str = "") -> str:

@@ -154,9 +154,10 @@ class Names:
 
     def upwards(self, path: str) -> Iterator[str]:
         """Yield `path` and the folders above it, up to the job's folder if it lies in that."""
-        while path not in ("", "/"):
-            yield path
-            path = "" if path == self._setup.code else os.path.dirname(path)
+        for each in takewhile("/".__ne__, patterns.upwards(path)):
+            yield each
+            if each == self._setup.code:
+                return
 
     def at_home(self, path: str) -> Kind | None:
         """Return what the user has at `path` and has not sent, whatever the job has there."""

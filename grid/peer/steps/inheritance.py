@@ -39,7 +39,7 @@ from typing import Final, NamedTuple
 
 from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import Description
-from grid.ipc.patterns import STDLIB, manifest_name, plain_name
+from grid.ipc.patterns import STDLIB, manifest_name, plain_name, upwards
 from grid.ipc.phrases import command, first_few
 from grid.ipc.sweeps import is_own_folder, names_inside, without_ids
 from grid.protocol.job import JobSpec, Step
@@ -162,7 +162,7 @@ class Inheritance:
         """Drop everything at or below `paths`."""
         self._removed |= paths
         for path in [*self._files, *self._links, *self._folders]:
-            if not paths.isdisjoint(_with_parents(path)) and not self._is_edited(path, ended):
+            if not paths.isdisjoint(upwards(path)) and not self._is_edited(path, ended):
                 for table in (self._files, self._links, self._folders, self._writers, self._rivals):
                     table.pop(path, None)
 
@@ -290,12 +290,6 @@ def _in_tarball(spec: JobSpec, tarball: Path) -> Iterator[tuple[str, InputFile]]
 def _folder_and_extension(path: str) -> tuple[str, str]:
     """Return a path's folder and extension. The folders of a sweep's jobs all count as one."""
     return without_ids(posixpath.dirname(path)), posixpath.splitext(path)[1]
-
-
-def _with_parents(path: str) -> Iterator[str]:
-    while path:
-        yield path
-        path = posixpath.dirname(path)
 
 
 def _files_in(manifest: Path | None) -> Iterator[InputFile]:

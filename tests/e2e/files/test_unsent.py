@@ -398,3 +398,16 @@ def test_only_the_jobs_own_search_above_the_project_counts(peer, tmp_path):
         ),
         "False\n",
     )
+
+
+def test_path_with_two_leading_slashes_is_answered_beside_an_unlisted_folder(peer) -> None:
+    (peer.folder / "images").mkdir()
+    for number in range(6000):
+        (peer.folder / f"images/{number}.png").touch()
+    done = peer("submit", "--", "sh", "-c", "echo see https://example.org/usage >&2; exit 3")
+    assert done.status == 3, done.err
+    body = """
+    print(os.path.exists("//example.org/usage"))
+    print(os.path.exists("/" + os.path.abspath(n("seton"))))
+    """
+    runs(peer.job(program(body)), "False\nTrue\n")

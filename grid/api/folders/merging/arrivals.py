@@ -56,6 +56,7 @@ from grid.api.folders.changes import APPENDED, EDIT, WHOLE, Basis, Changed, File
 from grid.api.folders.merging import kinds
 from grid.api.folders.merging.siblings import Siblings
 from grid.api.patches import exists
+from grid.ipc.patterns import upwards
 from grid.platform import open_log
 
 VERSIONS: Final = "grid-versions"
@@ -177,9 +178,8 @@ class Arrivals:
 
     def _note_made(self, name: str) -> None:
         """Record the state of `name` in `made`, and those of its folders, which may be new too."""
-        while name:
-            self.made[name] = changes.state_of(os.path.join(self.root, name))
-            name = os.path.dirname(name)
+        for each in upwards(name):
+            self.made[each] = changes.state_of(os.path.join(self.root, each))
 
     def _merge_and_log(self, change: FileChange, key: Key, path: str) -> None:
         """Merge one change, and log whether the file may build on an earlier version.
