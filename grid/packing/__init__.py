@@ -30,6 +30,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `staging.py` copies the input files into packs, whose borders `borders.py` chooses.
 - `hash_cache.py` remembers the hashes of files, so that unchanged ones are not read again.
 - `versions.py` identifies the contents of the user's files, for the comparison at the download.
+- `appended_rows.py` finds the rows that a job has appended to a file.
 - `models/` downloads the models that the user named with `--file hf://ORG/MODEL`.
 - `file_servers.py` finds out whether a named path lies on a dead mount.
 - `named_paths.py` tells the job which of the paths that it names exist outside its folder.
