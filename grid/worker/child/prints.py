@@ -57,8 +57,6 @@ TOO_MUCH: Final = (
     b"gets all of it. For stderr, or after grid.connect(), write to a file]\n"
 )
 
-_BYTES_PASS: Final = ("C", "POSIX", "C.UTF-8", "C.utf8", "UTF-8")
-"""The locales in which Python's stdin and stdout pass invalid UTF-8 on without an error."""
 
 Tag = tuple[int, int, int]
 """The (stage, index, attempt) that identifies the task that is printing."""
@@ -400,16 +398,14 @@ class _Raw(io.BufferedIOBase):
 
 
 def errors_of(fd: int) -> str:
-    """Return the `errors` argument that Python would use to encode this standard stream."""
-    chosen = os.environ.get("PYTHONIOENCODING", "").partition(":")[2]
-    locale = os.environ.get("LC_ALL") or os.environ.get("LC_CTYPE") or os.environ.get("LANG") or "C"
+    """Return the `errors` argument with which to open this standard stream.
+
+    Whether Python passes invalid UTF-8 on, as in a file name, depends on its version, its options
+    and the locales of the user's machine. Not all of that is known here, so it always passes.
+    """
     if fd == 2:
         return "backslashreplace"
-    return chosen or (
-        "surrogateescape"
-        if locale in _BYTES_PASS or os.environ.get("PYTHONUTF8") == "1"
-        else "strict"
-    )
+    return os.environ.get("PYTHONIOENCODING", "").partition(":")[2] or "surrogateescape"
 
 
 def _state_of(fd: int) -> tuple[int, int, int]:

@@ -47,6 +47,34 @@ raise ValueError(odd)
 """
 
 
+NAMES = """
+import logging, os, sys
+import grid
+
+def task(name):
+    print(name)
+    print(name, file=sys.stderr)
+    logging.warning(name)
+
+list(grid.map(task, [os.fsdecode(b"caf\\xe9")]))
+print(os.fsdecode(b"caf\\xe9"))
+"""
+
+
+@pytest.mark.parametrize("command", [[sys.executable, "-Xutf8"], [*PROGRAM, "submit"]])
+def test_file_name_is_printed_in_any_locale(one: Peer, command: list[str]) -> None:
+    # Python 3.15 can print such a name by default, and earlier ones if they lack the locale.
+    done = subprocess.run(
+        [*command, one.script(NAMES)],
+        cwd=one.folder,
+        env=one.environment(LC_ALL="C.utf-8"),
+        capture_output=True,
+        timeout=PATIENCE_S,
+        check=False,
+    )
+    assert (done.returncode, done.stdout) == (0, b"caf\xe9\n" * 2), done.stderr
+
+
 def outcome(command: list[str], peer: Peer, folder: Path) -> tuple[int, bytes, bytes, list[bytes]]:
     """Run the script in its own folder.
 
