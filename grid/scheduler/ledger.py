@@ -129,8 +129,11 @@ class Ledger:
         self.dropped = RemovedStages()
         self.has_retired = False
         """True if a checkpoint has retired stages, in this run or in an earlier one."""
-        self.has_cancelled = False
-        """True if one of the script's own stages was cancelled as a whole."""
+        self.has_given_up = False
+        """True if the script has failed, was interrupted, or has gone without finishing its calls.
+
+        A map that the script has cancelled or left, as after a task's error, doesn't count.
+        """
         self.rests: dict[tuple[int, int], int] = {}
         """The number of times that rests have stopped each command, by (stage, task). It is not in
         `StageState`, because a new leader inherits it before the script opens the stage.
@@ -333,7 +336,6 @@ class Ledger:
         stage = self.stage(index)
         if hi < 0:
             stage.cancelled = True
-            self.has_cancelled |= stage.parent is None
             if stage.total is None:
                 stage.total = stage.declared
             hi = stage.declared

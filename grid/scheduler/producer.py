@@ -132,6 +132,9 @@ class Producer(StageOwner):
             # The replayer watches this count to tell whether the script is still making progress.
             self._replayer.frames += 1
         match message:
+            # A negative stage stands for the script as a whole (see `Session.cancel_all`).
+            case wire.Cancel(stage) if stage < 0:
+                self._scheduler.ledger.has_given_up = True
             # Late frames about a stage that has been removed are ignored.
             case wire.Page() | wire.Cancel() | wire.Consumed() if (
                 message.stage <= self._removed and self._lacks(message.stage)
@@ -544,6 +547,7 @@ class Producer(StageOwner):
         for stage in self._stages.values():
             self._abandon(stage.index)
             if not stage.complete:
+                self._scheduler.ledger.has_given_up |= not self._nested
                 self._scheduler.cancel(stage.index, 0, -1)
         self._scheduler.throttled.pop(self, None)
 

@@ -6,6 +6,7 @@ The second peer does not have the packages that the process has installed.
 from __future__ import annotations
 
 import hashlib
+import json
 import subprocess
 import sys
 import zipfile
@@ -117,6 +118,24 @@ def test_packages_and_modules_of_the_process_are_on_all_peers(peers: list[Peer])
     done = session(peers[0], EVERYWHERE)
     assert done.out == "(0, 'sky', 'moss', 0) (3, 'sky', 'moss', 10) None 2 True\n", done.err
     assert done.status == 0
+
+
+RAISES = "list(grid.map(lambda x: 1 / x, range(3)))"
+
+
+@pytest.mark.parametrize(
+    ("code", "state"),
+    [
+        (f"try: {RAISES}\nexcept ZeroDivisionError: pass", "finished"),
+        (f"import sys; sys.ps1 = '>>> '; {RAISES}", "finished"),
+        ("import itertools; next(grid.map(abs, itertools.count()))", "finished"),
+        (RAISES, "cancelled"),
+        ("import os; rest = grid.map(abs, iter(int, 1)); next(rest); os._exit(0)", "cancelled"),
+    ],
+)
+def test_job_is_cancelled_only_if_the_process_fails_or_leaves_calls_behind(peers, code, state):
+    done = session(peers[0], f"import grid\nprint(grid.connect().job, flush=True)\n{code}")
+    assert json.loads(peers[0]("wait", "--json", done.out.strip()).out)["state"] == state
 
 
 def test_prints_of_tasks_appear_where_their_caller_prints(peers: list[Peer]) -> None:

@@ -409,8 +409,13 @@ class Session:
             refusals.report()
 
     def cancel_all(self, reason: str) -> None:
-        """Cancel all stages, for example because the script has failed."""
+        """Cancel all stages, because the script or the task has failed or was interrupted."""
         self.stages.cancel(reason)
+        # The peer can't see the exit status of a connected process, and a cancelled stage doesn't
+        # show a failure, since any map that raises is cancelled. The stage -1 therefore reports it.
+        if not self.worker and self.error is None:
+            with contextlib.suppress(GridError):
+                self.send(wire.Cancel(-1, reason=reason))
 
     def finish_task(self, error: BaseException | None) -> None:
         """Wait for any calls that a finished task has left running.

@@ -104,7 +104,7 @@ class AttachedJob(JobRun):
         error = await serve_driver(driver, scheduler, place, nursery, self.execution.extensions)
         if error:
             return Outcome(FAILED, None, error)
-        cancelled = scheduler.ledger.has_cancelled
+        cancelled = scheduler.ledger.has_given_up
         return Outcome(CANCELLED if cancelled else FINISHED, None if cancelled else 0)
 
     def printed(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
