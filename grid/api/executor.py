@@ -352,6 +352,29 @@ class Executor(concurrent.futures.Executor):
                 _claimed_limit_numbers.pop(self._limit_number, None)
                 self._limit_number = -1
 
+    def terminate_workers(self) -> None:
+        """End this executor's calls at once, even the running ones, and shut it down.
+
+        Calls that wait for `max_workers` are cancelled. The others, and unfinished maps, raise
+        `BrokenProcessPool`. The grid's workers are shared, so other calls are not affected.
+        """
+        from concurrent.futures.process import BrokenProcessPool
+
+        error = BrokenProcessPool("the executor's workers were ended before the call finished")
+        with self._lock:
+            self._closed = True
+            waiting = [call.future for call in self._backlog]
+            stages = list(self._stages)
+        for future in waiting:
+            future.cancel()
+        for stage in stages:
+            stage.abort(error)
+        self._abort(wait=False, error=error)
+
+    def kill_workers(self) -> None:
+        """Do the same as `terminate_workers`."""
+        self.terminate_workers()
+
     def _abort(self, wait: bool = True, error: Exception | None = None) -> int:
         """Shut down, and end the running calls too. Return the number of ended calls.
 

@@ -306,6 +306,7 @@ class InProcessMap:
             iter(iterables[0]) if len(iterables) == 1 else zip(*iterables, strict=False)
         )
         self._safe = safe
+        self._error: Exception | None = None
         self._values = self._run()
         self._begun = False
 
@@ -325,6 +326,8 @@ class InProcessMap:
 
     def _run(self) -> Iterator[Any]:
         for index, item in enumerate(self._items):
+            if self._error is not None:
+                raise self._error
             writer = serialize.SegmentWriter(self._kind)
             writer.add(item)
             try:
@@ -346,6 +349,10 @@ class InProcessMap:
     def cancel(self, reason: str) -> None:
         """Drop the iterator of the arguments, so that a map that has not begun runs no calls."""
         self._items = iter(())
+
+    def abort(self, error: Exception) -> None:
+        """Raise `error` in place of the next call."""
+        self._error = error
 
     def finish(self) -> None:
         """Run the calls if reading has not begun, and report any errors on stderr."""

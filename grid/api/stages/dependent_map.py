@@ -15,6 +15,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from grid.api.call_types import Deadline, Iterables
+from grid.api.stages.submit_stage import GridFuture
 
 
 def has_futures(iterables: Iterables) -> bool:
@@ -49,6 +50,13 @@ class DependentMap:
         """Cancel the unfinished calls."""
         for call in list(self._calls):
             call.cancel()
+
+    def abort(self, error: Exception) -> None:
+        """End the unfinished calls with `error`."""
+        for call in list(self._calls):
+            # With `GRID_IN_PROCESS`, a call has a plain future, which is done already.
+            if isinstance(call, GridFuture):
+                call.fail(error)
 
     def absorb(self) -> None:
         """Wait until all calls have ended."""

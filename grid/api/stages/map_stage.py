@@ -644,6 +644,13 @@ class MapStage(Stage):
         with contextlib.suppress(GridError):
             self._send_cancel(reason)
 
+    def abort(self, error: Exception) -> None:
+        """Cancel the remaining tasks. The caller gets `error` after the results that it has."""
+        if not self.over:
+            self.fail(error)
+            with contextlib.suppress(GridError):
+                self._send_cancel(str(error))
+
     def absorb(self) -> None:
         """Wait for all tasks and write their files and printed text, but keep the results."""
         with self.changed:
