@@ -55,6 +55,39 @@ def _keyword(getter: str, setter: str, name: str, default: Any) -> Switch:
     )
 
 
+def _get_autocast(torch: Any) -> dict[str, str]:
+    """Return the type to which PyTorch casts, for each kind of device on which it does."""
+    return {
+        device: str(torch.get_autocast_dtype(device)).removeprefix("torch.")
+        for device in _AUTOCAST_DEVICES
+        if torch.amp.is_autocast_available(device) and torch.is_autocast_enabled(device)
+    }
+
+
+def _set_autocast(torch: Any, types: dict[str, str]) -> None:
+    for device in _get_autocast(torch) | types:
+        torch.set_autocast_enabled(device, device in types)
+        _autocast_types.setdefault(device, torch.get_autocast_dtype(device))
+        dtype = getattr(torch, types[device]) if device in types else _autocast_types[device]
+        torch.set_autocast_dtype(device, dtype)
+    # The cache of converted weights lasts until a `with` block ends. In a worker it would grow with
+    # each task's model, and would miss an optimizer's steps.
+    torch.set_autocast_cache_enabled(not types)
+
+
+def _get_default_device(torch: Any) -> str | None:
+    """Return the device of `set_default_device` or of `with torch.device(...)`, if there is one.
+
+    `torch.get_default_device` would start CUDA, in a script that may have no GPU.
+    """
+    modes = torch.overrides._get_current_function_mode_stack()
+    devices = [str(mode.device) for mode in modes if type(mode).__name__ == "DeviceContext"]
+    return devices[-1] if devices else None
+
+
+_AUTOCAST_DEVICES: Final = "cpu", "cuda", "mps", "xpu", "hpu", "xla"
+_autocast_types: dict[str, Any] = {}
+"""The original type for each kind of device, which a task's own `torch.autocast` defaults to."""
 _JAX: Final = {
     "jax_enable_x64": False,
     "jax_debug_nans": False,
@@ -78,6 +111,15 @@ KNOWN: Final = {
             0,
             lambda torch: torch.get_deterministic_debug_mode(),
             lambda torch, mode: torch.set_deterministic_debug_mode(mode),
+        ),
+        "matmul precision": Switch(
+            "highest",
+            lambda torch: torch.get_float32_matmul_precision(),
+            lambda torch, name: torch.set_float32_matmul_precision(name),
+        ),
+        "autocast": Switch({}, _get_autocast, _set_autocast),
+        "default device": Switch(
+            None, _get_default_device, lambda torch, name: torch.set_default_device(name)
         ),
     },
     "jax": {name: _jax(name, default) for name, default in _JAX.items()},
@@ -128,8 +170,10 @@ def _read() -> _Values:
         for name, switch in switches.items() if module in sys.modules else ():
             try:
                 value = switch.get(sys.modules[module])
-            # The library's import hasn't finished, or this version lacks the switch.
-            except (AttributeError, KeyError):
+            # The library's import hasn't finished, or this version lacks the switch. PyTorch
+            # refuses to give the matmul precision after an assignment to `fp32_precision`, which
+            # `attributes.py` sends.
+            except (AttributeError, KeyError, RuntimeError):
                 continue
             if value != switch.default:
                 non_defaults[module, name] = value

@@ -42,6 +42,52 @@ def test_example_resumes_with_the_same_weights(tmp_path: Path) -> None:
     assert done.stdout == "resumed at epoch 5 with the same weights: True\n", done.stderr
 
 
+SETTINGS = """
+import os, torch, grid
+os.environ["GRID_SLOTS"] = "1"
+given = torch.ones(2, 2), torch.nn.Linear(2, 2)
+
+def look(x, layer):
+    with torch.autocast("cpu"):
+        own = (x @ x).dtype
+    modes = torch.backends.cudnn.deterministic, torch.get_float32_matmul_precision()
+    return str((layer(x).dtype, own, x.device, torch.empty(1).device, modes)), x
+
+def compare():
+    (text, x), (plain, _) = grid.submit(look, *given).result(), look(*given)
+    assert text == plain and x.equal(given[0]), (text, plain)
+    seen.add(text)
+
+seen = set()
+FIRST
+torch.backends.cudnn.deterministic = True
+compare()
+for dtype in torch.float16, torch.bfloat16:
+    with torch.autocast("cpu", dtype):
+        compare()
+    compare()
+torch.backends.cuda.matmul.allow_tf32 = True
+compare()
+for name in "medium", "highest":
+    torch.set_float32_matmul_precision(name)
+    compare()
+with torch.device("meta"):
+    compare()
+compare()
+for device in "meta", None:
+    torch.set_default_device(device)
+    compare()
+torch.backends.cuda.matmul.fp32_precision = "tf32"
+print(len(seen), grid.submit(lambda: torch.backends.cuda.matmul.fp32_precision).result())
+"""
+
+
+@pytest.mark.parametrize("first", ["", "compare(); seen.clear()"], ids=["inherited", "sent"])
+def test_tasks_compute_with_the_scripts_settings(tmp_path: Path, first: str) -> None:
+    done = run(tmp_path, SETTINGS.replace("FIRST", first))
+    assert (done.stdout, done.stderr) == ("6 tf32\n", "")
+
+
 VIEWS = """
 import torch, grid
 flat = torch.zeros(6)
