@@ -20,7 +20,7 @@ from grid.api.as_is import inherited
 from grid.api.module_lookup import if_imported, top_package
 from grid.api.pickling.definitions import mentioned
 from grid.api.pickling.module_origin import is_user_code
-from grid.api.settings.assignments import dotted, parse
+from grid.api.settings.assignments import CALL, dotted, parse
 from grid.api.settings.sources import SOURCES
 
 _SETTER: Final = re.compile(
@@ -53,7 +53,8 @@ def check(definitions: list[Any]) -> None:
             package = _package_of(value)
             # A worker repeats the top level of a module when it imports it.
             is_repeated = owner in run_by_calls or (not owner and module != "__main__")
-            if is_repeated or package not in used or not _is_librarys(value, root):
+            # A call's result is the script's own object, like any instance.
+            if is_repeated or CALL in rest or package not in used or not _is_librarys(value, root):
                 continue
             name = ".".join([getattr(value, "__name__", root), *rest])
             # Most of the standard library's calls act on files, and not on settings.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import functools
 import warnings
+from collections import defaultdict
 from typing import Final, NamedTuple
 
 from grid.api.module_lookup import if_imported, top_package
@@ -17,6 +18,8 @@ ANY_NAME: Final = "*"
 """A wildcard for an attribute name that is computed at run time. All of the object's public numbers
 and strings are then sent.
 """
+CALL: Final = "()"
+"""The part of a dotted name that stands for a call without arguments: `a.b().c` is "a.b.().c"."""
 _DECLARATIONS: Final = (
     ast.Import,
     ast.ImportFrom,
@@ -37,6 +40,8 @@ class Target(NamedTuple):
     """
     function: str
     """The name of the innermost function around the assignment, or "" at the top level."""
+    is_indirect: bool = False
+    """True if the script reaches the attribute through a variable, as in `x = a.b; x.c = 1`."""
 
 
 def assigned() -> list[Target]:
@@ -75,6 +80,7 @@ def _assigned_in(file: str) -> list[Target]:
     assignments: list[tuple[int, int, list[str]]] = []
     # `ast.walk` yields outer functions first, so inner ones replace them here.
     function_by_line: dict[int, str] = {}
+    aliases: dict[str, list[list[str]]] = defaultdict(list)
     for node in nodes:
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.Lambda():
@@ -89,6 +95,8 @@ def _assigned_in(file: str) -> list[Target]:
                 imports.update(
                     (alias.asname or alias.name, f"{module}.{alias.name}") for alias in names
                 )
+            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value):
+                aliases[name].append(dotted(value))
             case ast.Attribute(ctx=ast.Store()):
                 assignments.append((node.lineno, node.col_offset, dotted(node)))
             case ast.Call(ast.Name("setattr"), [owner, name, _]):
@@ -98,19 +106,25 @@ def _assigned_in(file: str) -> list[Target]:
                     else ANY_NAME
                 )
                 assignments.append((node.lineno, node.col_offset, [*dotted(owner), attribute]))
-    targets = (
-        Target(name, ".".join(rest), imports.get(name, ""), function_by_line.get(line, ""))
-        for line, _, (name, *rest) in sorted(assignments)
-        if name
-    )
+    targets = []
+    for line, _, parts in sorted(assignments):
+        indirect = [[*alias, *parts[1:]] for alias in aliases[parts[0]] if alias[0] in imports]
+        function = function_by_line.get(line, "")
+        targets += [
+            Target(name, ".".join(rest), imports.get(name, ""), function, name != parts[0])
+            for name, *rest in (parts, *indirect)
+            if name
+        ]
     return list(dict.fromkeys(targets))
 
 
-def dotted(node: ast.expr) -> list[str]:
-    """Return the parts of an expression such as `a.b.c`.
+def dotted(node: ast.expr | None) -> list[str]:
+    """Return the parts of an expression such as `a.b.c` or `a.b().c`.
 
     The first part is "" if the expression doesn't begin with a name.
     """
     if isinstance(node, ast.Attribute):
         return [*dotted(node.value), node.attr]
+    if isinstance(node, ast.Call) and not node.args and not node.keywords:
+        return [*dotted(node.func), CALL]
     return [node.id if isinstance(node, ast.Name) else ""]

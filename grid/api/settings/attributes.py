@@ -12,12 +12,17 @@ not reach other processes. Their options also often belong to nested objects
 
 This module therefore reads only the attributes that the script's source code assigns (see
 `assignments.py`), and sends their values at run time.
+
+The way to an attribute may include a call, as in `gmpy2.get_context().precision = 100`. Reading the
+attribute means repeating that call, which must not make another figure or connection. Only
+functions that appear to return an existing object are therefore called (see `_is_getter`).
 """
 
 from __future__ import annotations
 
 import contextlib
 import datetime
+import dis
 import enum
 import functools
 import importlib
@@ -31,12 +36,13 @@ from pathlib import PurePath
 from typing import Any, Final, TypeAlias
 
 from grid.api.errors import tell
-from grid.api.module_lookup import if_imported
+from grid.api.module_lookup import if_imported, top_package
 from grid.api.pickling.definitions import SCALARS, mentioned, nested
+from grid.api.pickling.main_module import Namespace
 from grid.api.pickling.module_origin import is_installed
 from grid.api.pickling.pickler import can_send
 from grid.api.settings.advice import use_setup
-from grid.api.settings.assignments import ANY_NAME, Target, assigned
+from grid.api.settings.assignments import ANY_NAME, CALL, Target, assigned
 from grid.api.settings.modules import MODULES
 from grid.api.settings.standard import Setting
 
@@ -68,12 +74,22 @@ SIMPLE: Final = (
 _Values: TypeAlias = dict[Path, Any]
 """The value of each attribute."""
 
+_GETTER: Final = re.compile(r"(?i)(get|current).+")
+_SETTINGS_GETTER: Final = re.compile(
+    r"(?i)((get|current|default|global).*)?(context|config|configuration|settings|options|instance)"
+)
+"""The names of the functions that are taken to return an existing object (see `_is_getter`)."""
+
+_UNREADABLE: Final = object()
+"""Stands for the value of an attribute that is missing, or lies behind an unknown call."""
 _originals: _Values = {}
 """In a worker, the value that each attribute had before the script's value replaced it."""
 _run_by_workers: set[str] = set()
 """The names of the functions that tasks, initializers and set-ups may run."""
 WARNINGS_MAX: Final = 1_024
 """The number of warnings that are remembered, so that they are not repeated."""
+GETTERS_MAX: Final = 1_024
+"""The number of functions for which the result of `_is_getter` is remembered."""
 _tell_once = functools.lru_cache(WARNINGS_MAX)(tell)
 
 
@@ -106,6 +122,37 @@ def _module_of(name: str, value: Any) -> Path | None:
     return None
 
 
+def _step(owner: Any, part: str) -> Any:
+    """Follow one part of a dotted name."""
+    return owner() if part == CALL else getattr(owner, part)
+
+
+@functools.lru_cache(GETTERS_MAX)
+def _is_getter(function: Any, is_indirect: bool) -> bool:
+    """Return True if a function may be called at any time, and always returns the same object.
+
+    Its code must call nothing, or its name must suggest a lookup. `get_x().y = 1` makes sense only
+    if `get_x` returns a shared object. In `x = get_x(); x.y = 1` it may well make a new one, so
+    such a function must be named for settings.
+    """
+    code = getattr(function, "__code__", None)
+    is_lookup = code is not None and not any(
+        each.opname.startswith(("CALL", "STORE", "DELETE")) for each in dis.get_instructions(code)
+    )
+    name = "" if isinstance(function, type) else getattr(function, "__name__", "")
+    is_named = _SETTINGS_GETTER.fullmatch(name) or (not is_indirect and _GETTER.fullmatch(name))
+    return bool(is_lookup or is_named) and function() is function()
+
+
+def _may_follow(owner: Any, rest: str, is_indirect: bool) -> bool:
+    """Return True unless the way from `owner` to an attribute has a call that we must not make."""
+    for part in rest.split(".")[:-1]:
+        if part == CALL and not _is_getter(owner, is_indirect):
+            return False
+        owner = _step(owner, part)
+    return True
+
+
 def _expanded(owner: Any, rest: str) -> list[str]:
     """Return the attribute names that `rest` matches in `owner`.
 
@@ -116,7 +163,7 @@ def _expanded(owner: Any, rest: str) -> list[str]:
     if last != ANY_NAME:
         return [rest]
     try:
-        values = list(vars(reduce(getattr, parents, owner)).items())
+        values = list(vars(reduce(_step, parents, owner)).items())
     except (AttributeError, TypeError):
         return []
     return [
@@ -137,16 +184,27 @@ def report_unsent(task_codes: list[types.CodeType], refuse: Callable[[str], None
     `refuse` fails the call if the code names the attribute.
     """
     note_run_by_workers(task_codes)
-    targets = [target for target in assigned() if target.function not in _run_by_workers]
+    # A task may get the script's own variable, and with it what was assigned through that.
+    targets = [
+        target
+        for target in assigned()
+        if target.function not in _run_by_workers and not target.is_indirect
+    ]
     for path, value in _values(targets, {}).items():
         if not isinstance(value, SIMPLE):
+            kind = "value" if value is _UNREADABLE else type(value).__name__
             text = (
-                f"tasks don't see the {type(value).__name__} that the script assigns to "
-                f"{'.'.join(path)}. {use_setup('If they need it, assign it')}"
+                f"tasks don't see the {kind} that the script assigns to "
+                f"{_label(path)}. {use_setup('If they need it, assign it')}"
             )
-            if path[1].rpartition(".")[2] in mentioned(task_codes):
+            # The object behind an unknown call is often no setting, but a figure, for example.
+            if value is not _UNREADABLE and path[1].rpartition(".")[2] in mentioned(task_codes):
                 refuse(text)
             _tell_once(f"warning: {text}")
+
+
+def _label(path: Path) -> str:
+    return ".".join(path).replace(f".{CALL}", CALL)
 
 
 def _read() -> _Values:
@@ -161,23 +219,41 @@ def _values(targets: list[Target], replaced: _Values) -> _Values:
     """
     script_globals = vars(sys.modules["__main__"])
     paths = dict.fromkeys(replaced)
-    # For `a.b.c = 1`, `name` is "a" and `rest` is "b.c". `imported` is the dotted name of what the
-    # script imports as `a`. It is needed if `a` is no global, as after an import in a function.
-    for name, rest, imported, _ in targets:
-        owner = script_globals[name] if name in script_globals else _loaded(imported)
-        if (module_and_prefix := _module_of(name, owner)) is not None:
-            paths.update(
-                ((module_and_prefix[0], module_and_prefix[1] + attribute), None)
-                for attribute in _expanded(owner, rest)
-            )
+    values: _Values = {}
+    for target in targets:
+        # The module or the attribute may not exist yet, and a library's getter may raise anything.
+        with contextlib.suppress(Exception):
+            if (path := _path_of(target, script_globals)) is None:
+                continue
+            module, rest = path
+            if _may_follow(sys.modules[module], rest, target.is_indirect):
+                paths |= {(module, each): None for each in _expanded(sys.modules[module], rest)}
+            else:
+                values[path] = _UNREADABLE
     # This hook must run in the script's process, so `warning_hooks.py` covers it.
     paths.pop(("warnings", "showwarning"), None)
-    values: _Values = {}
     for module, rest in paths:
-        # The module or the attribute may not exist yet.
-        with contextlib.suppress(AttributeError, KeyError):
-            values[module, rest] = reduce(getattr, rest.split("."), sys.modules[module])
+        with contextlib.suppress(Exception):
+            values[module, rest] = reduce(_step, rest.split("."), sys.modules[module])
     return values
+
+
+def _path_of(target: Target, script_globals: Namespace) -> Path | None:
+    """Return the way from an installed module to a target, or None if there is none."""
+    # For `a.b.c = 1`, `name` is "a" and `rest` is "b.c". `imported` is the dotted name of what the
+    # script imports as `a`. It is needed if `a` is no global, as after an import in a function.
+    name, rest, imported, *_ = target
+    owner = script_globals[name] if name in script_globals else _loaded(imported)
+    has_call = CALL in rest
+    # After `from a import b`, a function or class `b` is found in `a`.
+    if has_call and "." in imported and owner is _loaded(imported) and callable(owner):
+        module, _, name = imported.rpartition(".")
+        owner, rest = sys.modules[module], f"{name}.{rest}"
+    found = _module_of(name, owner)
+    # `standard.py` covers the contexts and loggers that the standard library's functions return.
+    if found is None or (has_call and top_package(found[0]) in sys.stdlib_module_names):
+        return None
+    return found[0], found[1] + rest
 
 
 def _pack(value: _Values, _base: Any) -> list[tuple[Path, Any]]:
@@ -189,7 +265,7 @@ def _pack(value: _Values, _base: Any) -> list[tuple[Path, Any]]:
         (path, attribute_value)
         for path, attribute_value in value.items()
         if can_send(
-            attribute_value, f"tasks don't see the value assigned to {'.'.join(path)}, because it"
+            attribute_value, f"tasks don't see the value assigned to {_label(path)}, because it"
         )
     ]
 
@@ -199,9 +275,13 @@ def _apply(value: _Values) -> None:
     to_restore = {path: original for path, original in _originals.items() if path not in value}
     for path, new_value in (to_restore | value).items():
         *parents, name = path[1].split(".")
-        owner: Any = reduce(getattr, parents, importlib.import_module(path[0]))
-        _originals.setdefault(path, getattr(owner, name, None))
-        setattr(owner, name, new_value)
+        owner: Any = reduce(_step, parents, importlib.import_module(path[0]))
+        old_value = getattr(owner, name, _UNREADABLE)
+        _originals.setdefault(path, None if old_value is _UNREADABLE else old_value)
+        # Even an assignment of the same value can change a related option. PyTorch's `allow_tf32`
+        # resets the precision of matrix products, for example.
+        if old_value is not new_value:
+            setattr(owner, name, new_value)
 
 
 ATTRIBUTES: Final = Setting(_read, _apply, pack=_pack, unpack=lambda packed, _: dict(packed))

@@ -75,6 +75,67 @@ def test_a_librarys_switch_is_as_it_was_at_each_call(imported: list[str]) -> Non
     assert imported[1:] == ["False", "True", "False"]
 
 
+NUMBERS = """
+import contextvars, types
+made = []
+def new():
+    made.append(1)
+    return types.SimpleNamespace(precision=53)
+_context, _state, _registry = contextvars.ContextVar("context"), new(), {"": new()}
+backends = types.SimpleNamespace(fast=new())
+def get_context():
+    if _context.get(None) is None:
+        _context.set(types.SimpleNamespace(precision=53))
+    return _context.get()
+def state(): return _state
+def get_registry(): return _registry.get("")
+def get_connection(): return new()
+class Config:
+    _only = new()
+    @classmethod
+    def instance(cls): return cls._only
+"""
+ASSIGNMENTS = {
+    "bignum.get_context().precision = bits": "bignum.get_context()",
+    "from bignum import get_context as current; current().precision = bits": "bignum.get_context()",
+    "context = bignum.get_context(); context.precision = bits": "bignum.get_context()",
+    "setattr(bignum.state(), 'precision', bits)": "bignum.state()",
+    "bignum.get_registry().precision = bits": "bignum.get_registry()",
+    "from bignum import Config; Config.instance().precision = bits": "bignum.Config.instance()",
+    "bignum.backends.fast.precision = bits": "bignum.backends.fast",
+    "fast = bignum.backends.fast; fast.precision = bits": "bignum.backends.fast",
+}
+
+
+@pytest.mark.parametrize("assignment", ASSIGNMENTS)
+def test_setting_behind_attributes_or_a_call_reaches_tasks(tmp_path: Path, assignment: str) -> None:
+    text = f"""
+import bignum
+def seen(): return {ASSIGNMENTS[assignment]}.precision
+def main():
+    for bits in 100, 200, 53:
+        {assignment}
+        print(grid.submit(seen).result(), *grid.map(lambda _: seen(), [0]))
+main()
+"""
+    assert script(tmp_path, "", text, bignum=NUMBERS) == ("100 100\n200 200\n53 53\n", "")
+
+
+def test_call_that_may_make_an_object_is_not_repeated(tmp_path: Path) -> None:
+    text = """
+import bignum
+bignum.made.clear()
+connection = bignum.get_connection()
+connection.precision = 1
+bignum.new().precision = 2
+print(grid.submit(lambda: connection.precision).result(), len(bignum.made))
+"""
+    out, err = script(tmp_path, "", text, bignum=NUMBERS)
+    assert out == "1 2\n"
+    assert err.count("tasks don't see") == 1
+    assert "assigns to bignum.new().precision. If they need it, assign it in a function" in err
+
+
 UNLOADABLE = """
 made = sys.modules["made"] = type(sys)("made")
 exec("import logging\\nclass Odd(Warning): pass\\nclass Handler(logging.NullHandler): pass", vars(made))
