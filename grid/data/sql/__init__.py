@@ -38,16 +38,14 @@ and those of release 0.14.0 have 55.
 REQUIREMENTS = (
     f"datafusion>={DATAFUSION[0]},<{DATAFUSION[-1] + 1}",
     "pyarrow>=22",
-    "beautifulsoup4>=4.11",
     "python-calamine>=0.3",
     "xlsxwriter>=3.2.1",  # Earlier versions round floats to 16 digits.
     "backports.zstd>=1; python_version<'3.14'",
 )
 """The packages that are installed automatically for a job that uses SQL.
 
-The last four are for text that is not UTF-8, workbooks and zstd. They are small, and a folder or a
-computed path doesn't show in advance whether they will be needed. sqlglot is left out, as a job may
-have its own.
+The last three are for workbooks and zstd. They are small, and a folder or a computed path doesn't
+show in advance whether they will be needed. sqlglot is left out, as a job may have its own.
 """
 PARTITIONS_VARIABLE = "GRID_SQL_PARTITIONS"
 """The environment variable with which a user fixes the number of tasks in each stage."""
