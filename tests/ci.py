@@ -39,6 +39,7 @@ FIXED = (
     "tests/e2e/transfers/oracle/test_one_process.py",
     "tests/platform/test_open_monitor.py",
     "tests/upgrade/test_homes_with_snapshots.py",
+    "tests/upgrade/test_homes_with_transfers.py",
     "tests/upgrade/test_interface.py",
     "tests/upgrade/test_last_busy_home.py",
     "tests/upgrade/test_pickles.py",

@@ -1,6 +1,6 @@
 """Makes the homes that `busy_homes.py` describes, as `make_homes.py` makes the others.
 
-python -m tests.upgrade.make_busy_homes 0.14.0     # without a version, all of them
+python -m tests.upgrade.make_busy_homes 0.15.0     # without a version, all of them
 """
 
 from __future__ import annotations

@@ -41,6 +41,7 @@ from grid.replication.state.history import Volume
 from grid.scheduler.history import fragments
 from tests import PATIENCE_S
 from tests.program import until
+from tests.upgrade import transferred
 from tests.upgrade.jobs.training import Training
 from tests.upgrade.old_homes import (
     ARCHIVES,
@@ -59,6 +60,7 @@ from tests.upgrade.releases import (
     V0_10_0,
     V0_12_0,
     V0_13_0,
+    V0_15_0,
     is_at_least,
     python_of,
 )
@@ -173,6 +175,7 @@ class Release:
 
     def __init__(self, version: str, python: Path, home: Path) -> None:
         self.version, self.home = version, home
+        self.folder = WORK / "project"
         self._program = [str(python), "-P", "-c", PROGRAM]
         self._environment = {
             "PATH": os.defpath,
@@ -190,9 +193,12 @@ class Release:
             self._environment |= {"GRID_SANDBOX": "", "GRID_SHARE": str(SHARED)}
 
     def __call__(self, *words: str, status: int = 0, **more: str) -> str:
+        if words[0] == "submit" and is_at_least(self.version, V0_15_0):
+            # A job would otherwise remember that this file existed, and wait for good.
+            words = "submit", "--without", str(HOLD), *words[1:]
         done = subprocess.run(
             [*self._program, *words],
-            cwd=WORK / "project",
+            cwd=self.folder,
             env=self._environment | more,
             capture_output=True,
             text=True,
@@ -204,6 +210,16 @@ class Release:
             spec = self.home / "jobs" / (self.home / "last").read_text().strip() / "spec"
             assert codec.encode(python) in spec.read_bytes(), f"{spec} doesn't name {python}"
         return done.stdout.strip()
+
+    def begin(self, *words: str) -> subprocess.Popen[bytes]:
+        """Start a command whose stdout is a pipe."""
+        return subprocess.Popen(
+            [*self._program, *words],
+            cwd=self.folder,
+            env=self._environment,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
 
     @contextlib.contextmanager
     def serving(self, slots: int = 1) -> Iterator[dict[str, Any]]:
@@ -288,6 +304,29 @@ def interrupt_trainings(grid: Release, pythons: Sequence[str]) -> dict[str, dict
     return ids
 
 
+def transfer_files(grid: Release) -> dict[str, str]:
+    """Run the jobs of `transferred.py`, and return their ids."""
+    ids = {}
+    transferred.HOLD.touch()
+    with transferred.project(transferred.SUBMITTED):
+        grid.folder = transferred.PROJECT
+        for name, text in ("fetched", transferred.FETCHED), ("unfetched", transferred.UNFETCHED):
+            ids[name] = grid("submit", "-d", "--file", "*.*", "--", "sh", "-c", text)
+            grid("wait", ids[name])
+        with grid.begin("shell", "--file", "*.*", "--", "sh", "-c", transferred.SHELL) as attached:
+            assert attached.stdout.readline() == b"opened\n"
+            attached.kill()
+        shell = ids["shell"] = (grid.home / "last").read_text().strip()
+        transferred.write(transferred.UPLOADED)
+        grid("shell", shell, "--file", *transferred.UPLOADED, "--", "true")
+        transferred.HOLD.unlink()
+        grid("wait", shell)
+        grid("result", ids["fetched"], "--output", ".")
+        assert transferred.read() == transferred.LEFT, transferred.read()
+    grid.folder = WORK / "project"
+    return ids
+
+
 def fill(grid: Release) -> dict[str, Any]:
     """Found a grid and run the jobs. Return the ids that `old_homes.OldHome` holds."""
     has_large_files = grid.version == V0_9_0
@@ -312,6 +351,8 @@ def fill(grid: Release) -> dict[str, Any]:
                 grid("put", str(WORK / "upload"), url)
         if is_at_least(grid.version, V0_13_0):
             ids |= interrupt_trainings(grid, pythons)
+        if is_at_least(grid.version, V0_15_0):
+            ids |= transfer_files(grid)
         for python in pythons:
             job = ids["running"][python] = submit(*inputs, "running.py", AS_PYTHON=python)
             until(lambda job=job: "before" in grid("logs", job), "the running job's first line")

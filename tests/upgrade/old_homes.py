@@ -17,6 +17,8 @@ The homes from 0.13.0 on have two unsuccessful resumable jobs of `jobs/trainer.p
 The job `stopped` was cancelled, and saved step 2 at the signal. The job `torn` failed in the middle
 of that save, so only its spare snapshot is complete, with step 1.
 
+The homes from 0.15.0 on have the three jobs of `transferred.py`, and the record of their transfers.
+
     old = unpack(V0_1_0, peer.home)
     peer.start()
     assert peer("wait", old.running).status == 0
@@ -78,6 +80,9 @@ class OldHome:
     queued: Sequence[str] = ()
     stopped: str | None = None
     torn: str | None = None
+    fetched: str | None = None
+    unfetched: str | None = None
+    shell: str | None = None
 
 
 def extract(name: str, path: Path) -> None:
@@ -124,6 +129,8 @@ def check_whole(peer: Peer, old: OldHome) -> None:
     expected = {old.finished: "finished", old.failed: "failed", old.running: "finished"}
     if old.stopped:
         expected |= {old.stopped: "cancelled", old.torn: "failed"}
+    if old.shell:
+        expected |= dict.fromkeys([old.fetched, old.unfetched, old.shell], "finished")
     if old.blocking:
         assert peer("cancel", old.blocking).status == 0
         expected[old.blocking] = "cancelled"

@@ -38,6 +38,8 @@ V0_13_0 = "0.13.0"
 """It has resumable jobs."""
 V0_14_0 = "0.14.0"
 """It has shells."""
+V0_15_0 = "0.15.0"
+"""It has a record of transfers, and downloads add appended rows and repeat removals."""
 
 _PAGE = Path(ROOT, "docs/reference/releases.md").read_text()
 COMMITS = {
