@@ -29,8 +29,8 @@ class GridError(Exception):
 
 def with_cause(error: GridError, cause: Cause) -> GridError:
     """Attach a cause to an error, and return the error."""
-    # The error may be pickled for a script of 0.14.0, which can load only the plain string. With
-    # `--verify`, an ordinary error must also have the same bytes as that release's.
+    # Errors are pickled and stored. A plain string keeps the module of `Cause` out of the pickle,
+    # and `--verify` needs the same bytes from neighbouring releases.
     if cause is not Cause.ERROR:
         error._cause = cause.value
     return error

@@ -170,7 +170,6 @@ class Errno(enum.IntEnum):
     ENFILE = 23
     ENAMETOOLONG = 36
     ENOTEMPTY = 39
-    ENOTSUP = 95
 
 
 class Outcome(_Value, frozen=True):

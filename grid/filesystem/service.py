@@ -206,10 +206,6 @@ class FileService:
             # `explain` names the absent machines, and advises `IF_LOST` unless one is running.
             text = "an unreachable machine may have a file of this name. "
             text += self.node.peers.explain(IF_LOST)
-        if number == errno.ENOTSUP:
-            # A leader of 0.14.0 refuses the first packs while the replicas in `path` are off.
-            text = f"upgrade peergrid on {outcome.path}, or start it there if it is not running"
-            raise OSError(number, text)
         raise OSError(number, text, outcome.path)
 
     def _check_role(self, job: bytes) -> None:

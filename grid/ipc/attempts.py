@@ -117,14 +117,12 @@ _WORDS: Final = {
     "died while it ran the task (signal 4)": Cause.ILLEGAL_INSTRUCTION,
     "died while it ran the task (signal 6)": Cause.ABORTED,
     "died while it ran the task (signal 9)": Cause.ABORTED,
-    "has not answered for": Cause.SERVER_SILENT,
-    "was removed before the job had ended": Cause.MARKER_REMOVED,
 }
 
 
 def cause_in(text: str) -> Cause:
-    """Return the cause of a failure that a log has stored, or that release 0.14.0 has sent.
+    """Return the cause of a failure that a log has stored.
 
-    Those have only the text for the user. No other code reads a cause from a text.
+    The log has only the text for the user. No other code reads a cause from a text.
     """
     return next((cause for words, cause in _WORDS.items() if words in text), Cause.ERROR)

@@ -526,7 +526,7 @@ class Failure(ToChild, tag=5, frozen=True):
     message: str
     traceback: str
     cause: Cause | None = None
-    """Stored failures and those from a leader of 0.14.0 lack this, and get it as they are made."""
+    """A stored failure lacks this, and gets it from its message."""
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "cause", self.cause or cause_in(self.message))

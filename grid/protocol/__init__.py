@@ -24,8 +24,7 @@ three files:
 - `listing.py` defines the format of long lists of output files.
 - `transcript.py` hashes the output that a user has already seen.
 - `traits.py` names the kinds of job.
-- `job_needs.py` decides which releases may work on a job, and `features.py` has the names that
-  0.14.0 must hear.
+- `job_needs.py` decides which releases may work on a job.
 - `updates.py` finds outdated machines.
 - `codec.py`, `errors.py` and `limits.py` hold the encoding, the exceptions and the limits.
 """

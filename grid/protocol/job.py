@@ -23,11 +23,11 @@ from dht.core.membership import Certificate, Chain, Role
 from grid.ipc.units import IDLE_S_MAX, STOP_S, STOP_S_MAX
 from grid.ipc.units import PRIORITY_MAX as PRIORITY_MAX
 from grid.ipc.wire import JobKind as JobKind
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.protocol.branches import Branch
 from grid.protocol.errors import RefusedError
 from grid.protocol.resources import Gpus
-from grid.protocol.traits import Trait
+from grid.protocol.traits import NeedNames, Trait
 
 JobId = NewType("JobId", bytes)
 BlobId = bytes
@@ -223,7 +223,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """
     sealed_env: bytes = b""
     """The encrypted variables from `--env`. See `env_encryption.py`."""
-    needs: features.Names = ()
+    needs: NeedNames = ()
     """The job's traits and its release. See `grid.protocol.job_needs`."""
     priority: Annotated[int, msgspec.Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
     """Among one owner's jobs, those with a higher priority get slots first."""
@@ -231,7 +231,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """The number of GPUs for each call of the script, unless the call says otherwise."""
     wheels: Annotated[tuple[WheelRef, ...], msgspec.Meta(max_length=WHEELS_MAX)] = ()
     """The packages of `lock` that other machines may be unable to get from an index."""
-    platforms: features.Names = ()
+    platforms: NeedNames = ()
     """The kinds of machine that can load the job's compiled code, such as "compiled for Linux
     x86_64". Empty means any machine.
     """

@@ -5,8 +5,7 @@ can therefore use every message, event and pickle of its own release without ask
 
 A job's *needs* are a list of names: its traits (`grid.protocol.traits`), and one name for its
 release, such as "release-0.15.0". A job of 0.14.0 or earlier has no such name, and may have others,
-which are ignored. 0.14.0 compares no releases, but stays out of a job that needs a name which it
-doesn't know.
+which are ignored.
 
 The submitter writes the needs into the job's signed spec. That can't change, so a leader logs later
 ones in the event `Needed`, and sends them with each grant of tasks. `NeedTable` combines the three
@@ -26,10 +25,11 @@ from typing import Final
 import grid
 from dht.core.bounded import BoundedTable
 from grid.ipc.release import order
-from grid.protocol.features import RELEASE_PREFIX
 from grid.protocol.job import JobKind, JobSpec, kind_of
-from grid.protocol.traits import traits_in
+from grid.protocol.traits import Trait, traits_in
 
+RELEASE_PREFIX: Final = "release-"
+"""Among a job's needs, this precedes the release that the job requires."""
 JOBS_MAX: Final = 4_096
 """The maximum number of jobs in the table. The least recently used job is evicted first. Jobs that
 this peer works on are looked up constantly, so they stay.
@@ -50,10 +50,10 @@ def suffices(release: str, needs: Iterable[str]) -> bool:
 def can_help_older_leader(spec: JobSpec) -> bool:
     """Return True if a leader of the previous release reads this release's results rightly.
 
-    0.14.0 can't unpickle the result of a command, and takes a task's removal of an unsent file for
-    an attempt to read that file. The stages of a query must all be planned and run by one release.
+    The stages of a query must all be planned and run by one release. A shell's server exchanges
+    files with its user's command, which has the job's release.
     """
-    return kind_of(spec) in (JobKind.SCRIPT, JobKind.SESSION) and spec.unsent is None
+    return kind_of(spec) is not JobKind.QUERY and Trait.SHELLS not in spec.needs
 
 
 class NeedTable:

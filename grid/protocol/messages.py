@@ -32,9 +32,9 @@ import msgspec
 from dht.core.membership import Chain
 from dht.core.statements import Claim
 from grid import msgpack
-from grid.ipc.attempts import Cause, cause_in
+from grid.ipc.attempts import Cause
 from grid.ipc.ranges import Range, StageRange
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.protocol.branches import Branch, Endorsement, LeaderProof
 from grid.protocol.codec import SizedBlob
 from grid.protocol.grant_chain import LEADERS_MAX, Leadership
@@ -47,6 +47,7 @@ from grid.protocol.reports.trace import LANES_MAX, Count, LaneKey, PackedLane
 from grid.protocol.reports.usage import Ledger
 from grid.protocol.resources import Gpus, Resources
 from grid.protocol.signed import Signed
+from grid.protocol.traits import NeedNames
 from grid.protocol.transcript import SPANS_MAX, Span
 
 
@@ -318,7 +319,7 @@ class Needs(Message, tag=64, frozen=True):
     """
 
     job: bytes
-    needs: features.Names
+    needs: NeedNames
     give: Give | None = None
 
 
@@ -911,10 +912,6 @@ class Prepared(Message, tag=63, frozen=True):
     state: Literal["preparing", "ready", "unable"]
     reason: str = ""
     cause: Cause | None = None
-    """A reply from 0.14.0 lacks this, and gets it as it is decoded."""
-
-    def __post_init__(self) -> None:
-        msgspec.structs.force_setattr(self, "cause", self.cause or cause_in(self.reason))
 
 
 class Fetching(Message, tag=60, frozen=True):
@@ -1196,13 +1193,6 @@ class Enter(Message, tag=175, frozen=True):
     """True if the stream leads to the host's installer of packages instead."""
 
 
-class Entered(Message, tag=176, frozen=True):
-    """A host tells the job's leader that it has let the machine `user` in."""
-
-    job: bytes
-    user: bytes
-
-
 AnyMessage: TypeAlias = (
     Announcement
     | LoneFailure
@@ -1284,7 +1274,6 @@ AnyMessage: TypeAlias = (
     | Locate
     | Located
     | Enter
-    | Entered
     | Insist
     | DiskWanted
     | DiskReport

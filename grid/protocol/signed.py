@@ -201,7 +201,6 @@ class TaskFailure(msgspec.Struct, array_like=True, frozen=True):
     elapsed_us: int
     segment: bytes = b""
     cause: Cause | None = None
-    """This is None in a report from 0.14.0."""
 
 
 class Completion(msgspec.Struct, array_like=True, frozen=True):

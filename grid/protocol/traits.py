@@ -2,6 +2,16 @@
 
 from collections.abc import Collection
 from enum import StrEnum
+from typing import Annotated, Final, TypeAlias
+
+import msgspec
+
+NEEDS_MAX: Final = 64
+"""The maximum number of names among a job's needs."""
+NeedNames: TypeAlias = Annotated[
+    tuple[Annotated[str, msgspec.Meta(max_length=64)], ...], msgspec.Meta(max_length=NEEDS_MAX)
+]
+"""A job's needs, as they are sent and stored: its traits and its release (see `job_needs.py`)."""
 
 
 class Trait(StrEnum):

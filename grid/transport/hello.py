@@ -70,7 +70,7 @@ class Hello(codec.Struct, frozen=True):
     """The invite key's signature over a joining machine's permanent key and Noise static key."""
     started_s: float = 0.0  # The Unix time at which the sender's process started.
     features: tuple[str, ...] = ()
-    """The constant list that release 0.14.0 must hear (see `grid.protocol.features`)."""
+    """This is unused, and only keeps the later fields in their places."""
     addresses: tuple[str, ...] = ()
     """Each "host:port" at which the sender may be reachable, best first."""
     seen: str = ""
@@ -133,7 +133,6 @@ class HelloInfo:
     name: str = ""
     version: str = grid.__version__
     info: bytes = b""
-    features: tuple[str, ...] = ()
     addresses: tuple[str, ...] = ()
     relays: bool = False
 

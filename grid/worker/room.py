@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from grid.storage.job_blobs import JobData
 
 NO_ROOM: Final = "its disk has no room for more output files"
-"""The reason that a helper reports to the leader. A leader of 0.14.0 recognizes this text."""
+"""The reason that a helper reports to the leader."""
 
 
 class OutputRoom:

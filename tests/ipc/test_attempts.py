@@ -10,7 +10,6 @@ from grid import msgpack
 from grid.api.errors import WorkerDied, cause_of, with_cause
 from grid.ipc import wire
 from grid.ipc.attempts import COMMAND, SCRIPT, Cause, may_repeat
-from grid.protocol.messages import Prepared
 
 DIED = "the worker process died while it ran the task (signal {})"
 
@@ -43,7 +42,7 @@ def test_words_that_released_logs_have_stay_the_same() -> None:
 
 
 def as_decoded(message, *, has_cause: bool):
-    """Return a message as its receiver sees it. Release 0.14.0 leaves out the last field."""
+    """Return a message as its receiver sees it. A stored one may lack the last field."""
     fields = msgpack.Decoder(list).decode(msgpack.Encoder().encode(message))
     data = msgpack.Encoder().encode(fields if has_cause else fields[:-1])
     return msgpack.Decoder(type(message)).decode(data)
@@ -56,15 +55,12 @@ def as_decoded(message, *, has_cause: bool):
         (DIED.format(9), Cause.ABORTED),
         (DIED.format(11), Cause.ERROR),
         ("the arguments can't be loaded: no module named a", Cause.REFUSED),
-        ("the file server of /nfs has not answered for 30 s", Cause.SERVER_SILENT),
-        ("the job's marker /nfs/m was removed before the job had ended", Cause.MARKER_REMOVED),
     ],
 )
 def test_text_tells_the_cause_only_if_the_message_has_none(text, cause) -> None:
     failure = wire.Failure(0, 0, "raised", "ValueError", text, "", Cause.ERROR)
-    for message in failure, Prepared("unable", text, Cause.ERROR):
-        assert as_decoded(message, has_cause=True).cause is Cause.ERROR
-        assert as_decoded(message, has_cause=False).cause is cause
+    assert as_decoded(failure, has_cause=True).cause is Cause.ERROR
+    assert as_decoded(failure, has_cause=False).cause is cause
 
 
 def test_pickled_error_keeps_its_cause_without_naming_this_module() -> None:

@@ -74,7 +74,7 @@ def test_errors_are_sent_with_the_numbers_of_linux(monkeypatch):
 
 @pytest.mark.parametrize(
     ("name", "linux", "macos"),
-    [("EAGAIN", 11, 35), ("ENAMETOOLONG", 36, 63), ("ENOTEMPTY", 39, 66), ("ENOTSUP", 95, 45)],
+    [("EAGAIN", 11, 35), ("ENAMETOOLONG", 36, 63), ("ENOTEMPTY", 39, 66)],
 )
 def test_errors_are_raised_with_the_local_numbers(monkeypatch, name, linux, macos):
     monkeypatch.setattr(errno, name, macos)

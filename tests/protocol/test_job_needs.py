@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 import grid
-from grid.protocol import features, job_needs
+from grid.protocol import job_needs
 from grid.protocol.job import BlobRef, JobKind, JobOptions, JobSpec
 from grid.protocol.job_needs import NeedTable, can_help_older_leader, suffices
 from grid.protocol.traits import Trait
@@ -68,11 +68,7 @@ def test_a_job_that_is_looked_up_stays_in_a_full_table(monkeypatch):
         assert table.of(SPEC) == (Trait.ACTORS,)
 
 
-def test_an_older_peer_hears_that_this_one_has_all_that_its_jobs_need():
-    assert {NeedTable().own_name, *Trait} <= set(features.SUPPORTED)
-
-
-def test_an_older_leader_gets_help_only_with_python_that_has_no_unsent_files():
+def test_an_older_leader_gets_help_with_all_but_queries_and_shells():
     helped = {kind for kind in JobKind if can_help_older_leader(replace(SPEC, kind=kind))}
-    assert helped == {JobKind.SCRIPT, JobKind.SESSION}
-    assert not can_help_older_leader(replace(SPEC, unsent=BLOB))
+    assert helped == {JobKind.SCRIPT, JobKind.SESSION, JobKind.COMMANDS}
+    assert not can_help_older_leader(replace(SPEC, kind=JobKind.COMMANDS, needs=(Trait.SHELLS,)))

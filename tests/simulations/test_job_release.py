@@ -28,11 +28,12 @@ from simulations.programs import Function, serial
 from simulations.scenario import Job, Scenario
 from simulations.scene import SimJob
 from tests.simulations import test_takeover
+from tests.upgrade.releases import PREVIOUS
 
 pytestmark = pytest.mark.slow
 
 
-RELEASES = {"t": grid.__version__, "o": "0.14.0"}
+RELEASES = {"t": grid.__version__, "o": PREVIOUS}
 """The letter "t" stands for a machine with this release, and "o" for an older one."""
 JOB = Job("uses", 24, 1.0)
 

@@ -38,7 +38,7 @@ from grid.ipc.units import IDLE_S_MAX, checked_gpus, checked_grace, too_little_m
 from grid.peer.asking import for_each
 from grid.peer.members.profile import user
 from grid.peer.params import bad_request
-from grid.protocol import env_encryption, features, limits
+from grid.protocol import env_encryption, limits
 from grid.protocol.job import (
     WHEEL_NAME,
     WHEELS_MAX,
@@ -54,7 +54,7 @@ from grid.protocol.job import (
 )
 from grid.protocol.policy import ALLOW_NETWORK, Refusal
 from grid.protocol.queueing import needs_of
-from grid.protocol.traits import Trait, traits_in
+from grid.protocol.traits import NeedNames, Trait, traits_in
 from grid.replication.raft.limits import MEMBERS_MAX
 from grid.scheduler.obstacles import in_words
 from grid.storage.blobs.blob import BlobId, BlobMissing, StoreFull
@@ -353,7 +353,7 @@ class Submissions:
         options = submission.get("options") or {}
         gpus, priority, grace_s = _checked_demands(options)
         # 1. Collect the job's traits.
-        needs = msgspec.convert(submission.get("needs") or (), features.Names)
+        needs = msgspec.convert(submission.get("needs") or (), NeedNames)
         if submission.get("in_place") and Trait.COMMANDS in needs:
             needs = *needs, Trait.RECORDS
         # 2. Store the files. `adopt` moves a staged file into the store, and `put` stores bytes.
@@ -408,7 +408,7 @@ class Submissions:
             priority=priority,
             gpus=gpus,
             wheels=tuple(wheels),
-            platforms=msgspec.convert(submission.get("platforms") or (), features.Names),
+            platforms=msgspec.convert(submission.get("platforms") or (), NeedNames),
             in_place=msgspec.convert(submission.get("in_place"), InPlace | None),
             after=msgspec.convert(options.get("after") or (), Steps),
             kind=msgspec.convert(submission.get("kind"), JobKind | None),

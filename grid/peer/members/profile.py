@@ -26,7 +26,7 @@ from grid.ipc.answers.status import Metrics
 from grid.peer.home import JoinOptions, parse_advertised
 from grid.peer.job_registry import JobRegistry
 from grid.peer.policy.trust import TrustList
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.protocol.job import FINAL
 from grid.replication import placement
 from grid.transport.dialling import ADDRESSES_OFFERED_MAX
@@ -123,7 +123,6 @@ class Profile:
             self.name,
             grid.__version__,
             info,
-            features.SUPPORTED,
             addresses,
             relays=self.options.relay is not False,
         )

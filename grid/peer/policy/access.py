@@ -120,7 +120,6 @@ OPEN_TO_WORKERS: Final = (
     messages.RelayClosed,
     messages.TaskResume,
     messages.TaskCheckpoint,
-    messages.Entered,
     # ---- from a job's leader ----
     messages.Poke,
     messages.Beat,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from dht.core.identity import PeerId, short_id
 from grid.ipc.control_client import ControlError
 from grid.protocol.job import JobId
-from grid.protocol.messages import Entered, Locate, Located
+from grid.protocol.messages import Locate, Located
 
 if TYPE_CHECKING:
     from grid.peer.job_registry import JobRegistry
@@ -36,8 +36,6 @@ class Locating:
     def declare(self, wiring: Wiring) -> None:
         """Handle the questions of users' machines."""
         wiring.request(Locate, self.locate)
-        # Machines of release 0.14.0 report each entry into a job.
-        wiring.message(Entered, lambda host, entered: None)
 
     def locate(self, peer: PeerId, request: Locate) -> Located:
         """Return the machine of the job's script, its only command, or the task asked for.

@@ -31,10 +31,11 @@ import msgspec
 from grid import msgpack
 from grid.ipc.ranges import Range, StageRange
 from grid.ipc.wire import Parcel
-from grid.protocol import codec, features
+from grid.protocol import codec
 from grid.protocol.codec import SizedBlob
 from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
+from grid.protocol.traits import NeedNames
 from grid.storage.stored_blobs import Task
 
 DIGEST_BYTES: Final = 16
@@ -282,7 +283,7 @@ class Noted(Event, tag=30, frozen=True):
 class Needed(Event, tag=31, frozen=True):
     """The job has gained these needs: traits, or a later release. See `grid.protocol.job_needs`."""
 
-    needs: features.Names
+    needs: NeedNames
 
 
 class Sealed(Event, tag=42, frozen=True):

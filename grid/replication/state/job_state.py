@@ -43,8 +43,9 @@ from typing import Any, Final, TypeAlias, get_args
 import msgspec
 
 from grid.ipc.ranges import Range, RangeSet
-from grid.protocol import features, limits
+from grid.protocol import limits
 from grid.protocol.job import Stored
+from grid.protocol.traits import NEEDS_MAX
 from grid.replication.state import events, records
 from grid.replication.state.actors import ActorTable
 from grid.replication.state.events import JobEvent, Where
@@ -752,7 +753,7 @@ class JobState:
             self.notes[event.key] = event.data
 
     def _needed(self, event: events.Needed) -> None:
-        self.needs = tuple(dict.fromkeys((*self.needs, *event.needs)))[: features.NEEDS_MAX]
+        self.needs = tuple(dict.fromkeys((*self.needs, *event.needs)))[:NEEDS_MAX]
 
     def _told(self, event: events.Told) -> None:
         """Append one of the grid's own notices to stderr, and remember where it is."""

@@ -26,8 +26,9 @@ import msgspec
 
 from grid import msgpack
 from grid.ipc.ranges import RangeSet
-from grid.protocol import codec, features, limits
+from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
+from grid.protocol.traits import NeedNames
 from grid.replication.state.actors import ActorTable
 from grid.replication.state.events import (
     Checkpointed,
@@ -103,7 +104,7 @@ class _Snapshot(msgspec.Struct, array_like=True, frozen=True):
     dropped: Dropped = msgspec.field(default_factory=Dropped)
     answers: tuple[FilesAnswered, ...] = ()
     notes: dict[str, bytes] = {}
-    needs: features.Names = ()
+    needs: NeedNames = ()
     actors: bytes = b""
     history: bytes = b""
 

@@ -48,7 +48,7 @@ from msgspec.structs import replace
 from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId, short_id
 from grid.ipc import frames, wire
-from grid.ipc.attempts import cause_in
+from grid.ipc.attempts import Cause
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol.errors import FencedError, NotLeadingError, RefusedError
 from grid.protocol.job import Stored
@@ -385,7 +385,7 @@ class Completions:
             failure.traceback,
             failure.elapsed_us,
             final=False,
-            cause=failure.cause or cause_in(failure.message),
+            cause=failure.cause or Cause.ERROR,
         )
         try:
             if failure.segment:

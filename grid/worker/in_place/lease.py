@@ -22,7 +22,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc.attempts import Cause
-from grid.worker.in_place.marker import SILENT, FolderError, Interruption, Marker
+from grid.worker.in_place.marker import FolderError, Interruption, Marker
 
 RENEW_S: Final = 1.0
 """The interval between renewals. A revoked lease is noticed within this time."""
@@ -74,7 +74,7 @@ class FolderLease:
         """
         with self._renewing:
             error = FolderError(
-                f"the file server {SILENT} {LEASE_S:g} s, or this machine was asleep",
+                f"the file server has not answered for {LEASE_S:g} s, or this machine was asleep",
                 cause=Cause.SERVER_SILENT,
             )
             with trio.CancelScope(deadline=self._expires_s) as expiry:

@@ -53,8 +53,6 @@ REVOKED: Final = ".revoked"
 """The suffix of the file that revokes the lease of the same name."""
 LAST_RUN: Final = "last-run"
 """The file that identifies the latest run of the job that has worked in the folder."""
-SILENT: Final = "has not answered for"
-"""A leader of 0.14.0 recognizes a file server that doesn't answer by these words."""
 
 
 class FolderError(WorkerStartError):
@@ -163,7 +161,6 @@ class Marker:
                     marker = stack.enter_context(trees.opened(folder, self._name, 0))
                 except FileNotFoundError:
                     path = os.path.join(self._folder.path, self._name)
-                    # A leader of 0.14.0 recognizes this failure by its words.
                     raise FolderError(
                         f"the job's marker {path} was removed before the job had ended: "
                         "leave such folders alone, and submit again",
@@ -192,7 +189,8 @@ class Marker:
                 "Check that it is mounted, and that the peer's user can write to it"
             ) from None
         raise Interruption(
-            f"the file server of {path} {SILENT} {ANSWER_S:g} s: check that server and its network",
+            f"the file server of {path} has not answered for {ANSWER_S:g} s: "
+            "check that server and its network",
             cause=Cause.SERVER_SILENT,
         )
 
