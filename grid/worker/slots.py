@@ -25,6 +25,7 @@ from within another call of `fill`.
   out again.
 - If the winner needs more slots than are free, the free ones are *held back* until it has enough.
 - The slots that idle scripts *lend* count as free (see `sharing/reservations.py`).
+- A running query is left one slot between its stages (see `sharing/queries.py`).
 
 For example, job A fills all four slots when job B queues a task. Once a task of A ends, B wins the
 slot, because it holds less. B has no worker yet, so the slot is promised to it while one starts,
@@ -59,6 +60,7 @@ from grid.worker.sharing import idle
 from grid.worker.sharing.bids import Bid
 from grid.worker.sharing.gpus import Gpus, Lease
 from grid.worker.sharing.meter import Meter
+from grid.worker.sharing.queries import Queries, leaves_room
 from grid.worker.sharing.reservations import Lent, Reservations, State
 from grid.worker.sharing.turns import Demand, Party, Turns
 from grid.worker.throttle import Throttle, balance
@@ -204,6 +206,7 @@ class Slots:
         self._turns: dict[str, Turns] = {}
         """The order of turns for each of `COUNTED`. It is empty while no tasks compete."""
         self._turns_updated_s = 0.0
+        self._queries = Queries()
 
     def keeps_owner_waiting(self, lease: Lease | None) -> bool:
         """Return True if the owner wants this machine back, or one of the GPUs in `lease`."""
@@ -386,6 +389,7 @@ class Slots:
         has_coreless = False
         queued: _Queued = {}
         in_use: dict[Party, Resources] = {}
+        queries: dict[Party, bool] = {}
         free_slots = self.total
         free_bytes = self.memory_bytes  # `_next` ignores this if the machine has no memory limit.
         now_s = trio.current_time()
@@ -402,6 +406,9 @@ class Slots:
             free_bytes -= used.memory_bytes
             for each_demand in () if self.draining else runner.demands():
                 queued[each_demand] = runner
+            if runner.party.is_query:
+                queries[runner.party] = in_use[runner.party].cpus > 0 or runner in queued.values()
+        claimants = self._queries.claimants(queries, now_s) if queries else ()
         if self.reservations.by_job:
             # The counts above cover only tasks. The new ones cover the granted reservations too.
             free_slots, free_bytes = self._add_reservations(queued, in_use)
@@ -421,7 +428,16 @@ class Slots:
         # Step 2: serve one winner at a time. The loop ends once only bids are waiting, because
         # the slots that are left stay free for them anyway. A script with `--cpus 0` needs none.
         while (free_slots > 0 or has_coreless) and not queued.keys().isdisjoint(waiting):
-            if (demand := self._next(waiting, queued, free_slots, free_bytes)) is None:
+            if claimants:
+                unserved = [
+                    each for each in claimants if not (in_use[each].cpus or each in self._promised)
+                ]
+                rivals = [each for each in waiting if leaves_room(each, unserved, free_slots)]
+            else:
+                rivals = waiting
+            if not rivals:
+                break
+            if (demand := self._next(rivals, queued, free_slots, free_bytes)) is None:
                 if not self._awaits_lender(waiting, queued):
                     break
                 # Holding slots back for that job could deadlock, because the idle script may be

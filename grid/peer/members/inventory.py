@@ -130,11 +130,11 @@ class Inventory:
         # Each job that runs tasks on this machine has a runner.
         holders = [_holder(runner, slots) for runner in slots.runners]
         # A reservation sets resources aside for a job, and holds them once it is granted. Its
-        # `party`, like a runner's, is (owner, job, priority).
+        # `party`, like a runner's, begins with (owner, job, priority).
         for reservation in slots.reservations.in_state(State.GRANTED):
             cpus, memory_bytes, gpus, _ = reservation.needs
             held_s = trio.current_time() - reservation.granted_s
-            holders.append(Holder(*reservation.party, cpus, memory_bytes, gpus, held_s))
+            holders.append(Holder(*reservation.party[:3], cpus, memory_bytes, gpus, held_s))
         holders = [each for each in holders if each.slots or each.gpus or each.queued]
         # The largest come first, because only `HOLDERS_MAX` are sent.
         holders.sort(key=lambda each: (-each.gpus, -each.slots, -each.awaited_slots))
@@ -388,7 +388,7 @@ def _holder(runner: Runner, slots: Slots) -> Holder:
     slots_are_held_back = largest_task_slots > slots.free > 0 and not slots.spare
     queued = sum(each.tasks for each in demands)
     return Holder(
-        *runner.party,
+        *runner.party[:3],
         slots=used.cpus,
         memory_bytes=used.memory_bytes,
         gpus=used.gpus,

@@ -326,6 +326,6 @@ def _holds_back(large: Reservation, fitting: list[Reservation]) -> bool:
     That is so if it has been overtaken too often, or if its owner gave it a higher priority than
     one of them.
     """
-    owner, _, priority = large.party
+    owner, _, priority, *_ = large.party
     outranks = any(each.party.owner == owner and each.party.priority < priority for each in fitting)
     return outranks or large.overtakes >= OVERTAKES_MAX

@@ -32,7 +32,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from grid.protocol.job import JobSpec
+from grid.protocol.job import JobKind, JobSpec, kind_of
 from grid.protocol.resources import Resources
 
 
@@ -42,11 +42,13 @@ class Party(NamedTuple):
     owner: bytes = b""
     job: bytes = b""
     priority: int = 0
+    created_s: float = 0.0
+    is_query: bool = False
 
     @classmethod
     def of(cls, job: bytes, spec: JobSpec) -> Party:
         """Return the party of the job with this id and description."""
-        return cls(spec.owner, job, spec.priority)
+        return cls(spec.owner, job, spec.priority, spec.created_s, kind_of(spec) is JobKind.QUERY)
 
 
 @dataclass(slots=True, eq=False)
@@ -143,7 +145,7 @@ class Turns:
 
     def _rank(self, demand: Demand) -> tuple[float, float, int, float, float]:
         """Return the key by which demands take turns. The lowest goes first."""
-        owner, job, priority = demand.party
+        owner, job, priority, *_ = demand.party
         owners = self._owners
         jobs = self._jobs[owner, priority]
         return (

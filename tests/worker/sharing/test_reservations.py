@@ -11,7 +11,7 @@ from tests.worker.sharing.test_shares import Machine
 
 class Reserved(Machine):
     def ask(self, number, owner="ann", priority=0, **needs):
-        party = Party(owner.encode(), b"%d" % number, priority)
+        party = Party(owner.encode(), b"%d" % number, priority, number)
         reservation = Reservation(party, Resources(**needs), (-priority, number))
         self.slots.reservations.by_job[party.job] = reservation
         self.slots.fill()

@@ -42,11 +42,21 @@ class Worker(FakeChild):
 
 
 class Job:
-    def __init__(self, machine, owner, task_s=1.0, tasks=2000, priority=0, load_s=0.0, **options):
+    def __init__(
+        self,
+        machine,
+        owner,
+        task_s=1.0,
+        tasks=2000,
+        priority=0,
+        load_s=0.0,
+        is_query=False,
+        **options,
+    ):
         self.machine, self.task_s, self.load_s = machine, task_s, load_s
         self.began, self.workers, self.done = [], [], 0
         name = str(len(machine.jobs))
-        party = Party(owner.encode(), name.encode(), priority)
+        party = Party(owner.encode(), name.encode(), priority, len(machine.jobs), is_query)
         folder = machine.folder / name
         self.place = Place(machine.nursery, folder, FakeScheduler(), machine.slots, party=party)
         self.place.processes.start_worker = self.start_worker
