@@ -10,11 +10,9 @@ script can therefore rely on that form even if its pattern matches only one job.
 
 from __future__ import annotations
 
-import glob
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
-from itertools import dropwhile
 
 from cli import options
 from cli.display.console import console
@@ -152,6 +150,12 @@ class Selection:
         names = self._names_for(word, every=False)
         return self._search(set(names), ()) if names else None
 
+    def own_jobs(self, name: str) -> list[JobRow]:
+        """Return the user's jobs with this name, oldest first."""
+        if not self.rows:
+            self._list()
+        return [self.rows[job] for job in self._own.get(name, ())]
+
     def _list(self) -> None:
         """Fetch all of the grid's jobs, and index them by id, short id and name."""
         stream = self.client.stream("all_jobs")
@@ -248,64 +252,14 @@ class Selection:
         if (last := rows.get(self.jobs[0])) is None:
             return
         rest = rest_of_sweep(last, rows.values())
-        if any(_ends_after(rows[job], last.submitted_s) for job in rest):
+        if any(ends_after(rows[job], last.submitted_s) for job in rest):
             self.names[last.name] = rest
-
-    def check_sweeps(self, chosen: Collection[str]) -> None:
-        """Raise UsageError if a plain name in `--after` passes over the rest of a sweep.
-
-        The earlier runs of a pipeline have the same name too. We tell them from a sweep's jobs in
-        that they have failed, or that another job has already been queued after them. A single job
-        that had ended before the newest was submitted is an earlier trial, too. But a job that
-        waits for the newest as well merges a sweep, and is no step of an earlier run.
-        """
-        for name, rest in [*self.names.items()]:
-            if not (others := set(rest).difference(chosen)) or self._is_shell(rest[0]):
-                continue
-            if not self.rows:
-                self._list()
-            newest = self.resolve(name)
-            newest_runs = {newest, self.rows[newest].reuses if newest in self.rows else None}
-            failed = set()
-            first_job = rest[0]
-            for job in dropwhile(first_job.__ne__, self.rows):
-                if job in others and self.rows[job].state in UNSUCCESSFUL:
-                    failed.add(job)
-                with suppress(ControlError):
-                    earlier_jobs = self.client.ask(Description, "show", job=job).after
-                    awaited = {each.id for each in earlier_jobs or ()}
-                    if job == newest or newest_runs.isdisjoint(awaited):
-                        others -= awaited
-            # A job that has failed beside the newest can't be waited for, but the user must hear.
-            passed_over = others - {job for job in failed if not self._overlap(job, newest)}
-            self.names[name] = [job for job in rest if job in passed_over]
-            others -= failed
-            if len(others) > 1 or any(self._overlap(job, newest) for job in others):
-                raise UsageError(
-                    f"{name} is the name of a sweep of {len(rest) + 1} jobs",
-                    f"to wait for all, write {phrases.command(glob.escape(name) + '*')} in place "
-                    f"of the name. For the newest alone, write {short(newest)}",
-                )
-
-    def _overlap(self, earlier: str, later: str) -> bool:
-        """Return False if one job is known to have ended before the other was submitted."""
-        first, second = self.rows.get(earlier), self.rows.get(later)
-        return not (first and second) or _ends_after(first, second.submitted_s)
 
     def sweep_warnings(self, chosen: Collection[str]) -> Iterator[str]:
         """Yield a warning for each plain name whose sweep has jobs that are not `chosen`."""
         for name, rest in self.names.items():
             if (count := len(set(rest).difference(chosen))) and not self._is_shell(rest[0]):
-                if self._command == AFTER:
-                    advice = (
-                        f"write {phrases.command(glob.escape(name) + '*')} in place of the name"
-                    )
-                else:
-                    advice = f"type: {self._for_all(name)}"
-                yield (
-                    f"only the newest job named {name} is selected, and not the "
-                    f"{plural(count, 'other job')} of its sweep. For all of yours, {advice}"
-                )
+                yield sweep_warning(name, count, f"type: {self._for_all(name)}")
 
     def _for_all(self, name: str) -> str:
         """Return the command for all of the user's jobs with a name, which is then no pattern."""
@@ -397,7 +351,16 @@ def _state_of(job: Description | JobRow, wanted: Collection[str]) -> str:
     return "idle" if job.is_idle and "idle" in wanted else job.state
 
 
-def _ends_after(row: JobRow, moment_s: float) -> bool:
+def sweep_warning(name: str, count: int, advice: str) -> str:
+    """Return the warning for a name that has passed over `count` jobs of its sweep."""
+    return (
+        f"only the newest job named {name} is selected, and not the "
+        f"{plural(count, 'other job')} of its sweep. For all of yours, {advice}"
+    )
+
+
+def ends_after(row: JobRow, moment_s: float) -> bool:
+    """Return whether a job is unfinished, or has ended after this Unix time."""
     return row.state in LIVE or (row.ended_s or 0.0) > moment_s
 
 

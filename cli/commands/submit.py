@@ -344,6 +344,11 @@ def _run(job: Job, home: Home, client: Client, staging: Path, on_accepted: OnAcc
         after = dependencies.resolve(home, client, job.after, job.in_place, job.notes)
         job = replace(job, options=job.options | {"after": after})
     submission = pack_job(job, staging, client)
+    if job.after:
+        # The job's name is known only now, since a script's own lines may set it.
+        job.notes.extend(
+            dependencies.check_names(home, client, job.after, after, submission["name"])
+        )
     piped = staging / "stdin"
     has_sent_stdin = job.stdin is None and piped.exists() and piped.stat().st_size > 0
     job = replace(job, last_job=home.last_job or "", has_sent_stdin=has_sent_stdin)

@@ -6,6 +6,6 @@
 - `reuse.py` checks `--reuse`, and `reruns.py` offers it after a job has failed.
 - `pipeline.py` finds the jobs that `grid retry` repeats, and builds the line that offers it.
 - `dependencies.py` finds the jobs of `--after`, and `folders.py` remembers where they were
-  submitted.
+  submitted. `namesakes.py` refuses a name that would pass over the rest of a sweep.
 - `notify.py` hands the command of `--notify` to the peer.
 """

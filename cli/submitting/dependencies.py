@@ -21,6 +21,7 @@ from cli.display.text import one_line, short
 from cli.errors import UsageError
 from cli.selection import AFTER, UNSUCCESSFUL, Selection
 from cli.submitting import folders
+from cli.submitting.namesakes import Namesakes
 from grid.ipc.answers.jobs import Description, JobRow
 from grid.ipc.control_client import Client
 from grid.ipc.phrases import command, plural, warning_note
@@ -103,6 +104,17 @@ def resolve(
     return [*dependencies.values()]
 
 
+def check_names(
+    home: Home, client: Client, wanted: Sequence[Wanted], steps: Sequence[Step], name: str
+) -> Notes:
+    """Return the warnings about the plain names with which the job `name` has got its `steps`.
+
+    Raises UsageError if one of them passes over a job that it may be meant to include.
+    """
+    namesakes = Namesakes(Selection(AFTER, home, client), steps, name)
+    return [*map(warning_note, namesakes.check(each.job for each in wanted))]
+
+
 def _select(
     selection: Selection, wanted: Sequence[Wanted], in_place: bool, notes: Notes
 ) -> tuple[list[Wanted], set[str]]:
@@ -126,9 +138,6 @@ def _select(
         notes.append(_list_of_matches(request.job, rows, left_out, in_place))
     if matches and selection.warning:
         notes.append(warning_note(selection.warning))
-    chosen = [each.job for each in requests]
-    selection.check_sweeps(chosen)
-    notes += map(warning_note, selection.sweep_warnings(chosen))
     return requests, matches
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from blake3 import blake3
+
 from grid.ipc import masking
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import command
@@ -76,6 +78,8 @@ class Submission:
     kind: JobKind = JobKind.SCRIPT
     arguments: str = ""
     """The job's arguments as lists of jobs show them (see `arguments_text`)."""
+    arguments_hash: str = ""
+    """A hash of the whole arguments and of `--seed`, in hex (see `JobSpec.variant`)."""
     queues: bool = False
     """True for a script that asks for GPUs or tags and can make no calls. They are then meant for
     the script itself, which therefore queues for them even if its user watches it.
@@ -133,6 +137,11 @@ def arguments_text(words: list[str], options: JobOptions) -> str:
     return text if len(text) <= 2 * end else f"{text[:end]}...{text[-end:]}"
 
 
+def arguments_hash(words: list[str], options: JobOptions) -> str:
+    """Return the value of `Submission.arguments_hash`."""
+    return blake3(ascii([words, options.get("seed")]).encode()).hexdigest()
+
+
 def assemble(
     name: str,
     script: str,
@@ -147,6 +156,7 @@ def assemble(
         script=script,
         argv=argv,
         arguments=arguments_text(argv, options),
+        arguments_hash=arguments_hash(argv, options),
         code=str(staging / TARBALL),
         python=shipment.python,
         lock=shipment.lock,

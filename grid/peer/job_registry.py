@@ -335,7 +335,8 @@ class JobRegistry:
             description.kept_until_s = self.archived.kept_until_s(
                 job, known_job.life.outcome.ended_s
             )
-            awaits_download = description.files > 0 and not self.archived.is_fetched(job)
+            description.is_fetched = self.archived.is_fetched(job)
+            awaits_download = description.files > 0 and not description.is_fetched
             description.kept_until_fetched = self.archived.spares(awaits_download)
         # A conflict is the outcome of another branch, which contradicts the accepted outcome.
         if board_entry is not None and board_entry.conflict is not None:

@@ -29,6 +29,8 @@ from grid.protocol.job import JobSpec
 
 KEY_BYTES: Final = SecretBox.KEY_SIZE
 WRAP_DOMAIN: Final = "grid/job-key/1"
+VARIANT_DOMAIN: Final = "grid/job-variant/1"
+VARIANT_HALF_BYTES: Final = 8
 _NONCE: Final = bytes(SecretBox.NONCE_SIZE)
 """A fixed nonce is safe here, because each key encrypts only one message."""
 
@@ -43,6 +45,17 @@ def decrypt_env(spec: JobSpec, key: bytes) -> dict[str, str]:
     if not (spec.sealed_env or key):
         return {}
     return dict(codec.decode(_decrypt(spec.sealed_env, key), tuple[tuple[str, str], ...]))
+
+
+def variant(arguments_hash: bytes, env: Mapping[str, str], identity: Identity) -> bytes:
+    """Return `JobSpec.variant`: the start of `arguments_hash`, and a hash of the variables.
+
+    All members can read it, so that hash is keyed with this peer's secret. Nobody can then test a
+    guess at a password, but equal variables look different if another machine submits them.
+    """
+    secret = identity.seed + codec.encode(sorted(env.items())) if env else b""
+    env_hash = blake3(secret, derive_key_context=VARIANT_DOMAIN).digest(VARIANT_HALF_BYTES)
+    return arguments_hash and arguments_hash[:VARIANT_HALF_BYTES] + env_hash
 
 
 def wrap(key: bytes, job: bytes, identity: Identity) -> bytes:

@@ -269,6 +269,10 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """A shell job ends after it has been idle for this long, unless this is 0."""
     linked: Annotated[tuple[str, ...], msgspec.Meta(max_length=LINKED_FOLDERS_MAX)] = ()
     """The shared folders that the job reads, or has links into. See `grid.packing.shared_links`."""
+    variant: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    """A hash of the arguments, the variables and `--seed`, which tells a repeated job from another
+    run of a sweep. It is empty if it is unknown. See `env_encryption.variant`.
+    """
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:
@@ -472,6 +476,10 @@ class Outcome(msgspec.Struct, array_like=True, frozen=True):
     """
     receipts: bytes = b""
     """A shell's counts of its transfers, as JSON (see `cli.history`)."""
+    bases: bytes = b""
+    """The former size of each submitted file to which the job has only appended, unless these don't
+    fit (see `listing.pack_bases`).
+    """
 
     @property
     def is_minority_failure(self) -> bool:

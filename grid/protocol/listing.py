@@ -17,7 +17,7 @@ for the files that they hold. If the placeholders for all contents don't fit, so
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
@@ -49,6 +49,7 @@ _page: Final[msgpack.Decoder[list[tuple[str, SizedBlob, int, int, int, int]]]] =
 )
 """Decodes a page. Each row has the fields of an `OutputFile`, in order."""
 _names: Final[msgpack.Decoder[list[str]]] = msgpack.Decoder(list[str])
+_sizes: Final[msgpack.Decoder[dict[str, int]]] = msgpack.Decoder(dict[str, _Count])
 
 
 def count(files: Sequence[OutputFile]) -> int:
@@ -91,6 +92,19 @@ def unpack_removed(data: bytes) -> list[str] | None:
         return _names.decode(zlib.decompressobj().decompress(data, PAGE_BYTES_MAX)) if data else []
     except (zlib.error, ValueError):
         return None
+
+
+def pack_bases(sizes: Mapping[str, int]) -> bytes:
+    """Return the value of `Outcome.bases`. The names are as in `OutputFile`."""
+    return zlib.compress(msgpack.Encoder().encode(sizes)) if sizes else b""
+
+
+def unpack_bases(data: bytes) -> dict[str, int]:
+    """Return the sizes that `pack_bases` got, or none if they are unknown."""
+    try:
+        return _sizes.decode(zlib.decompressobj().decompress(data, PAGE_BYTES_MAX))
+    except (zlib.error, ValueError):
+        return {}
 
 
 def _entry(name: str, blob: SizedBlob, mode: int, start: int, size: int, time_ns: int) -> File:

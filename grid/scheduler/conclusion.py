@@ -268,6 +268,7 @@ class Conclusion:
             stderr_bytes=bytes_by_fd[2],
             removed=execution.files.kept.removed,
             receipts=execution.files.kept.receipts,
+            bases=execution.files.kept.bases,
             # A log has a named branch if it was continued after losing its majority.
             recovered=self._run.replica is not None and bool(self._run.replica.branch.name),
             code=outcome.code or ("failed" if outcome.error else ""),

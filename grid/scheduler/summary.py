@@ -109,6 +109,7 @@ def describe(
         left_out=known.left_out or UNSET,
         after=[_earlier(step) for step in spec.after] or UNSET,
         reuses=spec.reuses.hex() or UNSET,
+        variant=spec.variant.hex() or UNSET,
         phase=UNSET if outcome else known.phase,
         waits_for=UNSET if outcome else known.waits_for or UNSET,
         branch=known.branch or UNSET,

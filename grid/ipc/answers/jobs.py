@@ -230,6 +230,10 @@ class Description(Struct):
     """Notable facts about how the job has run, such as its restarts."""
     started_s: Time | UnsetType = UNSET
     """The time at which the job first left the queue, if it has started and that is known."""
+    variant: Hex | UnsetType = UNSET
+    """A code that two jobs share only if they have the same arguments, variables and seed."""
+    is_fetched: bool | UnsetType = UNSET
+    """True if the job's owner has downloaded its results."""
 
     @property
     def is_idle(self) -> bool:

@@ -87,7 +87,14 @@ from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
 from grid.packing.shared_links import SharedLinks
 from grid.packing.staging import NOBODY, Recipient
-from grid.packing.submission import TARBALL, Submission, arguments_text, assemble, with_header
+from grid.packing.submission import (
+    TARBALL,
+    Submission,
+    arguments_hash,
+    arguments_text,
+    assemble,
+    with_header,
+)
 from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes
 from grid.packing.versions import stamps
 from grid.packing.without import Without
@@ -546,7 +553,9 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     source_words = [
         word for source, _ in command.sources for word in (source.option, *source.texts)
     ]
-    submission.arguments = arguments_text([*program.words[1:], *source_words], job_options)
+    arguments = [*program.words[1:], *source_words]
+    submission.arguments = arguments_text(arguments, job_options)
+    submission.arguments_hash = arguments_hash(arguments, job_options)
     submission.needs.append(Trait.COMMANDS)
     if "resumable" in options:
         submission.needs.append(Trait.RESUMABLE)

@@ -266,7 +266,7 @@ class JobAnswers:
             case "outcome" if outcome is not None:
                 if params.get("without_files"):
                     outcome = msgspec.structs.replace(outcome, files=())
-                return known_job.describe(), codec.encode(outcome)
+                return self.jobs.describe(job), codec.encode(outcome)
             # A job that has waited for this one asks where the snapshots of its programs are.
             case "programs":
                 notes = hosted.notes if hosted else keeping.programs(self.jobs.folders.of(job))

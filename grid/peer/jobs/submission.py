@@ -414,6 +414,11 @@ class Submissions:
             kind=msgspec.convert(submission.get("kind"), JobKind | None),
             stdin_path=str(options.get("stdin-path") or ""),
             arguments=str(submission.get("arguments", "")),
+            variant=env_encryption.variant(
+                bytes.fromhex(submission.get("arguments_hash", "")),
+                submission.get("env") or {},
+                self.membership.identity,
+            ),
             limits_threads=bool(options.get("limit-threads")),
             is_coreless=options.get("cpus") == 0,
             grace_s=grace_s,

@@ -120,6 +120,9 @@ class RetrySpecs:
             after=msgspec.convert(submission["after"], Steps),
             reuse=None,
             reuses=old.job,
+            variant=env_encryption.variant(
+                old.spec.variant, submission["env"], self.reuse.membership.identity
+            ),
         )
         blobs = [BlobRef(blob, path.stat().st_size) for blob, path in paths.items()]
         # With `--in-place`, only a batch of commands can keep results. Any other such job runs

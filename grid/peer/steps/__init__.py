@@ -11,5 +11,6 @@ copied for that.
 
 - `waiting.py` holds the job on its leader until its dependencies have ended. Read it first.
 - `inheritance.py` merges the dependencies' files with the files that were sent with the job.
+- `appends.py` joins the rows that several dependencies have appended to one file.
 - `unfinished.py` decides which files a dependency passes on if it was stopped.
 """

@@ -8,6 +8,7 @@ dependencies had run in the user's folders, one after another:
   run. The exception is a file that the user has changed since the dependency ended.
 - A later dependency's file replaces an earlier one's. If neither waited for the other, the two
   versions are `rivals`, and the job fails if they differ (see `waiting.py`).
+- Rows that dependencies have appended to a file are joined instead (see `appends.py`).
 - What a dependency has removed is gone, with the same exception.
 - A symbolic link becomes a copy of its target, as it does when a file is sent.
 
@@ -22,8 +23,8 @@ out. For a script "p/src/run.py" that starts in "p", the path "p/out/a.csv" appe
 - "@up1/out/a.csv" in a manifest (a list of inputs), whose names are relative to the script's
   folder. `manifest_name` writes "../" in this way, and `plain_name` reverses that.
 
-No content is copied, because an `InputFile` only points to a byte range of a blob. The functions
-block, and raise ValueError or OSError.
+No other content is copied, because an `InputFile` only points to a byte range of a blob. The
+functions block, and raise ValueError or OSError.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ from grid.ipc.answers.jobs import Description
 from grid.ipc.patterns import STDLIB, manifest_name, plain_name, upwards
 from grid.ipc.phrases import command, first_few
 from grid.ipc.sweeps import is_own_folder, names_inside, without_ids
-from grid.protocol.job import JobSpec, Step
+from grid.packing.appended_rows import is_appended
+from grid.peer.steps.appends import Append, Appends
+from grid.protocol.job import APPENDED_UNSEEN, BlobRef, JobSpec, Step
 from grid.storage.blobs.blob import BlobId, blob_id_from_hex
 from grid.storage.blobs.manifest import TIME_MAX, InputFile, Manifest
 from grid.worker.sandbox.mounts import LINKS_MAX
@@ -88,6 +91,15 @@ class Ended(NamedTuple):
     """The target of each symbolic link among `files`, by the link's name."""
     removed: Sequence[str] | None
     """The names of the files and folders that it has removed, or None if they are unknown."""
+    bases: Mapping[str, int]
+    """The size that each submitted file had before the dependency appended to it, by name."""
+
+    def base_bytes(self, file: File) -> int | None:
+        """Return where the rows begin, if the dependency is known to have only appended them."""
+        mode = file.mode or 0
+        if not is_appended(mode):
+            return None
+        return 0 if mode & APPENDED_UNSEEN else self.bases.get(file.name)
 
 
 class Inheritance:
@@ -118,6 +130,8 @@ class Inheritance:
         """The dependency that has last written each path. Any other file was sent."""
         self._rivals: dict[str, list[tuple[Description, InputFile]]] = {}
         """The earlier versions of each path whose writers have not waited for each other."""
+        self.appends: dict[str, Appends] = {}
+        """The appends to each path that has only been appended to since it was last written."""
         self._names_by_warning: dict[str, dict[str, None]] = {}
         """The files that each warning is about, by its template, such as `EDITED`."""
 
@@ -138,10 +152,18 @@ class Inheritance:
             mode = file.mode or 0o644
             if stat.S_ISDIR(mode):
                 self._folders[path] = None
-            elif not self._is_edited(path, ended):
+                continue
+            base_bytes = None if path in self._links else ended.base_bytes(file)
+            # Rows that the user has never had can't have been edited away.
+            has_new_rows = base_bytes is not None and not ended.shown.is_fetched
+            if has_new_rows or not self._is_edited(path, ended):
                 earlier = self._writers.get(path)
+                appends = self.appends.pop(path, None)
                 if earlier is None or earlier.id in predecessors:
-                    self._rivals.pop(path, None)
+                    rivals = self._rivals.pop(path, ())
+                    # Waiting for one of the jobs that have appended doesn't settle the others.
+                    if appends:
+                        self._rivals[path] = [r for r in rivals if r[0].id not in predecessors]
                 elif path not in self._files or _may_be_replaced(path, earlier, ended.shown):
                     self._add_warning(CONTESTED, path)
                 else:
@@ -151,12 +173,36 @@ class Inheritance:
                 if stat.S_ISLNK(mode):
                     self._links[path] = ended.targets[file.name]
                 else:
+                    appends = appends or Appends(self._files.get(path), earlier)
                     # The file begins at byte `start` of its blob, and `whole` is that blob's size.
                     size_blob_offset = file.size, blob_id_from_hex(file.blob), file.start
                     mode_and_mtime = mode & 0o777, (file.time_ns or 0) / 1e9
                     self._files[path] = InputFile(
                         path, *size_blob_offset, *mode_and_mtime, pack_bytes=file.whole
                     )
+                    if base_bytes is not None:
+                        appends.add(Append(ended.shown, self._files[path], base_bytes))
+                        self.appends[path] = appends
+
+    def set_joined(self, path: str, content: BlobRef | None) -> None:
+        """Take what `Appends.joined` has made of a file, which is None if it has failed."""
+        appends = self.appends[path]
+        if content is not None:
+            self._files[path] = replace(
+                self._files[path],
+                size=content.size,
+                pack=BlobId(content.id),
+                offset=0,
+                changed_s=max(each.file.changed_s for each in appends.versions),
+                pack_bytes=content.size,
+            )
+        elif appends.earlier and appends.is_edited():
+            self._add_warning(EDITED, path)
+            self._files[path] = replace(appends.earlier, name=path)
+        else:
+            return
+        self._rivals.pop(path, None)
+        self._names_by_warning.get(CONTESTED, {}).pop(self._shown(path), None)
 
     def _remove(self, paths: set[str], ended: Ended) -> None:
         """Drop everything at or below `paths`."""
@@ -165,6 +211,7 @@ class Inheritance:
             if not paths.isdisjoint(upwards(path)) and not self._is_edited(path, ended):
                 for table in (self._files, self._links, self._folders, self._writers, self._rivals):
                     table.pop(path, None)
+                self.appends.pop(path, None)
 
     def _is_edited(self, path: str, ended: Ended) -> bool:
         """Return True, and tell the user, if the sent file at `path` is newer than a dependency."""
@@ -181,7 +228,7 @@ class Inheritance:
     def rivals(self) -> Iterator[tuple[str, InputFile, InputFile]]:
         """Yield two versions of each contested file, after the message for when they differ."""
         for path, versions in self._rivals.items():
-            name = posixpath.relpath(f"/{path}", f"/{self._spec.cwd}")
+            name = self._shown(path)
             for writer, file in versions:
                 names = writer.name, self._writers[path].name
                 patterns = dict.fromkeys(command(f"{glob.escape(each)}*") for each in names)
@@ -258,14 +305,17 @@ class Inheritance:
                 self._add_warning(LEFT_OVER, path)
 
     def _add_warning(self, text: str, path: str) -> None:
-        name = posixpath.relpath(f"/{path}", f"/{self._spec.cwd}")
-        self._names_by_warning.setdefault(text, {})[name] = None
+        self._names_by_warning.setdefault(text, {})[self._shown(path)] = None
+
+    def _shown(self, path: str) -> str:
+        return posixpath.relpath(f"/{path}", f"/{self._spec.cwd}")
 
     def warnings(self) -> list[str]:
         """Return what the user should know about the merge. Call this after `manifest`."""
         return [
             text.format(first_few([*names], SHOWN_MAX))
             for text, names in self._names_by_warning.items()
+            if names
         ]
 
 

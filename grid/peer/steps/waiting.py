@@ -330,7 +330,13 @@ class _Wait:
                 removed = listing.unpack_removed(outcome.removed)
                 if removed is not None:
                     removed = [*removed, *left.removed]
-                await in_thread(merged.add, Ended(dependency, description, files, targets, removed))
+                bases = listing.unpack_bases(outcome.bases)
+                ended = Ended(dependency, description, files, targets, removed, bases)
+                await in_thread(merged.add, ended)
+            for path, appends in merged.appends.items():
+                if appends.need_joining():
+                    content = await appends.joined(path, self._content)
+                    merged.set_joined(path, None if content is None else await self._store(content))
             for text, first, second in merged.rivals():
                 if await self._differ(first, second):
                     raise DependencyFailed(text)
@@ -348,6 +354,9 @@ class _Wait:
         if notice := self._run.log.notice(NOTE, [*merged.warnings(), *warnings]):
             await self._run.log.commit(notice)
         return Inherited(inputs, await self._store(merged.layout()))
+
+    async def _content(self, file: InputFile) -> bytes:
+        return await self._read(Stored(file.pack, file.pack_bytes, file.offset, file.size))
 
     async def _differ(self, first: InputFile, second: InputFile) -> bool:
         """Return whether two files have different contents."""

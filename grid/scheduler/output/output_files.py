@@ -45,7 +45,7 @@ from grid.platform.notifications import COUNTING
 from grid.platform.stubs import Content
 from grid.protocol import codec, listing
 from grid.protocol.errors import PeerError, in_one_line
-from grid.protocol.job import BlobRef, OutputFile
+from grid.protocol.job import APPENDED, BlobRef, OutputFile
 from grid.protocol.limits import OUTPUT_NAME_CHARS_MAX
 from grid.replication.raft.limits import ENTRY_BYTES_MAX
 from grid.scheduler.output.origins import Origins, open_below
@@ -96,6 +96,8 @@ class KeptOutput(NamedTuple):
     """The value for `Outcome.removed`."""
     receipts: bytes = b""
     """The value for `Outcome.receipts`."""
+    bases: bytes = b""
+    """The value for `Outcome.bases`."""
 
     def is_of_idle_shell(self, job: bytes) -> bool:
         """Return True if `job` is a shell that has ended because nobody used it."""
@@ -149,6 +151,7 @@ async def _keep(
     tally = Tally()
     file_list = _FileList(services.store, owner)
     why = ""
+    base_sizes: dict[str, int] = {}
     # 1. Compare the folder with the submitted files. `origins` finds what sizes and times don't
     # show: files that were `edited` without changing either, and files begun by appending.
     origins = await trio.to_thread.run_sync(Origins, place, root)
@@ -197,6 +200,8 @@ async def _keep(
                 # Spare bits of the mode mark a file that was begun by appending, so that the
                 # download doesn't overwrite the user's own file of that name.
                 marked_mode = origins.mode_of(name, mode, submitted_states)
+                if stat.S_ISREG(mode) and marked_mode & APPENDED and name in submitted_states:
+                    base_sizes[relative] = submitted_states[name].size
                 await file_list.add(OutputFile(relative, blob, marked_mode, start, length, time_ns))
                 start += length
     except _STORAGE_ERRORS as error:
@@ -217,17 +222,24 @@ async def _keep(
         for name in group
     ]
     removed = _packed_removed_names(names, files)
+    bases = listing.pack_bases(base_sizes)
+    if _overflows(removed + bases, files):
+        bases = b""
     failure = why and f"{loss_message}: {why}"
-    return KeptOutput(files, failure, tuple(file_list.contents), removed, receipts)
+    return KeptOutput(files, failure, tuple(file_list.contents), removed, receipts, bases)
 
 
 def _packed_removed_names(names: list[str], files: Sequence[OutputFile]) -> bytes:
     """Return the value of `Outcome.removed` for an outcome that lists `files`."""
     data = listing.pack_removed(names)
+    return listing.TOO_MANY_REMOVED if _overflows(data, files) else data
+
+
+def _overflows(data: bytes, files: Sequence[OutputFile]) -> bool:
+    """Return True if an outcome that lists `files` has no room for this further data."""
     # The outcome is also sent uncompressed, in one message.
-    if data and len(data) + len(codec.encode(files)) > ENTRY_BYTES_MAX - REST_OF_OUTCOME_BYTES:
-        return listing.TOO_MANY_REMOVED
-    return data
+    room_bytes = ENTRY_BYTES_MAX - REST_OF_OUTCOME_BYTES
+    return bool(data) and len(data) + len(codec.encode(files)) > room_bytes
 
 
 def blobs_by_name(place: Workspace, root: Path) -> dict[str, bytes]:

@@ -1,6 +1,7 @@
 """Jobs that wait for earlier jobs, and the files that they get from them."""
 
 import os
+import time
 from pathlib import Path
 
 import pytest
@@ -82,8 +83,7 @@ def test_edit_since_the_step_wins_and_doubtful_files_are_named(peer: Peer) -> No
         assert peer("wait", job).status == 0
     (peer.folder / "a.txt").write_text("edited\n")
 
-    after = [word for job in jobs for word in ("--after", job)]
-    done = peer("submit", *after, "--", "cat", "a.txt", "b.txt", "both.log")
+    done = peer("submit", *after(*jobs), "--", "cat", "a.txt", "b.txt", "both.log")
     runs(done, "edited\nmade\nb\n")
     assert "your version of a.txt" in done.err
     assert "two earlier jobs wrote both.log" in done.err
@@ -92,7 +92,7 @@ def test_edit_since_the_step_wins_and_doubtful_files_are_named(peer: Peer) -> No
 
 def test_job_fails_if_two_steps_have_left_different_versions_of_a_file(peer: Peer) -> None:
     for name in "left", "right":
-        queue(peer, "--name", name, "--", "sh", "-c", f"echo {name[0]} >> rows.csv")
+        queue(peer, "--name", name, "--", "sh", "-c", f"echo {name[0]} > rows.csv")
     done = peer("submit", "--after", "left", "--after", "right", "--", "cat", "rows.csv")
     assert (done.status, done.out) == (125, "")
     assert "different versions of rows.csv" in done.error
@@ -108,6 +108,91 @@ def test_name_is_refused_for_a_sweep_but_not_for_the_next_run_of_a_pipeline(peer
     *_, newest = [queue(peer, "--name", "make", "--", "echo", word) for word in "cde"]
     done = peer("submit", "--after", "make", "--", "true")
     assert (done.status, "write 'make*'" in done.error, newest[:8] in done.error) == (2, True, True)
+
+
+def after(*jobs: str) -> list[str]:
+    return [word for job in jobs for word in ("--after", job)]
+
+
+def appending(peer: Peer, row: str, *options: str) -> str:
+    return queue(peer, *options, "--", "sh", "-c", f"echo {row} >> rows.csv")
+
+
+def test_appended_rows_reach_a_later_job_once_whatever_was_downloaded(peer: Peer) -> None:
+    table = peer.folder / "rows.csv"
+    table.write_text("lr\n")
+    first, second, third = (appending(peer, row) for row in ("1", "1", "11"))
+    fourth = appending(peer, "4", *after(first))
+    merge = "submit", *after(fourth, second, third), "--", "cat", "rows.csv"
+    done = peer(*merge)
+    runs(done, "lr\n1\n4\n1\n11\n")
+    assert "warning" not in done.err
+    for job in third, second:
+        assert peer("result", job, "-o", ".").status == 0
+        assert sorted(peer(*merge).out.split()) == ["1", "1", "11", "4", "lr"]
+    table.unlink()
+    runs(peer(*merge), "lr\n1\n4\n1\n11\n")
+    table.write_text("other\n")
+    # A tarball's times are whole seconds.
+    ended_s = max(peer.show(job)["ended_s"] for job in (second, third, fourth))
+    until(lambda: time.time() > ended_s + 1.1, "the edit is later than the jobs")
+    table.touch()
+    runs(peer(*merge), "other\n")
+    # A row that the user has downloaded and then deleted stays away.
+    table.write_text("lr\n1\n")
+    runs(peer("submit", *after(second, third), "--", "cat", "rows.csv"), "lr\n1\n")
+
+
+def test_jobs_that_begin_a_table_pass_on_one_header(peer: Peer) -> None:
+    script = peer.script(
+        "import sys\n"
+        "with open('vsc.swor'[::-1], 'a') as table:\n"
+        "    table.write(('' if table.tell() else 'lr\\n') + sys.argv[1] + '\\n')\n"
+    )
+    jobs = [queue(peer, script, row) for row in "12"]
+    runs(peer("submit", *after(*jobs), "--", "cat", "rows.csv"), "lr\n1\n2\n")
+
+
+def test_rows_are_not_joined_with_another_file(peer: Peer) -> None:
+    jobs = []
+    for header in "lr", "loss":
+        (peer.folder / "rows.csv").write_text(f"{header}\n")
+        jobs.append(appending(peer, "1"))
+    other = appending(peer, "2")
+    whole = queue(peer, *after(other), "--", "sh", "-c", "echo 3 > rows.csv")
+    for earlier in jobs, [jobs[1], whole]:
+        done = peer("submit", *after(*earlier), "--", "cat", "rows.csv")
+        assert (done.status, "different versions of rows.csv" in done.error) == (125, True)
+
+
+@pytest.mark.parametrize("option", ["--env=RATE=", "--seed="])
+def test_name_is_refused_until_a_differing_run_is_fetched(peer: Peer, option: str) -> None:
+    name = option[2:5]
+    jobs = []
+    for value in "112":
+        jobs.append(queue(peer, "--name", name, option + value, "--", "touch", "made"))
+        assert peer("wait", jobs[-1]).status == 0
+    done = peer("submit", "-d", "--after", name, "--", "true")
+    assert (done.status, jobs[0][:8] in done.error, jobs[2][:8] in done.error) == (2, True, True)
+    for job in jobs[:2]:
+        assert peer("result", job, "-o", "out").status == 0
+    assert (
+        peer("wait", queue(peer, "--name", name, option + "2", "--", "touch", "made")).status == 0
+    )
+    runs(peer("submit", "--after", name, "--", "true"), "")
+
+
+def test_chain_and_pipeline_may_pass_over_unfinished_jobs(peer: Peer, tmp_path: Path) -> None:
+    held = "--env", f"GATE={tmp_path / 'gate'}", "--", "sh", "-c", HELD
+    queue(peer, "--name", "link", *held)
+    for _ in range(3):
+        queue(peer, "--name", "link", "--after", "link", "--", "true")
+    for _ in range(2):
+        queue(peer, "--name", "night", "--after", "link", "--", "true")
+        queue(peer, "--name", "report", "--after", "night", "--", "true")
+    assert peer("submit", "-d", "--name", "merge", "--after", "night", "--", "true").status == 2
+    (tmp_path / "gate").touch()
+    assert peer("wait", "--all", "report").status == 0
 
 
 def test_name_means_the_second_trial_of_a_step(peer: Peer) -> None:

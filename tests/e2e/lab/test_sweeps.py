@@ -42,10 +42,10 @@ def test_pattern_merges_a_sweep_with_a_retried_run(grid: Grid, tmp_path: Path) -
     assert f"matches 3 jobs (left out: 1 retried, namely {fits[1][:8]})" in done.err
     assert f"the job gets {stale.name}/result from your folder" in done.err
 
+    # A merge has used the other runs, so the name only gets a warning.
     done = peer("submit", "--after", "fit", "--", "sh", "-c", "cat res''ult")
-    assert (done.status, done.out) == (2, "")
-    assert "write 'fit*' in place of the name" in done.error
-    assert f"For the newest alone, write {new}" in done.error
+    runs(done, "2\n")
+    assert "write 'fit*' in place of the name" in done.err
     runs(peer("submit", "--after", new, "--", "sh", "-c", "cat res''ult"), "2\n")
 
 
