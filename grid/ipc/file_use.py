@@ -53,6 +53,12 @@ EXISTENCE: Final = "\0/"
 A worker can't observe C code that only tests whether a file exists. If it may run such code, it
 marks this prefix as a folder, so that its results depend on all names with the prefix.
 """
+STATUS: Final = "\0\0/"
+"""The name `STATUS + "a.csv"` stands for what `stat` tells a program: that it exists, and its size.
+
+A worker that has run a program marks this prefix. The prefix alone is listed too, which tells the
+worker that the script has sent such names.
+"""
 MARKS_MAX: Final = 2_048
 """A worker that has looked at more names marks the whole folder instead."""
 SAMPLES_MAX: Final = 16
@@ -112,6 +118,11 @@ def mark(name: str) -> int:
 
 EVERYTHING: Final = mark("/")
 """The mark of the whole folder, which covers every name."""
+
+
+def listing_of(folder: str) -> str:
+    """Return the prefix of the names that stand for a folder's own entries, and no deeper ones."""
+    return f"\0{mark(folder)}\0/"
 
 
 def is_marked(name: str, marks: Marks) -> bool:

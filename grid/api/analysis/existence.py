@@ -1,4 +1,4 @@
-"""Makes a recorded result depend on which files exist, if C code may have tested for them.
+"""Makes a recorded result depend on which files exist, if C code or a program may have looked.
 
 A script that restarts after a failure reuses a task's recorded result if the files that the task
 accessed are unchanged. Testing whether a file exists counts as an access.
@@ -11,8 +11,12 @@ prefix `file_use.EXISTENCE` (see `grid.ipc.file_use`). Such an entry depends onl
 name. It counts as accessed if the worker has imported a package, which the worker decides, or if
 the function uses C code of the standard library such as sqlite3, which this module decides.
 
-A name that contains the current time gets no entry, because no task of an earlier run could have
-looked for it.
+A program may also ask unobserved for a file's size, as `test -s` does. A third entry, with the
+prefix `file_use.STATUS`, counts as accessed if the worker has run a program.
+
+A name that contains the current time gets neither entry, because no task of an earlier run could
+have looked for it. Other code can only have found it in a listing of its folder, for which every
+name has a last entry (`file_use.listing_of`).
 
 For example, a task tries to open `cache.db` read-only with sqlite3, finds no such file, and goes on
 without it. If the restarted script creates `cache.db`, the task must run again.
@@ -21,10 +25,12 @@ without it. If the restarted script creates `cache.db`, the task must run again.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import re
+import stat
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
 from grid.api.analysis.bytecode import mentioned
@@ -38,20 +44,34 @@ _BEGAN_S: Final = time.time()
 """About the time at which the script started, which it may have put into a file's name."""
 
 
-def entries(root: str, names: Iterable[str], uses: Uses) -> Iterator[OwnFile]:
+def entries(root: str, names: Iterable[str], logs: Container[str], uses: Uses) -> Iterator[OwnFile]:
     """Yield the entries for those of the script's files below `root` that exist.
 
-    An entry holds the prefixed name, a checksum of the name as its version, and whether the tasks
-    count as accessing it whatever the worker observes.
+    An entry holds the prefixed name, a checksum of the fact as its version, and whether the tasks
+    count as accessing it whatever the worker observes. The existence of the `logs` has no entry.
     """
     may_look = _may_look(uses)
+    yield file_use.STATUS, 0, False
     for name in sorted(names):
         with contextlib.suppress(OSError):
-            written_s = os.lstat(f"{root}/{name}").st_ctime
-            if not _has_time(name, _BEGAN_S) and not _has_time(name, written_s):
+            status = os.lstat(f"{root}/{name}")
+            # The size of a folder depends on the machine's file system.
+            size = status.st_size if stat.S_ISREG(status.st_mode) else -1
+            folder, entry = os.path.split(name)
+            yield file_use.listing_of(folder) + entry, _checksum(f"{name} {size}"), False
+            if _has_time(name, _BEGAN_S) or _has_time(name, status.st_ctime):
+                continue
+            # Equal versions would cancel each other in the digest, so the order differs here.
+            yield file_use.STATUS + name, _checksum(f"{size} {name}"), False
+            if name not in logs:
                 # A failed import is not seen either.
                 is_used = may_look or name.endswith(".py")
                 yield file_use.EXISTENCE + name, file_use.mark(name), is_used
+
+
+def _checksum(fact: str) -> int:
+    """Return a version for a fact. With a CRC, equal changes to two names would cancel out."""
+    return int.from_bytes(hashlib.sha256(os.fsencode(fact)).digest()[:7])
 
 
 def _may_look(uses: Uses) -> bool:

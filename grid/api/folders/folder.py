@@ -381,10 +381,8 @@ class Folder:
         The caller compares the reads with other tasks' writes (see `merging/siblings.py`).
         """
         review_lookups()
-        # We can't see all that a subprocess looks at. `give_up` records that the result depends on
-        # the whole folder.
         if opens.has_run_programs:
-            touches.current.give_up()
+            touches.current.add_programs()
         root_length = len(self.copy.root) + 1
         read_names = self._read_first(events, events) | {
             path[root_length:] for path in opens.read_first

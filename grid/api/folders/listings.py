@@ -24,6 +24,8 @@ class Listings:
 
     def __init__(self, root: str) -> None:
         self.found: set[str] = set()
+        self.possible: set[str] = set()
+        """Like `found`, but also with the listings that this process or an import may explain."""
         self.walks: set[int | None] = set()
         """The peer's walks in progress, each identified by the watch on its marker file."""
         self._root = root
@@ -45,6 +47,7 @@ class Listings:
 
     def conclude(self) -> None:
         """Add the listings that were noted since the last call to `found`."""
+        self.possible |= self._new
         names, self._new, self._expected = self._new - self._expected, set(), set()
         if self._has_read_module:
             # `_has_modules` lists these folders itself, which will show up in the next batch.

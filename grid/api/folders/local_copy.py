@@ -222,6 +222,7 @@ class LocalCopy:
         self.watch.closed_by_readers.clear()
         self.watch.opened_names.clear()
         self.watch.listings.found.clear()
+        self.watch.listings.possible.clear()
         opens.forget()
         self.since_task = {}
         self.since_call = {}

@@ -20,8 +20,9 @@ A needless mark can only make a task run again, so every doubt leads to more mar
 - inotify reports the opens and listings of C code, but not its existence tests or failed opens. Any
   package may contain C code, so a worker that has imported one marks `file_use.EXISTENCE`. Its
   results then depend on which files exist, but not on their contents.
-- The whole folder is marked after a subprocess has run, a task has made nested calls or has resumed
-  from another worker's checkpoint, or inotify has missed events.
+- The same holds for a subprocess, whose results also depend on the files' sizes (`add_programs`).
+- The whole folder is marked after a task has made nested calls or has resumed from another worker's
+  checkpoint, or inotify has missed events.
 
 Imports are the exception. They list the folders of `sys.path`, and marking those would make nearly
 every result depend on the whole folder. `_before_listing` and `add_events` leave such listings out.
@@ -118,6 +119,8 @@ class Touches:
         """
         self._script_files: tuple[OwnFile, ...] = ()
         """The names and versions of the files that the script had written for that function."""
+        self._has_facts = False
+        """True if those include the entries for `stat` and listings (`analysis/existence.py`)."""
         self._cached_fingerprint: tuple[int, bytes] = -1, b""
         """The number of marks in the latest file fingerprint, and its encoded form."""
         self._module_count = 0
@@ -132,8 +135,8 @@ class Touches:
             observer.subscribe(action, before=self._before_access)
         observer.subscribe(Action.LIST, before=self._before_listing)
         observer.subscribe(Action.MATCH, before=self._before_matching)
-        # Starting a program normally marks the whole folder. `excuse_probe` exempts the programs
-        # with which libraries merely ask about the machine.
+        # Starting a program normally adds many marks. `excuse_probe` exempts the programs with
+        # which libraries merely ask about the machine.
         observer.subscribe(Action.START, before=observer.excuse_probe)
 
     def enter(self, state: Any) -> None:
@@ -143,6 +146,7 @@ class Touches:
         values of `_function_hash`, `_script_files` and `logs`.
         """
         self._function_hash, self._script_files, self.logs = state or (b"", (), ())
+        self._has_facts = (file_use.STATUS, 0, False) in self._script_files
         self._cached_fingerprint = -1, b""
         if self._script_files and self._copy is not None:
             # Have inotify report opens too. Mapping a file into memory causes no other event.
@@ -162,6 +166,16 @@ class Touches:
     def give_up(self) -> None:
         """Mark the whole folder, because a task may have seen files unobserved."""
         self.add("/")
+
+    def add_programs(self) -> None:
+        """Mark what programs may have learned of the files without opening them."""
+        if self._copy is None or not self._has_facts:
+            self.give_up()
+            return
+        self.add(file_use.STATUS)
+        # `add_events` leaves out the listings that look like imports, but a program's may be none.
+        for folder in sorted(self._copy.watch.listings.possible):
+            self.add(file_use.listing_of(folder))
 
     def add_arguments(self, segment: Buffer) -> None:
         """Mark the script's files whose names occur in a batch of tasks' pickled arguments."""
@@ -198,7 +212,9 @@ class Touches:
             if not self._is_import_folder(path) or self._import_listings.get(
                 path, ()
             ) is _cached_listing(path):
-                self.add(f"{name}/")
+                # A listing shows nothing of the subfolders' contents. That matters because any
+                # `python -c` lists its folder, and a lock of multiprocessing or tqdm starts one.
+                self.add(file_use.listing_of(name) if self._has_facts else f"{name}/")
 
     def refresh_finders(self) -> None:
         """Make the import system list `sys.path` now, so that tasks' imports need not.
@@ -232,8 +248,10 @@ class Touches:
         """
         if self._copy is None:
             return None
-        if observer.has_run_programs() or not self._copy.watch.active:
+        if not self._copy.watch.active:
             self.give_up()
+        elif observer.has_run_programs():
+            self.add_programs()
         # Search for packages only if something has been imported since the last search.
         if self._module_count != len(sys.modules):
             self._module_count = len(sys.modules)

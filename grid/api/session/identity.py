@@ -155,9 +155,9 @@ def _own_files(
     # So is a file that was submitted with the job (`first`), and that the script has since changed.
     inputs = folder.current.copy.first
     files = [(name, version, name in named_files or name in inputs) for name, version, _ in files]
-    # C code may test unnoticed whether a file exists. Further entries therefore stand for the mere
-    # existence of the files, apart from the logs.
-    return *files, *existence.entries(folder.current.copy.root, versions.keys() - logs, uses)
+    # C code may test unnoticed whether a file exists. Further entries therefore stand for such
+    # facts.
+    return *files, *existence.entries(folder.current.copy.root, versions, logs, uses)
 
 
 def _encodable(text: str) -> str:

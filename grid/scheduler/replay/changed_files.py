@@ -176,7 +176,7 @@ def _fingerprint_of(body: Payload) -> FileFingerprint | None:
 
 def _describe_first(files: Iterable[tuple[str, int] | OwnFile]) -> str:
     """Name the first of these files for the user, skipping folders that contain another."""
-    # A name with the prefix `EXISTENCE` stands for the mere fact that the file exists.
-    names = [name.removeprefix(file_use.EXISTENCE) for name, *_ in files if name]
+    # A prefix such as `EXISTENCE` stands for a single fact about the file. All end like that one.
+    names = [*filter(None, (name.rpartition(file_use.EXISTENCE)[2] for name, *_ in files))]
     leaves = (name for name in names if not any(each.startswith(f"{name}/") for each in names))
     return next((f"the file {name!r}" for name in leaves), UNKNOWN)

@@ -179,3 +179,49 @@ results = list(mapped(f, [1]))
 """
     done, again = run_twice(grid, body, tmp_path)
     assert bool(again) == is_repeated, done.err
+
+
+DATED = """
+write("fixed.log", str(RUN))
+write(f"outputs/{time.time()}/run.log", str(RUN))
+write("conf/size.txt", "x" * RUN if "size" in COMMAND else "")
+write("conf/" + ("first", "second")[RUN - 1] if "second" in COMMAND else "conf/same", "")
+write("tool.py", "import json, os, sys; sys.argv[1:] and print(len(os.listdir()))")
+if "names" in COMMAND:
+    write(f"{time.time()}.run", "")
+if "pair" in COMMAND:
+    write(f"pair/a{RUN}", "")
+    write(f"pair/b{RUN}", "")
+"""
+
+
+@pytest.mark.parametrize(
+    ("command", "is_repeated"),
+    [
+        ("echo 1", False),
+        ("$PYTHON tool.py", False),
+        ("$PYTHON -c 'import json, colorsys'", False),
+        ("cat conf/same; ls conf", False),
+        ("cat fixed.log", True),
+        ("cat outputs/*/run.log", True),
+        ("ls outputs", True),
+        ("ls pair", True),
+        ("find . -name run.log", True),
+        ("$PYTHON tool.py names", True),
+        ("stat -c %s conf/size.txt", True),
+        ("test -e conf/second && echo there", True),
+    ],
+)
+def test_dated_folder_matters_to_a_program_that_may_have_seen_it(
+    grid: Grid, tmp_path: Path, command: str, is_repeated: bool
+) -> None:
+    # The command is in hex, so that only the worker can know which files it uses.
+    body = f"""
+COMMAND = bytes.fromhex("{command.encode().hex()}").decode(){DATED}
+def f(x):
+    note("f")
+    return subprocess.getoutput(f"PYTHON={{sys.executable}}; " + bytes.fromhex("{command.encode().hex()}").decode())
+results = list(mapped(f, [1, 2]))
+"""
+    done, again = run_twice(grid, body, tmp_path)
+    assert len(again) == (2 if is_repeated else 0), done.err
