@@ -42,5 +42,6 @@ Other shared code:
 - `masking.py` masks the secrets from `--env` in errors and in stderr.
 - `thread_variables.py` names the variables that limit the threads of numerical libraries.
 - `sql_parser.py` names the tested version of sqlglot.
+- `mentions.py` finds the files whose paths occur in a text.
 - `temporary.py` creates temporary folders, and `umask.py` carries a user's umask into a job.
 """

@@ -290,6 +290,8 @@ def unfinished_folder(job: str) -> str:
     return f"grid-{job[:8]}/unfinished/"
 
 
+TMPDIR_RESULTS = "grid-outside/grid-tmp"
+"""The folder of a job's output that has the results from its `$TMPDIR`."""
 TEMPORARY_FOLDER = ".tmp"
 """The name, among the folders of a sandbox's processes, of the folder for temporary files."""
 

@@ -954,6 +954,15 @@ class SaveDraws(FromChild, tag=141, frozen=True):
     id: int
 
 
+class FindPrinted(FromChild, tag=142, frozen=True):
+    """Asks the leader which entries of a folder the script's output mentions (see `mentions.py`).
+
+    The body is the pair [paths of the folder, names]. `Reply.text` has "y" or "n" for each name.
+    """
+
+    id: int
+
+
 class CountSlots(FromChild, tag=39, frozen=True):
     """Asks how many tasks the reachable peers can run at once. `Reply.text` is that number."""
 

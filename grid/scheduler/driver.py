@@ -47,6 +47,8 @@ WORKSPACE_REQUESTS: Final = wire.Put, wire.Fetch, wire.OpenInput, wire.ListInput
 """The requests that leave no trace in the job's log."""
 STORAGE_REQUESTS: Final = *WORKSPACE_REQUESTS, wire.Files
 """The requests that the job's storage answers, unless an extension declares them."""
+_UNLOGGED: Final = wire.Ready, wire.Print, wire.Unlink, wire.FindPrinted
+"""The other messages that leave no trace in the job's log."""
 
 
 async def start_driver(place: Workspace, spec: JobSpec) -> tuple[Child, list[int]]:
@@ -122,7 +124,7 @@ async def serve_driver(
                 if isinstance(message, WORKSPACE_REQUESTS):
                     script.tenancy.nursery.start_soon(place.data.serve, post, message, data)
                     continue
-                script.is_independent = isinstance(message, wire.Ready | wire.Print | wire.Unlink)
+                script.is_independent = isinstance(message, _UNLOGGED)
             match message:
                 case wire.Page() if not message.path:
                     producer.handle(message, data)

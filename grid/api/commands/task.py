@@ -35,6 +35,7 @@ from grid.api.folders import (
     observer,
     outside_writes,
     sandbox_messages,
+    tmpdir_results,
     unsent_messages,
 )
 from grid.api.session.current import current
@@ -128,6 +129,9 @@ def run(settings: plan.Settings, line: str) -> Result:
             cause = Cause.ILLEGAL_INSTRUCTION if is_sigill else Cause.ERROR
             raise with_cause(GridError(why), cause)
         current().trace_failure(why)
+    if tmpdir_results.sender:
+        for output in ended.out, ended.err:
+            tmpdir_results.sender.note_end(output)
     report_system()
     return Result(ended, removed_inputs=tuple(removed_inputs))
 

@@ -8,6 +8,7 @@ Each process has its own copy of the job's folder. These modules synchronize the
 - `folder.py` explains the design, collects a task's changes, and resets the copy afterwards.
 - `layers.py` packs the changes of a script or task, to be sent with the tasks that it submits.
 - `observer.py` turns patches, the kernel's reports and inotify (`watcher.py`) into events.
+- `real_paths.py` resolves the links on the way to the home and to /tmp in those events.
 - `listings.py` finds the folders that other programs have listed, and `open_detector.py` tells
   whether any file has been opened.
 - `changes.py` describes one change to a file, and `merging/` combines the changes of many tasks.
@@ -28,6 +29,7 @@ These modules deal with files that are written outside the job's folder:
 - `private.py` sends the files that tasks leave in a sandbox's /tmp and home directory.
 - `leftovers.py` receives those files in the script's process.
 - `tmp_hooks.py` records which task has created or removed each of those files.
+- `tmpdir_results.py` returns the files in `$TMPDIR` whose paths the job has printed.
 
 These modules explain why a job can't see a file:
 

@@ -15,6 +15,7 @@ encoding:
 | leftover  | name           | -3                 |           | last bytes       | version (JSON) |
 | read      |                | -1                 | `Reading` |                  | text           |
 | temporary |                | -1                 | 4         | hash and bytes   | report         |
+| in TMPDIR |                | -1                 | 10        | a `TmpdirFile`   |                |
 
 - `DEFERRED` means that the data is large, and that `data` is the hash and size of a blob with it.
 - A file's `before` helps the caller to merge several tasks' versions. It is the digest of the
@@ -79,6 +80,8 @@ class Reading(enum.IntEnum):
     # The number 6 is taken, because stored results of 0.10.0 have it. It is ignored.
     LINKED = 9
     """The task has left a hard link. The text has both names, with "//" between them."""
+    TMPDIR_FILE = 10
+    """This number marks a `TmpdirFile` on the wire."""
     LOGGED = 7
     """A logging handler has written a file. The text has the handler's number and the name."""
 
@@ -102,6 +105,22 @@ class Temporary(NamedTuple):
     """Describes the contents that the task started from. It is "" if the file can't be returned."""
     data: bytes | None = None
     """The new contents, if they have changed."""
+
+
+class TmpdirFile(NamedTuple):
+    """A file in a worker's `$TMPDIR` that may be a result (see `tmpdir_results.py`)."""
+
+    name: str
+    """The path below `$TMPDIR`."""
+    place: str
+    """A text that is equal for the processes which share that folder."""
+    folders: tuple[bytes, ...]
+    """The paths by which the worker knows that folder."""
+    mode: int
+    is_printed: bool
+    """True if a task has printed the path, and not just returned it."""
+    data: bytes | None
+    """The content, or None if it can't be sent."""
 
 
 class Notice(NamedTuple):
@@ -130,6 +149,7 @@ class TaskEffects:
     leftovers: list[Leftover] = field(default_factory=list)
     """The changes to a sandbox's /tmp and home."""
     temporaries: list[Temporary] = field(default_factory=list)
+    tmpdir_files: list[TmpdirFile] = field(default_factory=list)
 
     def extend(self, later: TaskEffects) -> None:
         """Add further effects of the same task."""
@@ -141,7 +161,9 @@ class TaskEffects:
 
     @property
     def size(self) -> int:
-        """The number of bytes of data that would travel inside the result."""
+        """The number of bytes of data that would travel inside the result, except `tmpdir_files`,
+        which must never crowd out anything else.
+        """
         pieces = [*self.printed, *self.warnings]
         pieces += [file.data for file in self.files]
         pieces += [leftover.data for leftover in self.leftovers]
@@ -170,6 +192,8 @@ def to_wire(effects: TaskEffects) -> list[Change]:
     ]
     for report, *contents in effects.temporaries:
         records.append(Change("", _PRINTED, int(Reading.TEMPORARY), contents, os.fsencode(report)))
+    for file in effects.tmpdir_files:
+        records.append(Change("", _PRINTED, int(Reading.TMPDIR_FILE), [*file]))
     return records
 
 
@@ -205,6 +229,8 @@ def from_wire(found: Iterable[Change]) -> TaskEffects:
             effects.files.append(_file_from_wire(record))
         elif record.mode == Reading.TEMPORARY:
             effects.temporaries.append(Temporary(os.fsdecode(record.before), *record.data))
+        elif record.mode == Reading.TMPDIR_FILE:
+            effects.tmpdir_files.append(TmpdirFile(*record.data))
         elif record.mode:
             effects.reads.append(Read(record.mode, os.fsdecode(record.before)))
         else:

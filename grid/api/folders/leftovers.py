@@ -343,7 +343,7 @@ class Leftovers:
                 for name, copy in largest.items()
                 if self._previewed.get(name) != copy.version
             }:
-                _copy_out(paths_by_name, workdir)
+                copy_out(paths_by_name, workdir)
                 self._previewed |= {name: largest[name].version for name in paths_by_name}
                 tell(f"what tasks left in their sandbox is in {FOLDER}/: {listed(paths_by_name)}")
 
@@ -355,7 +355,7 @@ class Leftovers:
         others and then raises GridError.
         """
         try:
-            _close(local_paths.values())
+            close_streams(local_paths.values())
             # Python's streams are closed, so any file that is still open for writing belongs to C
             # code. `open_inodes` gives the names of such files, relative to the folder "/".
             open_paths = {f"/{name}" for name in open_inodes("/").values()}
@@ -414,7 +414,7 @@ class Leftovers:
             if room_bytes < 0:
                 lost_names.add(name)
                 del paths_by_name[name]
-        _copy_out(paths_by_name, workdir)
+        copy_out(paths_by_name, workdir)
         if paths_by_name:
             tell(
                 "a sandbox has its own /tmp and ~, which start empty; "
@@ -446,14 +446,19 @@ class Leftovers:
             )
 
 
-def _copy_out(paths_by_name: dict[str, list[str]], workdir: str) -> None:
-    """Copy the source files that `paths_by_name` lists for each name to `grid-outside/`.
+def copy_out(
+    paths_by_name: dict[str, list[str]],
+    workdir: str,
+    folder: str = FOLDER,
+    transfer: Callable[[str, str], object] = shutil.copy2,
+) -> None:
+    """Copy the source files that `paths_by_name` lists for each name to `folder` in `workdir`.
 
     A file gets a suffix such as `.~1~` if its name is taken by another machine's file or folder.
     """
     # `.config` becomes `_.config`, and `_.config` becomes `__.config`, so the two can't collide.
     sources_by_target = {
-        re.sub(r"/(?=_*\.)", "/_", f"{FOLDER}/{name}"): paths
+        re.sub(r"/(?=_*\.)", "/_", f"{folder}/{name}"): paths
         for name, paths in paths_by_name.items()
     }
     # Reserve the names of all parent folders first. One machine's file may be another's folder.
@@ -469,7 +474,7 @@ def _copy_out(paths_by_name: dict[str, list[str]], workdir: str) -> None:
             target = changes.path_of(workdir, free_name)
             os.makedirs(os.path.dirname(target), exist_ok=True)
             changes.remove(target)
-            shutil.copy2(path, target)
+            transfer(path, target)
 
 
 def listed(names: Iterable[str], most: int = SHOWN_MAX) -> str:
@@ -486,7 +491,7 @@ def left_behind(names: Iterable[str]) -> str:
     )
 
 
-def _close(paths: Iterable[str]) -> None:
+def close_streams(paths: Iterable[str]) -> None:
     """Close the streams that the script has left open on these paths, outer wrappers first.
 
     Python itself would flush them only at exit, after the files have been copied.

@@ -31,10 +31,11 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn, Protocol
 
 from grid.api.errors import GridError, fresh_line
-from grid.api.folders.effects import MACHINE_PREFIX, Notice, TaskEffects
+from grid.api.folders import real_paths
+from grid.api.folders.effects import MACHINE_PREFIX, Notice, TaskEffects, TmpdirFile
 from grid.api.patches import exists
 from grid.ipc import wire
 
@@ -68,6 +69,13 @@ printing them. Stored results have its text, which therefore must not change.
 _SYSTEM_FOLDERS: Final = ("/dev/", "/proc/", "/sys/")
 
 
+class TmpdirReceiver(Protocol):
+    """The script's side of `tmpdir_results.py`, which depends on this module."""
+
+    def arrive(self, file: TmpdirFile) -> None: ...
+    def deliver(self) -> None: ...
+
+
 class Outside:
     """Tracks what this process, and the tasks that it calls, write outside the job's folder."""
 
@@ -94,6 +102,8 @@ class Outside:
         """The watcher of the private folders. Only a worker in a sandbox has one."""
         self._leftovers: Leftovers | None = None
         """The files that tasks have sent. Only the script's process has any."""
+        self.tmpdir: TmpdirReceiver | None = None
+        """The receiver of the results in `$TMPDIR`. Only a submitted script's process has one."""
         self._removed: set[str] = set()
         """The paths that this process has removed from the private folders."""
         self.failures: dict[str, None] = {}
@@ -149,7 +159,7 @@ class Outside:
         if setup is None or not path:
             return
         # A job "in place" works directly in the user's folder, which its machines share.
-        if setup.in_place and path.startswith(f"{setup.workdir}/"):
+        if setup.in_place and path.startswith(f"{real_paths.real(setup.workdir)}/"):
             return
         # A resumable program's folder has moved, and has left a link in its place.
         if setup.is_resumable and path.startswith(f"{os.path.realpath(setup.code)}/"):
@@ -173,7 +183,7 @@ class Outside:
         if not self.hold(path) and setup.is_remote:
             import tempfile
 
-            if not path.startswith(f"{tempfile.gettempdir()}/"):
+            if not path.startswith(f"{real_paths.real(tempfile.gettempdir())}/"):
                 self._add(Notice(os.path.dirname(path), setup.name))
 
     def hold(self, path: str) -> bool:
@@ -302,6 +312,12 @@ class Outside:
                 local_files, os.getcwd() if self._setup is None else self._setup.workdir
             )
 
+    def deliver_tmpdir(self) -> None:
+        """Deliver the results in `$TMPDIR` as the script ends, but before its session closes."""
+        tmpdir, self.tmpdir = self.tmpdir, None
+        if tmpdir is not None:
+            tmpdir.deliver()
+
     def own(self, is_final: bool = False) -> dict[str, str]:
         """Return the files to deliver from this process's own sandbox, as a map of name to path.
 
@@ -368,6 +384,11 @@ class Outside:
         # are only forwarded here. `merging/temporary.py` handles them in the script.
         if self._is_worker and effects.temporaries:
             self.unsent().temporaries += effects.temporaries
+        for file in effects.tmpdir_files:
+            if self._is_worker:
+                self.unsent().tmpdir_files.append(file)
+            elif self.tmpdir is not None:
+                self.tmpdir.arrive(file)
         for leftover in effects.leftovers:
             if self._is_worker:
                 self.unsent().leftovers.append(leftover)

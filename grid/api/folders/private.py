@@ -54,7 +54,7 @@ from collections.abc import Callable, Iterator
 from os import listdir, lstat  # These are the functions without the grid's patches.
 from typing import Final, NamedTuple
 
-from grid.api.folders import changes
+from grid.api.folders import changes, real_paths
 from grid.api.folders.watcher import Watch
 from grid.api.patches import exists
 from grid.ipc import patterns, wire
@@ -79,9 +79,9 @@ becomes slow when there are many.
 """
 CACHES: Final = r"__pycache__|\.(cache|ccache|npm|nv|triton|cupy|(mypy|pytest|ruff)_cache)"
 """A pattern for the names of well-known caches, which are neither returned nor named."""
-_RUNTIME_FILES: Final = r"(hsperfdata|torchinductor)_.*|(ompi|pmix)\..*"
+RUNTIME_FILES: Final = r"(hsperfdata|torchinductor)_.*|(ompi|pmix)\..*"
 """A pattern for the names under which libraries keep their working files in /tmp."""
-_INSTALLED: Final = ".git", "site-packages", "conda-meta", "pyvenv.cfg"
+INSTALLED: Final = ".git", "site-packages", "conda-meta", "pyvenv.cfg"
 """The parts of clones and environments that are never returned."""
 DATASETS: Final = (
     r".*?/((scikit_learn|nltk|nilearn|mne|seaborn|gensim)[-_]data"
@@ -185,9 +185,8 @@ class Private:
         self.setup = setup
         self.sandbox = sandbox
         # This maps each private folder's path to the first part of its files' portable names.
-        self.roots = {
-            path: path[1:] if path in ("/tmp", "/var/tmp") else "home" for path in sandbox.private
-        }
+        temporary = {real_paths.real(path): path[1:] for path in ("/var/tmp", "/tmp")}
+        self.roots = {path: temporary.get(path, "home") for path in sandbox.private}
         self._longest_first = sorted((*self.roots, *sandbox.mounted), key=len, reverse=True)
         self._claimed: set[str] = set()
         """The hidden names that this process has marked with `claim`. A claim is not a hold."""
@@ -202,6 +201,7 @@ class Private:
         """Return the portable name for an absolute path, or "" if it isn't in a private folder."""
         # `mounted` has the paths that are mounted within a private folder, and so are not private
         # themselves. The longest folder that contains `path` decides.
+        path = real_paths.real(path)
         for folder in self._longest_first:
             if f"{path}/".startswith(f"{folder}/"):
                 return self.roots[folder] + path[len(folder) :] if folder in self.roots else ""
@@ -212,7 +212,7 @@ class Private:
 
         `enter` is called with each folder before that folder is listed. The default has no effect.
         """
-        for found, mode in _walk(path, self._is_returned, enter):
+        for found, mode in walk(path, self._is_returned, enter):
             if stat.S_ISREG(mode):
                 yield found
             # The sandbox itself puts links into the home, but those lead out of it.
@@ -281,7 +281,7 @@ class Private:
         def accepts(each: str) -> bool:
             return self._may_hold_results(each) and not re.match(SETTINGS, self.name(each))
 
-        if any(_walk(path, accepts, note)):
+        if any(walk(path, accepts, note)):
             return True
         # A folder that has changed in this tick of the clock may change again without a new time.
         if times and max(times.values()) < began_ns:
@@ -295,7 +295,7 @@ class Private:
         """
         other_folders = [os.environ.get("TMPDIR", ""), SHARED_MEMORY]
         if exists(self._marker(".cache")):
-            other_folders.append(os.path.expanduser("~/.cache"))
+            other_folders.append(real_paths.expanded("~/.cache"))
         paths = [*self.roots]
         for folder in other_folders:
             with contextlib.suppress(OSError):
@@ -326,7 +326,7 @@ class Private:
             return False
         if portable.startswith("home/"):
             return not re.fullmatch(HISTORIES, name) or os.path.isdir(path)
-        return not re.fullmatch(_RUNTIME_FILES, name)
+        return not re.fullmatch(RUNTIME_FILES, name)
 
     def _is_returned(self, path: str) -> bool:
         """Return False for a path without results, known credentials, installed packages, or a
@@ -347,7 +347,7 @@ class Private:
         is_unclaimed = (
             name.startswith(".") and os.path.isdir(path) and not exists(self._marker(name))
         )
-        if is_unclaimed or name in _INSTALLED:
+        if is_unclaimed or name in INSTALLED:
             self._omit(path)
             return False
         return True
@@ -376,7 +376,7 @@ class Private:
         )
 
 
-def _walk(
+def walk(
     path: str, accepts: Callable[[str], bool], enter: Callable[[str], object] = id
 ) -> Iterator[tuple[str, int]]:
     """Yield the path and mode of everything but folders at or below `path`, following no links.

@@ -490,6 +490,11 @@ class ResultWriter(SegmentWriter):
     _held_bytes = 0
     """The segment's size at the previous call of `hold`."""
 
+    def pickles(self) -> list[Buffer]:
+        """Return the pickles of the results so far, without their out-of-band buffers."""
+        self.flush()
+        return self._parts
+
     def hold(self) -> bool:
         """Return True if the segment should wait for another large result before it is sent.
 

@@ -46,6 +46,7 @@ def finish() -> None:
         tell(str(error))
         fail()
     finally:
+        outside_writes.current.deliver_tmpdir()
         current.leave(session)
         session.release()
         _keep_modules()
@@ -55,6 +56,7 @@ def finish() -> None:
 
 def conclude() -> bool:
     """Return the files in the sandbox's /tmp and home. Return False if the job must fail."""
+    outside_writes.current.deliver_tmpdir()
     try:
         outside_writes.current.deliver_leftovers()
     except GridError as error:

@@ -50,6 +50,7 @@ def arrive(effects: TaskEffects, key: Key) -> None:
         or effects.notices
         or effects.leftovers
         or effects.temporaries
+        or effects.tmpdir_files
     ):
         folder.arrive(effects, key)
 

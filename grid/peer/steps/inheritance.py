@@ -40,7 +40,7 @@ from typing import Final, NamedTuple
 
 from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import Description
-from grid.ipc.patterns import STDLIB, manifest_name, plain_name, upwards
+from grid.ipc.patterns import STDLIB, TMPDIR_RESULTS, manifest_name, plain_name, upwards
 from grid.ipc.phrases import command, first_few
 from grid.ipc.sweeps import is_own_folder, names_inside, without_ids
 from grid.packing.appended_rows import is_appended
@@ -320,9 +320,11 @@ class Inheritance:
 
 
 def _may_be_replaced(path: str, earlier: Description, later: Description) -> bool:
-    """Return True for a log, which no job reads, and for the file of a job that was run again."""
+    """Return True for a log or a file from `$TMPDIR`, which no later job reads, and for the file of
+    a job that was run again.
+    """
     is_rerun = earlier.name == later.name and (earlier.ended_s or 0.0) < later.submitted_s
-    return is_rerun or path.endswith(".log")
+    return is_rerun or path.endswith(".log") or f"/{TMPDIR_RESULTS}/" in f"/{path}"
 
 
 def _in_tarball(spec: JobSpec, tarball: Path) -> Iterator[tuple[str, InputFile]]:

@@ -32,10 +32,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
+import msgspec
 import trio
 
+from grid.ipc import wire
 from grid.ipc.errors import FRESH_LINE
 from grid.ipc.masking import MaskedStream
+from grid.ipc.mentions import MENTION_BYTES_MAX, mentioned
 from grid.platform.pipes import enlarge
 from grid.scheduler.extension import Extension
 from grid.scheduler.replay.output import ReplayedOutput
@@ -44,7 +47,7 @@ from grid.scheduler.replay.shown_lines import clock_readings
 if TYPE_CHECKING:
     from grid.replication.state.job_state import JobState
     from grid.scheduler.recorder import EventRecorder
-    from grid.storage.job_output import JobOutput
+    from grid.storage.job_output import JobLog, JobOutput
 
 READ_INTERVAL_S: Final = 0.003
 """The average time between small reads of a pipe. Each read becomes an event in the log, which
@@ -71,6 +74,8 @@ FINISH_S: Final = 5.0
 """The time that a comparison gets to finish when `copy` is cancelled. The rest is then shown."""
 UNSAFE_BYTES_MAX: Final = 16 << 20
 """This much of each stream is kept for a later run. It is twice the log's uncommitted backlog."""
+SEARCHED_BYTES: Final = 1 << 20
+"""The output is searched in pieces of this size, so that the peer's other work can go on."""
 
 
 @dataclass
@@ -103,6 +108,15 @@ def _with_fresh_lines(data: bytes, earlier: bytes) -> bytes:
         is_mid_line = (result or earlier)[-1:] not in (b"", b"\n")
         result += b"\n" + part if is_mid_line else part
     return result
+
+
+def _search(log: JobLog, tail: bytes, folders: list[bytes], names: set[bytes]) -> set[bytes]:
+    """Return the names that a stream mentions, whose end is `tail`. The call blocks."""
+    found: set[bytes] = set()
+    for start in range(0, log.length, SEARCHED_BYTES):
+        found.update(mentioned(log.read(start, SEARCHED_BYTES + MENTION_BYTES_MAX), folders, names))
+    overlap = log.read(max(log.length - MENTION_BYTES_MAX, 0), MENTION_BYTES_MAX)
+    return found.union(mentioned(overlap + tail, folders, names))
 
 
 class DriverOutput(Extension):
@@ -155,6 +169,7 @@ class DriverOutput(Extension):
         self._has_reported_difference = False
         self._has_failed = False
         """True if output could not be read or recorded. This run then ends, and records no more."""
+        self.requests = {wire.FindPrinted: self._find_printed}
 
     def start(self, zone: str) -> Extension:
         """Take the script's variable TZ, by which timestamps are recognised, and return self."""
@@ -261,6 +276,24 @@ class DriverOutput(Extension):
         self._repetitions = {
             fd: stream_filter.repetitions for fd, stream_filter in self._filters.items()
         }
+
+    async def _find_printed(
+        self, post: Callable[[wire.ToChild], None], request: wire.FindPrinted, body: bytes
+    ) -> None:
+        """Answer even if the term ends meanwhile, because the script may outlive it."""
+        names: list[bytes] = []
+        found: set[bytes] = set()
+        try:
+            folders, names = msgspec.msgpack.decode(body, type=tuple[list[bytes], list[bytes]])
+            await self.drain()
+            for fd, tail in self._tails.items():
+                # The tail has what is not in the file yet.
+                log, end = self._earlier_output.log(fd), bytes(tail.data)
+                found |= await trio.to_thread.run_sync(_search, log, end, folders, set(names))
+        except (msgspec.DecodeError, OSError):
+            pass
+        finally:
+            post(wire.Reply(request.id, text="".join("y" if n in found else "n" for n in names)))
 
     def skip_to(self, lengths: tuple[int, int]) -> None:
         """Continue from a checkpoint (a saved state of the script). Call `drain` first.

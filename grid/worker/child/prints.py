@@ -39,6 +39,7 @@ from functools import partial
 from typing import Final
 
 from grid.api import patches
+from grid.api.folders import tmpdir_results
 from grid.api.session import current
 from grid.ipc import masking, wire
 from grid.platform import processes
@@ -250,6 +251,8 @@ class Prints:
             data = bytes(self._held)
             del self._held[: len(data)]
             data += self._cut()
+            if tmpdir_results.sender:
+                tmpdir_results.sender.note_end(data)
             if self._logged:
                 self._copy(data[self._copied_bytes :])
             self._copied_bytes = 0
@@ -324,7 +327,9 @@ class Prints:
             self._copy_new_stdout()
             self._queue(2, self._masked_stderr.feed(data))
             # What may be the beginning of a secret is released by `take`, when the task has ended.
-            if self._masked_stderr.undecided:
+            # A path in `$TMPDIR` is looked up then too.
+            sender = tmpdir_results.sender
+            if (sender and sender.note_error(data)) or self._masked_stderr.undecided:
                 self._note_write()
 
     # ---- both streams ----

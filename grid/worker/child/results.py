@@ -47,7 +47,15 @@ from types import TracebackType
 from typing import Any, Final
 
 from grid.api.errors import GridError, TaskError, cause_of
-from grid.api.folders import changes, effects, log_files, outside_writes, touches, unsent_messages
+from grid.api.folders import (
+    changes,
+    effects,
+    log_files,
+    outside_writes,
+    tmpdir_results,
+    touches,
+    unsent_messages,
+)
 from grid.api.folders.effects import Read, TaskEffects, Temporary
 from grid.api.folders.folder import Folder
 from grid.api.folders.merging import lookups, temporary
@@ -463,6 +471,10 @@ class Reporter:
         # them.
         if self._temporary_files is not None and (new_temporaries := self._temporary_files.new()):
             self._attach_temporaries(self._first_unreported, new_temporaries)
+        # Most jobs leave nothing in `$TMPDIR`, and their results need not be searched.
+        if self._temporary_files and self._temporary_files.has_seen_any and tmpdir_results.sender:
+            found = tmpdir_results.sender.take(self._writer.pickles())
+            self.attach(self._first_unreported, TaskEffects(tmpdir_files=found))
         lo = self._first_unreported
         self._first_unreported += count
         elapsed_us = (now_ns - self._charged_until_ns) // 1000
@@ -591,6 +603,10 @@ class Reporter:
                 all_effects.printed = [*map(self._store_text, all_effects.printed)]
             if all_effects.size > FAILED_BYTES_MAX:
                 self._drop_files(all_effects)
+            if sender := tmpdir_results.sender:
+                found = all_effects.tmpdir_files + sender.take([message.encode(errors="replace")])
+                room_bytes = FAILED_BYTES_MAX - all_effects.size
+                all_effects.tmpdir_files = [*tmpdir_results.within(found, room_bytes)]
             body = serialize.dump_exception(error, effects.to_wire(all_effects))
             if 0 < len(body) < FAILED_BYTES_MAX:
                 body += self._file_fingerprint() or b""

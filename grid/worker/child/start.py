@@ -26,7 +26,15 @@ import sys
 import time
 import types
 
-from grid.api.folders import folder, opens, outside_writes, unsent_hooks, watcher
+from grid.api.folders import (
+    folder,
+    opens,
+    outside_writes,
+    real_paths,
+    tmpdir_results,
+    unsent_hooks,
+    watcher,
+)
 from grid.api.folders.private import Journal, Private
 from grid.api.pickling import exceptions, paths
 from grid.api.settings import locales, pinned, process, withheld
@@ -72,6 +80,7 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
         # This machine may lack the user's locale, which causes a warning. `outside_writes` delivers
         # warnings, so it is begun here in part, and again in step 4 with the sandbox's folders.
         outside_writes.current.begin(setup, None, None)
+        real_paths.begin()
         locales.warn = lambda text: outside_writes.current.warn_about_machine(setup.name, text)
         os.environb.update(locales.usable_variables(os.environb))
     # Under `python job.py`, the locale may be missing, as it is for the script.
@@ -129,6 +138,11 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
         else None
     )
     outside_writes.current.begin(setup, private_folders, journal)
+    if setup.base_snapshot and setup.kind in (wire.JobKind.SCRIPT, wire.JobKind.COMMANDS):
+        if setup.role != "worker":
+            outside_writes.current.tmpdir = tmpdir_results.Receiver(setup)
+        elif not setup.verify:
+            tmpdir_results.sender = tmpdir_results.Sender(setup)
     withheld.fail = outside_writes.current.fail
     unsent_hooks.guard(setup)
     children.guard(setup, open_log.path_for(setup.code))

@@ -32,6 +32,7 @@ from grid.api.commands.plan import Batch
 from grid.api.commands.slurm.srun import formats, step
 from grid.api.commands.slurm.srun.formats import Variables
 from grid.api.folders import effects, outside_writes
+from grid.api.folders.tmpdir_results import SLURM_PREFIX
 from grid.api.session.current import current
 from grid.platform import processes
 
@@ -89,7 +90,9 @@ def execute(
     processes.limit_allocations(0)
     with contextlib.ExitStack() as stack:
         run_folder = stack.enter_context(
-            tempfile.TemporaryDirectory(dir=os.environ.get("TMPDIR"), ignore_cleanup_errors=True)
+            tempfile.TemporaryDirectory(
+                prefix=SLURM_PREFIX, dir=os.environ.get("TMPDIR"), ignore_cleanup_errors=True
+            )
         )
         os.mkdir(temporary := f"{run_folder}/tmp")
         env = {**variables, **os.environ, "TMPDIR": temporary, "SLURM_TMPDIR": temporary}

@@ -40,7 +40,7 @@ from io import FileIO
 from os import listdir, lstat  # These are the functions without the grid's patches.
 from typing import Final
 
-from grid.api.folders import observer, outside_writes
+from grid.api.folders import observer, outside_writes, real_paths
 from grid.api.folders.changes import open_inodes
 from grid.api.folders.effects import TaskEffects, Temporary
 from grid.api.module_lookup import frame_module
@@ -132,7 +132,9 @@ def receive(effects: TaskEffects) -> None:
                 file.write(data)
         # Files that a task leaves in /tmp are normally delivered to the folder `grid-outside/` (see
         # `leftovers.py`). The script already has this one.
-        effects.leftovers = [each for each in effects.leftovers if f"/{each.name}" != path]
+        effects.leftovers = [
+            each for each in effects.leftovers if real_paths.real(f"/{each.name}") != path
+        ]
 
 
 # ---- in a worker ----
@@ -143,12 +145,14 @@ class Entries:
 
     def __init__(self, setup: wire.Setup, since_ns: int) -> None:
         self._setup = setup
-        self._folder = os.path.abspath(os.environ.get("TMPDIR") or "/tmp")
+        self._folder = real_paths.real(os.path.abspath(os.environ.get("TMPDIR") or "/tmp"))
         self._since_ns = since_ns
         self._folder_stamp: tuple[int, int] | None = None
         """The folder's mtime and link count when `new` last listed it."""
         self._handled_names: set[str] = set()
         """The names that `new` has dealt with, and need not examine again."""
+        self.has_seen_any = False
+        """True once the folder has had an entry that may be the job's."""
         self._pid = os.getpid()
         # A name from `tempfile` has a prefix and eight random characters. Normally only the default
         # prefix "tmp" counts. With `--as-is`, which runs an unedited program, any prefix does,
@@ -174,7 +178,9 @@ class Entries:
         """
         path = event.path
         folder, _, name = path.rpartition("/")
-        if folder not in (self._folder, "/tmp") or not re.match(self._pattern, name):
+        if folder not in (self._folder, real_paths.real("/tmp")) or not re.match(
+            self._pattern, name
+        ):
             return
         # `tempfile` creates the task's own files with O_EXCL, and a forked child sends no result.
         if path in opened or event.flags & os.O_EXCL or os.getpid() != self._pid:
@@ -236,6 +242,7 @@ class Entries:
         for name in sorted(self._handled_names - previous_names):
             with contextlib.suppress(OSError):
                 entry = lstat(f"{self._folder}/{name}")
+                self.has_seen_any |= entry.st_ctime_ns >= self._since_ns
                 marker = self._marker(name)
                 if exists(marker) and lstat(marker).st_mtime_ns >= entry.st_ctime_ns:
                     # The marker covers this copy (step 3 above). A program may yet change it, so
