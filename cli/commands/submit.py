@@ -795,6 +795,8 @@ def _python_script(job: Job) -> Path | None:
 
 def _stdin_file(file_name: str, staging: Path) -> Path:
     """Return the file that `--stdin` names. For "-", copy our own stdin into `staging` first."""
+    from grid.packing import typed_paths
+
     if file_name != "-":
         if not Path(file_name).is_file():
             raise UsageError(
@@ -802,7 +804,7 @@ def _stdin_file(file_name: str, staging: Path) -> Path:
                 "name a regular file, or pipe the input in with --stdin -",
             )
         # The path must be absolute, because the peer runs in a different working folder.
-        return Path(file_name).absolute()
+        return Path(typed_paths.direct(file_name)).absolute()
     path = staging / "stdin"
     stdin = sys.stdin.fileno()
     if not (os.isatty(stdin) or select.select([stdin], [], [], SILENT_S)[0]):

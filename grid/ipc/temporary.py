@@ -40,14 +40,14 @@ class TemporaryFolder:
     """A private folder that lasts until `remove` is called, or until the end of a `with` block.
 
     It lies in `place`, or else in a location with much room. The constructor raises OSError if that
-    is not writable.
+    is not writable. No symbolic link lies on the way to it.
     """
 
     def __init__(self, place: str = "") -> None:
         remove_abandoned(*filter(None, [place]))
         place = place or _roomy_place()
         os.makedirs(place, mode=0o700, exist_ok=True)
-        self.path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=place))
+        self.path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=os.path.realpath(place)))
         # The lock file is created under a random name, and renamed to `_lock_name()` only after it
         # is locked. Otherwise another process could see it unlocked and remove the folder.
         fd, random_path = tempfile.mkstemp(dir=self.path)

@@ -32,6 +32,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `versions.py` identifies the contents of the user's files, for the comparison at the download.
 - `appended_rows.py` finds the rows that a job has appended to a file.
 - `models/` downloads the models that the user named with `--file hf://ORG/MODEL`.
+- `typed_paths.py` resolves the links by which a typed path leads into the working folder.
 - `file_servers.py` finds out whether a named path lies on a dead mount.
 - `named_paths.py` tells the job which of the paths that it names exist outside its folder.
 - `without.py` interprets the absences that the user has declared as meant.

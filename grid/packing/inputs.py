@@ -16,7 +16,7 @@ from pathlib import Path
 
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
-from grid.packing import libraries, tarball
+from grid.packing import libraries, tarball, typed_paths
 from grid.packing.credentials import Gate
 from grid.packing.terms import FileSpec, InputPaths, Notes, ReadersNote, Sizes
 
@@ -154,7 +154,7 @@ def expand(spec: str, base: Path, notes: Notes, walk: Walk = patterns.walk) -> I
         yield from (entry.path for _, entry in patterns.library(spec))
         return
     spec = os.path.expanduser(spec)
-    target = os.path.normpath(os.path.join(base.absolute(), spec))
+    target = typed_paths.direct_if_inside(os.path.normpath(os.path.join(base.absolute(), spec)))
     if os.path.isdir(target):
         yield from (entry.path for _, entry in walk(target, _skip_reporter(notes, target)))
     elif os.path.isfile(target):

@@ -37,10 +37,12 @@ def entries(
     collector: FileCollector, root: Path, without: Without, lacks: Callable[[str], bool]
 ) -> Iterator[str]:
     """Yield the entries for a job whose tarball has this `root`, and which `lacks` some paths."""
-    home = os.path.expanduser("~")
+    typed_home = os.path.expanduser("~")
+    home = os.path.realpath(typed_home)
     for text in islice(collector.named, PATHS_MAX):
         path = os.path.normpath(os.path.expanduser(text))
-        is_common = _NOT_THE_USERS.match(path) or advice.contains(path, home)
+        holds_home = advice.contains(path, home) or advice.contains(path, typed_home)
+        is_common = _NOT_THE_USERS.match(path) or holds_home
         if not is_common and (not file_servers.answers(path) or os.path.exists(path)):
             yield from _present(path, os.path.normpath(text), without)
     for path in collector.outside:
@@ -60,7 +62,8 @@ def entries(
                     yield from _present(path, f"./~/{name}", without)
     # The job is meant to lack these, by whichever spelling it asks for them.
     for path in without.paths:
-        for name in path, os.path.relpath(path, root), f"~/{os.path.relpath(path, home)}":
+        in_home = os.path.relpath(path, typed_home if advice.contains(typed_home, path) else home)
+        for name in path, os.path.relpath(path, root), f"~/{in_home}":
             yield patterns.ABSENT + name
 
 

@@ -104,7 +104,7 @@ class Encryption:
             return set()
         # Untracked files are sought only where a project has them. The repository may be a home.
         cwd = self._working_folder or Path.cwd()
-        if root_of(cwd) == repository and cwd != Path.home():
+        if root_of(cwd) == repository and cwd != Path.home().resolve():
             words = ["ls-files", "--others", "--exclude-standard", WITH_FILTER]
             paths += [cwd / name for name in git(cwd, words)]
         return {

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
-from grid.packing import project
+from grid.packing import project, typed_paths
 from grid.packing.terms import JobOptions
 
 
@@ -21,12 +21,22 @@ class Without:
 
     def __init__(self, options: JobOptions) -> None:
         self._words: list[str] = options.get("without", [])
-        self.paths = [os.path.abspath(os.path.expanduser(word)) for word in self._words]
+        typed = [os.path.abspath(os.path.expanduser(word)) for word in self._words]
+        home = os.path.expanduser("~")
+        self._homes = os.path.join(home, ""), os.path.join(os.path.realpath(home), "")
+        direct = map(self._in_real_home, map(typed_paths.direct, typed))
+        self.paths = [*dict.fromkeys([*typed, *direct])]
         self._matchers = [*map(patterns.matcher, self.paths)]
 
     def covers(self, path: str) -> bool:
         """Return whether the job is meant to lack this absolute path, or a folder above it."""
+        path = self._in_real_home(path)
         return path in self.paths or any(matches(path) for matches in self._matchers)
+
+    def _in_real_home(self, path: str) -> str:
+        """Return a path without the links on the way to the home folder."""
+        home, real_home = self._homes
+        return real_home + path.removeprefix(home) if path.startswith(home) else path
 
     def has_variable(self, name: str) -> bool:
         """Return whether the job is meant to lack this environment variable."""

@@ -303,12 +303,15 @@ class Home:
         # This folder holds the data of grid://. It exists once the grid has any files.
         self.files = path / "files"
         self.jobs = path / "jobs"
+        # Jobs' processes compare the paths of the next three folders with those that the kernel
+        # reports, so no symbolic link may lie on the way.
+        real_path = Path(os.path.realpath(path))
         # This folder holds the working folders of running jobs. It is emptied when a peer starts.
         # A running peer moves it if the home is on another machine, or has a space in its path.
-        self.workspaces = path / "workspaces"
+        self.workspaces = real_path / "workspaces"
         # This folder holds the environments in which jobs' packages are installed.
-        self.envs = path / "envs"
-        self.caches = path / "caches"
+        self.envs = real_path / "envs"
+        self.caches = real_path / "caches"
         # Commands and the peer pass files to each other through this folder.
         self.staging = path / "staging"
         self.log = path / "peer.log"

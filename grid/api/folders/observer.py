@@ -34,6 +34,7 @@ from os import stat as os_stat  # This is the function without the grid's patche
 from typing import Any, Final, NamedTuple
 
 from grid.api import patches
+from grid.api.folders import real_paths
 from grid.api.folders.watcher import Watch
 from grid.platform import files, open_filter, open_log, processes, signals
 from grid.platform.open_log import Entry
@@ -238,7 +239,7 @@ def _absolute(call: patches.Call, given: Any) -> str:
         if not path or "\0" in path or is_below_descriptor:
             return ""
         # `abspath` keeps two leading slashes, which the kernel takes for one.
-        return os.path.abspath(path).replace("//", "/")
+        return real_paths.real(os.path.abspath(path).replace("//", "/"))
     except (TypeError, OSError):
         return ""
 

@@ -27,7 +27,7 @@ from types import FrameType
 from typing import Final
 
 from grid.api import patches
-from grid.api.folders import observer, outside_writes, unsent_list
+from grid.api.folders import observer, outside_writes, real_paths, unsent_list
 from grid.api.folders.observer import Action, Event
 from grid.api.module_lookup import frame_module, top_package
 from grid.api.patches import exists
@@ -86,7 +86,7 @@ def hides(path: str, sandbox: wire.SandboxInfo) -> bool:
     private folder, the machine may have the file. If /data is a visible folder, the file really is
     missing. So is a path that the job itself has removed.
     """
-    for each in patterns.upwards(os.path.abspath(path)):
+    for each in patterns.upwards(real_paths.real(os.path.abspath(path))):
         if exists(each):
             return os.path.realpath(each) in (*sandbox.facades, *sandbox.private)
         # `outside_writes.current` tracks the job's changes in the private folders.
@@ -129,7 +129,7 @@ def hidden_path_message(
         return f"the sandbox on {setup.name} hides {path}: {objection}"
     # Programs look for their cached files before they create them, so the machine has probably
     # never had this one.
-    if advice.contains(os.path.expanduser("~/.cache"), path):
+    if advice.contains(real_paths.expanded("~/.cache"), real_paths.real(path)):
         return (
             f"the sandbox on {setup.name} gives each job an empty ~/.cache: "
             "to keep its files from one job to the next, submit with --cache"
@@ -367,7 +367,7 @@ class Lookups:
             return
         is_search = any(word in name for name in helpers for word in _SEARCH_FUNCTION_WORDS)
         # The job may be looking in /tmp for files that it has written there itself.
-        if path in self._sandbox.private and path != os.path.expanduser("~"):
+        if path in self._sandbox.private and path != real_paths.expanded("~"):
             outside_writes.current.warn(hidden_path_message(path, self._setup))
         # Listing or searching a hidden folder would silently find too few files.
         elif exists(path) or is_search:

@@ -24,7 +24,7 @@ import re
 from typing import Any
 
 from grid.api import patches
-from grid.api.folders import observer, outside_writes, sandbox_messages
+from grid.api.folders import observer, outside_writes, real_paths, sandbox_messages
 from grid.api.folders.observer import Action, Event
 from grid.api.patches import exists
 from grid.ipc import wire
@@ -107,4 +107,4 @@ def _path(word: str) -> str:
     # The path may follow an option's name, and may start in the home: "--out=/tmp/a*.csv" gives
     # "/tmp/a", and "$HOME/x" is expanded.
     match = _PATH_IN_WORD.match(word)
-    return os.path.normpath(os.path.expanduser(match[1].replace("$HOME", "~"))) if match else ""
+    return real_paths.expanded(match[1].replace("$HOME", "~")) if match else ""

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 from typing import Final, NamedTuple
 
-from grid.api.folders import sandbox_messages
+from grid.api.folders import real_paths, sandbox_messages
 from grid.api.folders.observer import Event
 from grid.api.folders.unsent_list import Names
 from grid.api.module_lookup import frame_module, top_package
@@ -65,7 +65,7 @@ def caller_of(event: Event, setup: wire.Setup, names: Names) -> Caller | None:
     # A library's search counts only where the job has told it to look.
     if names.to_name(event.path) in names.searched:
         texts = filter(None, sandbox_messages.texts_from_job(event.call, setup))
-        given = (os.path.abspath(os.path.expanduser(text)) for text in texts)
+        given = (os.path.abspath(real_paths.expanded(text)) for text in texts)
         if not any(advice.contains(each, event.path) for each in given):
             return None
     return Caller(is_job=False, helpers=helpers)

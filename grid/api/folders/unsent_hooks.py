@@ -46,6 +46,7 @@ from grid.api.folders import (
     observer,
     opens,
     outside_writes,
+    real_paths,
     sandbox_messages,
     unsent_list,
     unsent_messages,
@@ -400,7 +401,7 @@ class _Unsent:
     def _before_rename(self, event: Event) -> None:
         path, names = event.path, self.names
         with contextlib.suppress(TypeError):
-            target = os.path.abspath(os.fsdecode(event.call.argument(1, "dst")))
+            target = real_paths.real(os.path.abspath(os.fsdecode(event.call.argument(1, "dst"))))
             self._prepare_parent(event, target)
         if (kind := names.at_home(path)) and self._caller(event):
             # The job can move only what it has whole.
@@ -440,7 +441,7 @@ class _Unsent:
         observer.follow_listings()
         words = observer.words_of(event.given)
         may_remove = not _REMOVING_PROGRAMS.isdisjoint(map(os.path.basename, words))
-        for path in map(os.path.abspath, filter(None, words)):
+        for path in (real_paths.real(os.path.abspath(word)) for word in words if word):
             if may_remove and path != os.getcwd():
                 # Where the names are not known, a pattern may match anything in its folder.
                 folder, rest = patterns.split(path)

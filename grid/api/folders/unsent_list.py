@@ -20,7 +20,7 @@ import re
 from collections.abc import Collection, Iterator
 from itertools import product, takewhile
 
-from grid.api.folders import outside_writes
+from grid.api.folders import outside_writes, real_paths
 from grid.api.patches import exists
 from grid.ipc import patterns, wire
 
@@ -45,7 +45,7 @@ def has(setup: wire.Setup, entry: str) -> bool:
 
 def absolute(name: str, setup: wire.Setup) -> str:
     """Return the path at which the job would look for an entry's name."""
-    return os.path.normpath(os.path.join(setup.code, os.path.expanduser(name)))
+    return real_paths.expanded(os.path.join(setup.code, os.path.expanduser(name)))
 
 
 def is_absent(path: str, setup: wire.Setup) -> bool:

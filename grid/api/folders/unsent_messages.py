@@ -17,7 +17,7 @@ import traceback
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
-from grid.api.folders import outside_writes, sandbox_messages, unsent_list
+from grid.api.folders import outside_writes, real_paths, sandbox_messages, unsent_list
 from grid.api.module_lookup import if_imported, top_package
 from grid.api.patches import exists
 from grid.ipc import advice, patterns, wire
@@ -239,7 +239,7 @@ def _missing_file(error: OSError, setup: wire.Setup) -> str:
                 "it during its import, build the path from __file__, because a worker imports the "
                 "module only after that change"
             )
-        if unsent_list.Names(setup).lacked(path := os.path.abspath(name)):
+        if unsent_list.Names(setup).lacked(path := real_paths.real(os.path.abspath(name))):
             return asked_for(path, setup)
     return ""
 

@@ -29,7 +29,7 @@ from grid.ipc import patterns
 from grid.ipc.advice import contains
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import command
-from grid.packing import checks, credentials, dotfiles, file_servers
+from grid.packing import checks, credentials, dotfiles, file_servers, typed_paths
 from grid.packing.auto_files import SHOWN_MAX, fixed_prefix
 from grid.packing.commands import shell_reads
 from grid.packing.shared_links import SharedLinks
@@ -151,10 +151,11 @@ def _refusal(missed: list[str]) -> PackError:
         elif objection := credentials.objection(os.path.abspath(path)):
             remedies.append(f"{path}: {objection}")
         elif os.path.isabs(path):
+            relative = os.path.relpath(typed_paths.direct(path))
             remedies.append(
                 f"type on a machine that has it: grid set --share {command(folder)} (without a "
-                f"grid, set GRID_SHARE), or read it as {os.path.relpath(path)} and add "
-                f"--file {command(os.path.relpath(path))}"
+                f"grid, set GRID_SHARE), or read it as {relative} and add "
+                f"--file {command(relative)}"
             )
         else:
             remedies.append(f"add --file {command(path)}")

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
+from grid.packing import typed_paths
 
 ITEMS_MAX: Final = 1_000_000
 """The maximum number of items. The machine that runs the job keeps all commands in memory."""
@@ -62,7 +63,8 @@ def matching(pattern: str) -> list[str]:
 
 def from_working_folder(pattern: str) -> str:
     """Expand `~` in a pattern, and make the pattern relative if it lies in the working folder."""
-    return os.path.expanduser(pattern).removeprefix(os.path.join(os.getcwd(), "")) or "."
+    path = typed_paths.direct_if_inside(os.path.expanduser(pattern))
+    return path.removeprefix(os.path.join(os.getcwd(), "")) or "."
 
 
 def lines(data: bytes, source: str, *, null: bool = False) -> list[str]:

@@ -57,6 +57,7 @@ from grid.packing import (
     job_path,
     sent_line,
     tarball,
+    typed_paths,
     unsent,
     variables,
 )
@@ -336,7 +337,7 @@ def _write_tarball(
     submission.notes += prepared.folders.notes(collector, scan)
     submission.unsent = scan.write(staging, collector, prepared.specs)
     submission.unsent_stamps = stamps(scan.missing)
-    item_source_files = {os.path.abspath(source.file) for source, _ in command.sources}
+    item_source_files = {*_list_paths(command)}
     submission.notes += sent_line.describe(
         files.labels,
         scan,
@@ -415,6 +416,11 @@ def write_plan(
 def add_script(snapshot: tarball.FolderSnapshot, staging: Path) -> None:
     """Add the script that runs the plan to the tarball."""
     snapshot.substitutes[SCRIPT] = staging / "commands.py"
+
+
+def _list_paths(command: Command) -> list[str]:
+    """Return the absolute paths of the files that list the command's items."""
+    return [os.path.abspath(typed_paths.direct(source.file)) for source, _ in command.sources]
 
 
 def _required_by(command: Command) -> list[str]:
@@ -496,7 +502,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     collector.is_meant_to_lack = Without(job_options).covers
     collector.gate = gate_for(job_options, specs, staging)
     # The plan has the content of the files that list the items.
-    lists = (os.path.abspath(source.file) for source, _ in command.sources)
+    lists = _list_paths(command)
     collector.gate.require(filter(os.path.isfile, lists))
     if program.is_python:
         script_imports = imports.walk(tree, collector, declared_by(header, options))

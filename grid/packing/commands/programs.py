@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from grid.api.commands.plan import JOB_PYTHON
+from grid.packing import typed_paths
 from grid.packing.terms import Words
 from grid.platform.executables import COMPILED, platform_of
 
@@ -121,6 +122,7 @@ def first_line(path: str) -> bytes:
 
 def _sent(path: str, arguments: Words, interpreter: Words) -> Program:
     """Return a program whose file is sent with the job, and is started by its relative path."""
+    path = typed_paths.direct(path)
     relative = os.path.relpath(path)
     word = relative if relative.startswith("../") else f"./{relative}"
     return Program([word, *arguments], interpreter, os.path.abspath(path))

@@ -159,7 +159,8 @@ class _Shell:
         elif name in ("cd", "pushd", "popd"):
             self.folder = self._path([*operands, "*"][0])
             # Entering the home folder or one above reads nothing yet.
-            if not Path.home().is_relative_to(self.folder):
+            homes = Path.home(), Path.home().resolve()
+            if not any(home.is_relative_to(self.folder) for home in homes):
                 self._read(".")
         elif not READS_NOTHING.fullmatch(name):
             # The job's own program is checked on each machine, and `*` marks a pattern of `case`.

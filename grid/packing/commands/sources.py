@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from grid.ipc.errors import PackError
+from grid.packing import typed_paths
 from grid.packing.commands import items, tables
 from grid.packing.commands.items import Items
 
@@ -95,5 +96,5 @@ def replaceable(path: str) -> str:
     """
     if path == "-" or (os.path.exists(path) and not os.path.isfile(path)):
         return ""
-    relative = os.path.relpath(path)
+    relative = os.path.relpath(typed_paths.direct(path))
     return "" if os.path.isabs(path) and relative.startswith("../") else relative

@@ -53,7 +53,7 @@ def local_workspaces(home: Home, scratch_bytes: int) -> Iterator[None]:
         return
     trees.remove(home.workspaces)
     with temporary.TemporaryFolder(place) as folder:
-        home.workspaces = folder.resolve() / home.workspaces.name
+        home.workspaces = folder / home.workspaces.name
         yield
 
 

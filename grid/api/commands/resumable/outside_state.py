@@ -19,6 +19,7 @@ from itertools import islice
 from os import listdir, stat  # These names bypass the grid's hooks.
 from typing import Final
 
+from grid.api.folders import real_paths
 from grid.api.folders.private import Private
 from grid.ipc import wire
 
@@ -43,8 +44,11 @@ class OutsideState:
 
     def __init__(self, setup: wire.Setup) -> None:
         self._private = Private(setup, setup.sandbox) if setup.sandbox else None
-        self._roots = ["/tmp", "/var/tmp", os.path.expanduser("~")]
-        self._ignored = f"{setup.home}/", f"{os.path.dirname(os.path.realpath(setup.code))}/"
+        self._roots = [*map(real_paths.expanded, ("/tmp", "/var/tmp", "~"))]
+        self._ignored = (
+            f"{os.path.realpath(setup.home)}/",
+            f"{os.path.dirname(os.path.realpath(setup.code))}/",
+        )
         self._written: dict[str, str] = {}
         """Without a sandbox, the folder of each series of files that the program has written."""
         self._versions: dict[str, tuple[int, int]] | None = None

@@ -23,6 +23,7 @@ import msgspec
 from grid.api.folders import (
     opens,
     outside_writes,
+    real_paths,
     sandbox_messages,
     unsent_hooks,
     unsent_messages,
@@ -72,6 +73,7 @@ def install(
     except the `unwatched` ones (see `wrappers.py`), and notes its listings in `opens_log`.
     """
     setup = msgspec.msgpack.decode(encoded_setup, type=wire.Setup)
+    real_paths.begin()
     outside = outside_writes.current = _Warnings(log)
     outside.begin(setup, Private(setup, setup.sandbox) if setup.sandbox else None, None)
     if stack_fd is None:

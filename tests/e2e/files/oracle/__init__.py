@@ -24,7 +24,7 @@ file's identity, by hard links, open folders and mapped files. Only their tasks 
 again in a plain copy.
 
 Many programs share one job, each in its own folder (`runs.py`, `search.py`). The peers run in one
-of seven set-ups (`setups.py`), from a copy of the product with low size limits (`thresholds.py`).
+of eight set-ups (`setups.py`), from a copy of the product with low size limits (`thresholds.py`).
 
     uv run python -m tests.e2e.files.oracle --setup all --seeds 1..2000
     uv run python -m tests.e2e.files.oracle --setup sandbox --seeds 1..160 --busy

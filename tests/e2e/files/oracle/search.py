@@ -17,7 +17,7 @@ from tests.e2e.files.oracle import comparison, runs
 from tests.e2e.files.oracle.comparison import Judgement
 from tests.e2e.files.oracle.generator import BLOCK_SEEDS, generate
 from tests.e2e.files.oracle.programs import Program, seeds_in
-from tests.e2e.files.oracle.setups import Setup
+from tests.e2e.files.oracle.setups import Setup, link_to_new_folder
 from tests.e2e.grids import Peer
 
 SHRINK_JOBS_MAX = 30
@@ -38,7 +38,8 @@ class Search:
 
     def __init__(self, setup: Setup, peer: Peer, folder: Path) -> None:
         """Submit jobs through `peer`, from temporary subfolders of `folder`."""
-        self._setup, self._peer, self._folder = setup, peer, folder
+        self._setup, self._peer = setup, peer
+        self._folder = link_to_new_folder(folder / "projects") if setup.has_links else folder
         self.job_count = 0
 
     def check(self, seeds: Iterable[int]) -> Iterator[Result]:

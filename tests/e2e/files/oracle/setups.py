@@ -1,4 +1,4 @@
-"""Defines seven kinds of machine, and starts a grid of two real peers for one of them."""
+"""Defines eight kinds of machine, and starts a grid of two real peers for one of them."""
 
 from __future__ import annotations
 
@@ -41,6 +41,10 @@ class Setup:
     identity_programs_per_job: int = 20
     """The limit for programs that test a file's identity. The first task that needs a plain copy
     ends the overlays of its job, so only a program with a job of its own surely meets one.
+    """
+    has_links: bool = False
+    """True if symbolic links lead to the peers' homes, the user's home, the projects, the cache and
+    `TMPDIR`.
     """
 
     @property
@@ -101,6 +105,7 @@ SETUPS = {
             has_inotify=False,
             inotify_limit=("watches", 12),
         ),
+        Setup("links", fetches_on_demand=True, has_filter=True, has_links=True),
         Setup(
             "fallbacks",
             fetches_on_demand=False,
@@ -122,7 +127,15 @@ class _Peer(Peer):
         self._variables = variables
 
     def environment(self, **more: str) -> dict[str, str]:
-        return super().environment(**self._variables, **more)
+        # A shell's `PWD` keeps the links by which the folder was entered.
+        return super().environment(**self._variables, PWD=str(self.folder), **more)
+
+
+def link_to_new_folder(path: Path) -> Path:
+    """Make `path` a symbolic link to a new folder at another depth, and return `path`."""
+    (target := path.parent / "export" / path.name).mkdir(parents=True)
+    path.symlink_to(target)
+    return path
 
 
 @contextlib.contextmanager
@@ -133,6 +146,13 @@ def started(setup: Setup, product: Path, folder: Path, slots: int = 2) -> Iterat
     """
     variables = {**setup.variables, "PYTHONPATH": os.pathsep.join(map(str, (product, ROOT)))}
     folder.mkdir()
+    if setup.has_links:
+        folder = link_to_new_folder(folder / "disk")
+        for name in "HOME", "XDG_CACHE_HOME", "TMPDIR":
+            variables[name] = str(link_to_new_folder(folder / name.lower()))
+        link_to_new_folder(folder / FAR).chmod(0o700)
+        # The sandbox would otherwise show these folders, like all those of the tests.
+        variables["GRID_SHARE"] = ""
     with Grid(folder) as grid:
         grid.stopped_clocks = frozenset(clocks.CLOCKS)
         grid.wrapper, grid.options = setup.wrapper, ["--no-discovery"]

@@ -22,6 +22,7 @@ BLOCKS = {
     "no-xattrs": (13, 5, 11, 2),
     "no-instances": (7, 1),
     "few-watches": (8, 3),
+    "links": (8, 6, 4, 0),
     "fallbacks": (12, 4),
 }
 """The blocks of seeds for each set-up. Together they have all of `generator.STYLES`. Those

@@ -28,7 +28,7 @@ class Mirror:
 
     def __init__(self, place: str, process: Process, scan: Scan) -> None:
         self._folder = TemporaryFolder(place)
-        self.top = self._folder.path.resolve()
+        self.top = self._folder.path
         self.root, self.home, self.temporary = (self.top / name for name in ("job", "home", "tmp"))
         for folder in self.root, self.home, self.temporary:
             folder.mkdir()
