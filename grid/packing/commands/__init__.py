@@ -8,6 +8,7 @@
 - `items.py` reads the items of `--each`, `--each-line` and `--array`.
 - `tables.py` reads those of `--each-row` and `--each-value`, which have columns.
 - `sources.py` reads the list of any of these options.
+- `long_lists.py` refuses a list that is far too long, without reading all of it.
 - `late.py` reads the lists again when a job with dependencies starts.
 - `shell_lines.py` finds the files that the lines of `--commands` name.
 - `python_files.py` finds the files of the Python programs that a shell starts.

@@ -51,14 +51,15 @@ def matching(pattern: str) -> list[str]:
     files, so that no file is an item both by itself and as part of its folder.
     """
     text = from_working_folder(pattern)
-    matches = [text] if pattern and os.path.exists(text) else glob.glob(text, recursive=True)
+    matches = [text] if pattern and os.path.exists(text) else glob.iglob(text, recursive=True)
     exists = os.path.isfile if text.endswith("**") else os.path.exists
     is_home = functools.cache(_is_peers_home)
-    return [
-        as_path(path.rstrip("/") or "/")
-        for path in sorted(set(matches))
-        if pattern and exists(path) and not is_home(os.path.dirname(path))
-    ]
+    paths = set()
+    for path in matches:
+        if pattern and exists(path) and not is_home(os.path.dirname(path)):
+            paths.add(path)
+            check_count(len(paths))
+    return [as_path(path.rstrip("/") or "/") for path in sorted(paths)]
 
 
 def from_working_folder(pattern: str) -> str:

@@ -9,12 +9,13 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
-from pathlib import Path
-from typing import Final, NamedTuple
+from contextlib import nullcontext
+from io import BufferedIOBase
+from typing import Final, NamedTuple, cast
 
 from grid.ipc.errors import PackError
 from grid.packing import typed_paths
-from grid.packing.commands import items, tables
+from grid.packing.commands import items, long_lists, tables
 from grid.packing.commands.items import Items
 
 IN_FILES: Final = "--each-line", "--each-row", "--commands"
@@ -67,8 +68,8 @@ class Source(NamedTuple):
                         f"no file matches --each {pattern!r}",
                         "check the pattern, which is relative to the folder you are in",
                     )
-                values += paths
-            values = [*dict.fromkeys(values)]
+                values = [*dict.fromkeys(values + paths)]
+                items.check_count(len(values))
         else:
             values = items.lines(self._bytes(), label, null=self.null)
         # Drop comments. With `-0`, an item may have several lines, and so code after its comment.
@@ -81,7 +82,14 @@ class Source(NamedTuple):
     def _bytes(self) -> bytes:
         path = self.texts[0]
         try:
-            return sys.stdin.buffer.read() if path == "-" else Path(path).read_bytes()
+            with nullcontext(sys.stdin.buffer) if path == "-" else open(path, "rb") as file:
+                is_table = self.option == "--each-row"
+                return long_lists.read(
+                    cast(BufferedIOBase, file),
+                    f"{self.option} {path}",
+                    null=self.null and not is_table,
+                    is_table=is_table,
+                )
         except OSError as error:
             raise PackError(
                 f"{self.option} {path} can't be read: {error.strerror}",
