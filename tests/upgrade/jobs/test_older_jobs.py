@@ -36,14 +36,16 @@ def test_unfinished_query_of_0_14_0_reads_windows_1252_with_its_own_packages(gri
 
 
 UNSENT = """
-import grid
+import pathlib, tempfile, grid
 
 def note(number):
     with open("rows.txt", "a") as rows:
         print(number, file=rows)
-    return number
+    model = pathlib.Path(tempfile.mkdtemp(), "model.txt")
+    model.write_text("trained")
+    return number, model
 
-print(*grid.map(note, [1, 2]))
+print(*(number for number, _ in grid.map(note, [1, 2])))
 """
 
 
@@ -54,7 +56,7 @@ def test_leader_of_the_previous_release_reads_the_results_of_a_newer_helper(grid
     see_each_other([leader, helper])
     there = "submit", "--script-on", "here", "--tag", "new"
 
-    command = "echo {} | tee {}.txt; test {} = 1"
+    command = "echo {} | tee {}.txt $TMPDIR/{}.txt; echo $TMPDIR/{}.txt >&2; test {} = 1"
     done = leader(*there, "--array", "1-2", "--", "sh", "-c", command)
     assert (done.status, done.out) == (1, "1\n2\n"), done.err
     assert (leader.folder / "1.txt").read_text() == "1\n"
