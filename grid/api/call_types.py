@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import time
 from collections.abc import Callable, Iterable
 from typing import Any, TypeAlias
@@ -22,6 +23,11 @@ Reduced: TypeAlias = tuple[Any, ...]
 """The result of `__reduce__`."""
 SCALARS: frozenset[type] = frozenset({int, float, complex, str, bytes, bool, type(None)})
 """The types whose values are immutable and whose pickles refer to no class."""
+SENTINEL: Any = getattr(builtins, "sentinel", type("sentinel", (), {}))
+FROZENDICT: Any = getattr(builtins, "frozendict", type("frozendict", (), {}))
+"""Before Python 3.15, these two types are placeholders without instances."""
+DICTS: tuple[Any, ...] = dict, FROZENDICT
+"""The built-in mappings. `frozendict` is no subclass of `dict`."""
 
 
 class CallOnLoad:

@@ -25,6 +25,7 @@ These files handle particular kinds of objects:
 - `tensor_devices.py` lets a process without a GPU load a tensor from one.
 - `classes.py` preserves the identity of the script's classes across processes.
 - `class_hooks.py` keeps a repeated metaclass from replacing the module variables that were sent.
+- `deferred.py` pickles annotations and `type` aliases that can't be evaluated beforehand.
 - `definitions.py` collects the script's global names, and `main_module.py` builds a worker's
   `__main__` module from them.
 - `exceptions.py` pickles exceptions with their tracebacks.
@@ -35,6 +36,7 @@ These files handle particular kinds of objects:
 - `own_variables.py` leaves out the globals that `grid.setup` has assigned in every process.
 - `paths.py` keeps machine-specific paths and secrets out of pickles.
 - `reducers.py` covers objects of the standard library that pickle rejects.
+- `sentinels.py` preserves the identity of Python 3.15's sentinels.
 
 These files answer questions about objects and pickles:
 

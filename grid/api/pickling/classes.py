@@ -49,7 +49,6 @@ _naming: tuple[tuple[object, ...], dict[str, int]] = (("",), {})
 """The parts of the current namespace, and the number of classes with each module and name that have
 got an identifier in it. The pair is replaced as a whole, so `set_namespace` needs no lock.
 """
-_names_lock = threading.Lock()
 _own: weakref.WeakSet[Any] = weakref.WeakSet()
 """The classes that were defined in this process. Loading a pickle never modifies them."""
 _contents: weakref.WeakKeyDictionary[type, bytes] = weakref.WeakKeyDictionary()
@@ -78,21 +77,28 @@ def identify(thing: Any) -> str:
     if thing not in CLASS_TRACKER_BY_CLASS:
         for key in [key for key, class_ in list(MADE_BY_IMPORTS.items()) if class_ is thing]:
             _adopt(key)
+    with CLASS_TRACKER_LOCK:
+        identifier: str | None = CLASS_TRACKER_BY_CLASS.get(thing)
+        if identifier is None and (identifier := new_identifier(thing)):
+            CLASS_TRACKER_BY_CLASS[thing] = identifier
+            class_tracker_by_id()[identifier] = thing
+            _own.add(thing)
+    return identifier or str(get_or_create_tracker_id(thing))
+
+
+def new_identifier(thing: Any) -> str:
+    """Return the next identifier for an object's module and name, or "" without a namespace.
+
+    The caller must hold `CLASS_TRACKER_LOCK`.
+    """
     parts, occurrences = _naming
-    namespace = "/".join(map(str, parts))
-    with _names_lock:
-        with CLASS_TRACKER_LOCK:
-            identifier: str | None = CLASS_TRACKER_BY_CLASS.get(thing)
-            if identifier is None and namespace:
-                name = f"{thing.__module__}\0{getattr(thing, '__qualname__', thing.__name__)}"
-                occurrence = occurrences.get(name, 0)
-                occurrences[name] = occurrence + 1
-                hash_input = f"{namespace}\0{name}\0{occurrence}".encode("utf-8", "surrogatepass")
-                identifier = hashlib.blake2b(hash_input, digest_size=16).hexdigest()
-                CLASS_TRACKER_BY_CLASS[thing] = identifier
-                class_tracker_by_id()[identifier] = thing
-                _own.add(thing)
-        return identifier or str(get_or_create_tracker_id(thing))
+    if not (namespace := "/".join(map(str, parts))):
+        return ""
+    name = f"{thing.__module__}\0{getattr(thing, '__qualname__', thing.__name__)}"
+    occurrence = occurrences.get(name, 0)
+    occurrences[name] = occurrence + 1
+    hash_input = f"{namespace}\0{name}\0{occurrence}".encode("utf-8", "surrogatepass")
+    return hashlib.blake2b(hash_input, digest_size=16).hexdigest()
 
 
 def _adopt(identifier: str) -> None:

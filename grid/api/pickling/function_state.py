@@ -30,35 +30,38 @@ from grid.api.pickling.main_module import (
 _WORD = r"[^\W\d]\w*"
 
 
-def annotations_of(thing: Any) -> Namespace:
-    """Return the annotations of a function or class.
+def annotations_of(thing: Any) -> Namespace | None:
+    """Return the annotations of a function or class, or None if computing them fails.
 
     Since Python 3.14, annotations are computed on first access, by the function `__annotate__`.
-    They are returned as strings in two cases:
-
-    - They use an undefined name, so that computing them raises NameError.
-    - They use a lazy import, which pickling must not carry out (see `lazy_imports.py`).
+    They are returned as strings if they use a lazy import, which pickling must not carry out (see
+    `lazy_imports.py`).
     """
     annotate = getattr(thing, "__annotate__", None)
     if type(annotate) is types.FunctionType:
         named_globals = map(annotate.__globals__.get, annotate.__code__.co_names)
         if lazy_imports.LazyImport in map(type, named_globals):
+            import annotationlib  # type: ignore[import-not-found]
+
             # Even when asked for strings, annotationlib runs the function, which would trigger the
-            # import. A copy without globals provokes the NameError below instead. `evaluate` calls
-            # us again with that copy, which has no lazy imports, so the recursion ends there.
-            without_globals = types.FunctionType(
-                annotate.__code__, {}, closure=annotate.__closure__
-            )
-            return evaluate(without_globals)
+            # import. It therefore gets a copy without globals.
+            copy = types.FunctionType(annotate.__code__, {}, closure=annotate.__closure__)
+            return dict(annotationlib.call_annotate_function(copy, annotationlib.Format.STRING))
     try:
         return thing.__annotations__  # type: ignore[no-any-return]
-    except NameError:
-        import annotationlib  # type: ignore[import-not-found]
+    # Any expression is a valid annotation until it is evaluated, even one with an undefined name.
+    except Exception:
+        return None
 
-        return annotationlib.get_annotations(thing, format=annotationlib.Format.STRING)  # type: ignore[no-any-return]
+
+def annotations_entry(thing: Any) -> Namespace:
+    """Return the attribute that gives a copy of a function or class its annotations."""
+    if (annotations := annotations_of(thing)) is None:
+        return {"__annotate__": thing.__annotate__}
+    return {"__annotations__": annotations}
 
 
-def evaluate(annotate: Any) -> Namespace:
+def evaluate(annotate: Any) -> Namespace | None:
     """Return the annotations that an `__annotate__` function computes, as `annotations_of` does."""
     # `annotations_of` needs an object that owns the function. An empty module will do, because
     # Python computes a module's `__annotations__` from whatever `__annotate__` it is given.
@@ -69,7 +72,13 @@ def evaluate(annotate: Any) -> Namespace:
 
 def make_annotate(annotations: Namespace) -> Any:
     """Return an `__annotate__` function. Pickles call this function by name."""
-    return lambda _format: annotations
+    import annotationlib
+
+    def annotate(wanted: int) -> Any:
+        is_text = wanted == annotationlib.Format.STRING
+        return annotationlib.annotations_to_string(annotations) if is_text else annotations
+
+    return annotate
 
 
 def state_of(function: types.FunctionType, used: Namespace) -> tuple[Namespace, Namespace]:
@@ -93,7 +102,7 @@ def state_of(function: types.FunctionType, used: Namespace) -> tuple[Namespace, 
         # names makes the bytes independent of which strings happen to be shared.
         "__name__": "".join(function.__name__),
         "__qualname__": "".join(function.__qualname__),
-        "__annotations__": annotations_of(function),
+        **annotations_entry(function),
         "__kwdefaults__": function.__kwdefaults__,
         "__defaults__": function.__defaults__ and tuple(map(paths.portable, function.__defaults__)),
         "__module__": function.__module__,

@@ -42,10 +42,10 @@ from collections.abc import Callable, Iterable, Iterator
 from importlib.machinery import ModuleSpec
 from typing import Any, TypeAlias
 
-from grid.api.call_types import Args, Function, Reduced
+from grid.api.call_types import SENTINEL, Args, Function, Reduced
 from grid.api.module_lookup import top_package
 from grid.api.pickling.cloudpickle_private import function_setstate, set_class_tracker_by_id
-from grid.api.pickling.reducers import CACHE, SENTINEL, ImportName, constant_name, is_bare
+from grid.api.pickling.reducers import CACHE, ImportName, constant_name, is_bare
 
 Namespace: TypeAlias = dict[str, Any]
 """Variables or attributes, by name."""
@@ -65,9 +65,7 @@ _NAMED_TYPES = (
     typing.TypeVarTuple,
     getattr(typing, "TypeAliasType", typing.TypeVar),  # Python 3.12
 )
-"""The types whose objects carry their own name. `CACHE` is the type of a function with `lru_cache`,
-and `SENTINEL` is the built-in `sentinel`, or None before Python 3.15.
-"""
+"""The types whose objects carry their own name. `CACHE` is that of a function with `lru_cache`."""
 
 
 CALLED, DEFINITIONS, DATA = (

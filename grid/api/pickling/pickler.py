@@ -41,15 +41,17 @@ import types
 import typing
 from collections import ChainMap
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from cloudpickle import cloudpickle
 
-from grid.api.call_types import Reduced
+from grid.api.call_types import SENTINEL, Reduced
 from grid.api.errors import warn
 from grid.api.pickling import (
     arrays,
     classes,
+    deferred,
     exceptions,
     foreign,
     function_state,
@@ -59,6 +61,7 @@ from grid.api.pickling import (
     own_variables,
     paths,
     reducers,
+    sentinels,
 )
 from grid.api.pickling.cloudpickle_private import (
     BUILTIN_TYPE_NAMES,
@@ -181,14 +184,53 @@ def _reduce_cell(cell: types.CellType) -> Any:
     return reduced[0], tuple(map(paths.portable, reduced[1]))
 
 
-def _reduce_type_parameter(parameter: Any) -> Any:
+def _reduce_type_parameter(parameter: Any, is_trial: bool = False) -> Any:
     """Reduce a `TypeVar` or the like, so that a receiver that has it already makes no copy."""
-    reduction = reducers.reduce_type_parameter(parameter)
-    return (
-        (classes.find_definition, (classes.identify(parameter), *reduction))
-        if reduction
-        else parameter.__reduce__()
+    reduction = (
+        deferred.reduce_declaration(parameter)
+        if _stays_deferred(parameter, is_trial)
+        else reducers.reduce_type_parameter(parameter)
     )
+    if not reduction:
+        return parameter.__reduce__()
+    return classes.find_definition, (classes.identify(parameter), *reduction[:2]), *reduction[2:]
+
+
+def _reduce_alias(alias: Any, is_trial: bool = False) -> Any:
+    """Reduce the result of a `type` statement."""
+    if reducers.is_importable(alias, alias.__name__):
+        return alias.__name__
+    if _stays_deferred(alias, is_trial):
+        return deferred.reduce_declaration(alias)
+    return reducers.reduce_alias(alias)
+
+
+def _stays_deferred(thing: Any, is_trial: bool) -> bool:
+    """Return True if an alias or a type parameter can't be rebuilt from its expressions' values.
+
+    An expression may fail, carry out a lazy import, or lead back to `thing`. Only a trial pickle
+    shows the last. In that trial everything stays deferred, so it starts no further trials.
+    """
+    if not (expressions := deferred.expressions_of(thing)):
+        return False
+    if is_trial or lazy_imports.LazyImport in map(type, deferred.scope_of(thing).values()):
+        return True
+    trial = _TrialPickler(io.BytesIO())
+    try:
+        # The argument 1 is annotationlib's `Format.VALUE`.
+        trial.dump([evaluate(1) for evaluate in expressions.values()])
+    except Exception:
+        return True
+    return id(thing) in trial.memo.copy()
+
+
+_TYPE_REDUCERS: dict[Any, Any] = {
+    typing.TypeVar: _reduce_type_parameter,
+    typing.ParamSpec: _reduce_type_parameter,
+    typing.TypeVarTuple: _reduce_type_parameter,
+    typing.NewType: _reduce_type_parameter,
+    getattr(typing, "TypeAliasType", None): _reduce_alias,  # Python 3.12
+}
 
 
 def _reduce_path(path: Any) -> Any:
@@ -211,10 +253,14 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         {
             types.CodeType: _reduce_code,
             types.CellType: _reduce_cell,
-            typing.TypeVar: _reduce_type_parameter,
-            typing.ParamSpec: _reduce_type_parameter,
-            typing.TypeVarTuple: _reduce_type_parameter,
-            typing.NewType: _reduce_type_parameter,
+            **_TYPE_REDUCERS,
+            SENTINEL: sentinels.reduce,
+            # Before Python 3.14, a forward reference is only a string.
+            **(
+                {typing.ForwardRef: deferred.reduce_reference}
+                if sys.version_info >= (3, 14)
+                else {}
+            ),
             pathlib.PosixPath: _reduce_path,
             lazy_imports.LazyImport: lambda each: lazy_imports.describe(each)[1].__reduce__(),
         },
@@ -286,11 +332,12 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if not isinstance(obj, type):
             if isinstance(obj, types.FunctionType) and self.is_importable(obj):
                 return NotImplemented
-            # The first three return None unless `obj` is an array or tensor that needs special
-            # treatment, a function of Boost.Python, or a container that may load on demand.
+            # The first four return None unless `obj` is an array or tensor that needs special
+            # treatment, a function of Boost.Python, pydantic's validator, or a lazy container.
             return (
                 self.arrays.reduce(obj)
                 or reducers.reduce_compiled(obj)
+                or libraries.reduce_validator(obj)
                 or (self._table is None and reducers.reduce_lazy_container(obj))
                 or self._reduce_named(obj)
             )
@@ -307,7 +354,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return operator.getitem, parts
         if obj in _BUILTIN or self.is_importable(obj):
             return super().reducer_override(obj)
-        return foreign.reduce_type(obj) or self._reduce_class(obj)
+        return foreign.reduce_type(obj) or deferred.reduce_base(obj) or self._reduce_class(obj)
 
     def _reduce_record(self, obj: Any) -> Any:
         """Reduce a class that the table has already, or an ordinary instance of such a class.
@@ -353,7 +400,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         # compute them again. We put them back explicitly.
         if sys.version_info >= (3, 14):
             attributes.pop("__annotations_cache__", None)
-            attributes["__annotations__"] = function_state.annotations_of(obj)
+            attributes |= function_state.annotations_entry(obj)
         # A nested class keeps its full name. `join` copies the string, so that the bytes don't
         # depend on whether pickle has already met that very string object.
         if "." in obj.__qualname__:
@@ -417,6 +464,9 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         """
         if type(obj) is types.FunctionType and obj.__module__ == "__main__":
             self.has_script_function = True
+        # A task could not find such an argument in its module's tables, so pickle may reject it.
+        if self._table is not None and sentinels.is_hidden(obj):
+            return obj.__name__
         name = main_module.name_of(obj)
         if name and (
             self.part is main_module.DATA
@@ -443,11 +493,13 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         # A dispatcher is the result of `functools.singledispatch`.
         if reducers.is_dispatcher(func):
             return reducers.reduce_dispatcher(func)
-        # A method's wrapper, such as a cache, copies the method's `__annotate__` (Python 3.14). The
-        # closure of that function holds the class's internal dictionary, which can't be unpickled.
-        # We send the computed annotations instead.
-        if func.__name__ == "__annotate__" and "__classdict__" in func.__code__.co_freevars:
-            return function_state.make_annotate, (function_state.evaluate(func),)
+        if func.__name__ == "__annotate__":
+            if (annotations := function_state.evaluate(func)) is None:
+                return deferred.reduce_annotate(func)
+            # A method's wrapper, such as a cache, copies the method's `__annotate__`, whose closure
+            # holds the class's internal dictionary. That can't be unpickled.
+            if "__classdict__" in func.__code__.co_freevars:
+                return function_state.make_annotate, (annotations,)
         self.by_value.append(func)
         # With `is_main`, the loaded function uses the worker's `__main__` as its globals. A
         # function in an argument or a result (there is a `_table`) gets separate globals, so that
@@ -491,6 +543,15 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             None,
             set_state,
         )
+
+
+class _TrialPickler(CloudPickler):
+    """The pickler with which `_stays_deferred` finds out what a value refers to."""
+
+    dispatch_table = CloudPickler.dispatch_table.new_child(
+        {kind: partial(reduce, is_trial=True) for kind, reduce in _TYPE_REDUCERS.items()}
+    )
+    copies_generics = True
 
 
 def _classes_in(value: Any, copies_generics: bool = False) -> list[type]:

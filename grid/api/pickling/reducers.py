@@ -16,7 +16,6 @@ does. `pickler.py` finds most reducers through `TABLE` at the end of the file.
 
 from __future__ import annotations
 
-import builtins
 import contextlib
 import contextvars
 import copyreg
@@ -44,7 +43,7 @@ ImportName: TypeAlias = tuple[str, str]
 _NamesById: TypeAlias = dict[int, list[ImportName]]
 
 
-def _is_importable(thing: Any, name: str) -> bool:
+def is_importable(thing: Any, name: str) -> bool:
     """Return True if other processes can import `thing` from its module under `name`."""
     return lookup_module_and_qualname(thing, name=name) is not None
 
@@ -60,7 +59,7 @@ given another function later (see `grid.worker.child.kept_caches`), and adds no 
 
 
 def _reduce_cache(wrapper: Any) -> Reduced:
-    if _is_importable(wrapper, wrapper.__qualname__):
+    if is_importable(wrapper, wrapper.__qualname__):
         return str(wrapper.__reduce__())
     parameters = wrapper.cache_parameters()
     return (
@@ -94,7 +93,7 @@ def _reduce_partial_method(method: Any) -> Reduced:
     return functools.partial(kind, method.func, *method.args, **method.keywords), ()
 
 
-_DISPATCH = vars(types.FunctionType)["__code__"].__get__(functools.singledispatch(_is_importable))
+_DISPATCH = vars(types.FunctionType)["__code__"].__get__(functools.singledispatch(is_importable))
 """The code object that all functions returned by `functools.singledispatch` share."""
 
 
@@ -127,9 +126,7 @@ def _settle_dispatcher(function: Any, state: tuple[dict[str, Any], list[tuple[ty
 # ---- typing ----
 
 
-def _reduce_alias(alias: Any) -> Reduced:
-    if _is_importable(alias, alias.__name__):
-        return str(alias.__name__)
+def reduce_alias(alias: Any) -> Reduced:
     return _make_alias, (alias.__name__, alias.__value__, alias.__type_params__, alias.__module__)
 
 
@@ -146,7 +143,7 @@ def reduce_type_parameter(parameter: Any) -> tuple[Function, Args] | None:
     """
     name = parameter.__name__
     module = parameter.__module__
-    if _is_importable(parameter, getattr(parameter, "__qualname__", name)):
+    if is_importable(parameter, getattr(parameter, "__qualname__", name)):
         return None
     if isinstance(parameter, typing.NewType):
         return _make_new_type, (
@@ -335,8 +332,6 @@ def _cursor(names: tuple[str, ...]) -> Any:
 
 # ---- constants ----
 
-SENTINEL: Any = getattr(builtins, "sentinel", None)  # Python 3.15
-
 
 def reduce(value: Any, table: Mapping[type, _Reducer]) -> Reduced:
     """Reduce the value of one of the script's globals to a call that creates the value.
@@ -345,10 +340,6 @@ def reduce(value: Any, table: Mapping[type, _Reducer]) -> Reduced:
     of the global variable that holds them. The receiver does not have that variable yet, so such an
     object is rebuilt from its class and attributes instead.
     """
-    if SENTINEL and isinstance(value, SENTINEL):
-        make = functools.partial(SENTINEL, repr=repr(value))
-        # A state of the form (None, attributes) makes pickle set the attributes with `setattr`.
-        return make, (value.__name__,), (None, {"__module__": "__main__"})
     reducer = table.get(type(value))
     reduced: Reduced = reducer(value) if reducer is not None else value.__reduce_ex__(5)
     return (
@@ -587,5 +578,3 @@ TABLE |= {
     weakref.WeakSet: _reduce_weak,
 }
 TABLE[type(os.environ)] = _reduce_environment
-if sys.version_info >= (3, 12):
-    TABLE[typing.TypeAliasType] = _reduce_alias

@@ -104,6 +104,9 @@ def _parts_of(function: types.FunctionType) -> list[Any]:
     values = function.__globals__
     code = function.__code__
     annotations = function_state.annotations_of(function)
+    if annotations is None:
+        # Deferred annotations are sent with their globals. A list marks the function as mutable.
+        return [[]]
     names = extract_code_globals(code)
     used_globals = {name: values[name] for name in names if name in values}
     function_state.add_named_in_text(function, annotations, used_globals)

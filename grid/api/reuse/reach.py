@@ -54,6 +54,7 @@ _COMPUTING: Final = _names(
 )
 """The packages that read nothing from outside, unless one of `_OPENING` is used."""
 _HARMLESS: Final = {
+    "annotationlib": _names("ForwardRef"),
     "argparse": _names("Namespace"),
     "grid": _names("context map map_unordered options submit"),
     "logging": _names("getLogger debug info warning error exception log"),
