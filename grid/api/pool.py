@@ -33,7 +33,7 @@ from functools import partial
 from typing import Any, Final, Self
 
 from grid.api.analysis.uses import is_own, uses_of
-from grid.api.call_types import Args, Function, Kwargs, Reduced
+from grid.api.call_types import DICTS, Args, Function, Kwargs, Reduced
 from grid.api.calls import Options, slots, submit
 from grid.api.errors import tell, warn
 from grid.api.executor import PREPARED_MAX, Executor
@@ -54,7 +54,7 @@ AHEAD_MAX: Final = 10_000
 """The number of unfinished calls at which `imap` stops reading its input, without `processes`."""
 AHEAD_PER_PROCESS: Final = 128
 """The same number for each of a pool's `processes`. These items wait in the script's memory."""
-_COLLECTIONS: Final = frozenset({list, tuple, range, set, dict, str})
+_COLLECTIONS: Final = frozenset({list, tuple, range, set, *DICTS, str})
 """The types whose iteration runs none of the user's code."""
 
 _executors: weakref.WeakSet[Executor] = weakref.WeakSet()

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from grid.api.call_types import Function, Reduced
+from grid.api.call_types import DICTS, Function, Reduced
 from grid.api.channel import requests
 from grid.api.pickling import serialize
 from grid.api.pickling.values import holders, note_read
@@ -127,8 +127,8 @@ def resolve(value: Any, copy: bool = False) -> Any:
     if kind is list or kind is tuple:
         if any(type(item) is Ref for item in value):
             return kind(item.get(copy=copy) if type(item) is Ref else item for item in value)
-    elif kind is dict and any(type(item) is Ref for item in value.values()):
-        return {
-            key: item.get(copy=copy) if type(item) is Ref else item for key, item in value.items()
-        }
+    elif kind in DICTS and any(type(item) is Ref for item in value.values()):
+        return kind(
+            (key, item.get(copy=copy) if type(item) is Ref else item) for key, item in value.items()
+        )
     return value

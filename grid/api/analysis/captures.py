@@ -29,6 +29,7 @@ from operator import attrgetter, is_
 from typing import Any
 
 from grid.api.analysis import purity
+from grid.api.call_types import FROZENDICT, SENTINEL
 from grid.api.pickling import own_variables
 from grid.api.pickling.cloudpickle_private import extract_code_globals, get_cell_contents
 from grid.api.pickling.definitions import SCALARS
@@ -48,6 +49,7 @@ _CONSTANT: tuple[type, ...] = (
     types.BuiltinFunctionType,
     range,
     type(...),
+    SENTINEL,
 )
 _DEFINITIONS = (type, types.FunctionType)
 _WRAPPERS = (
@@ -68,7 +70,7 @@ _ALWAYS_MISSING = repeat(_MISSING)
 
 
 def _reduce_data(part: Any) -> Any:
-    if isinstance(part, _DEFINITIONS):
+    if isinstance(part, _DEFINITIONS) or type(part) is SENTINEL:
         return by_address(part)
     return reduce_lazy_container(part) or NotImplemented
 
@@ -298,6 +300,8 @@ def _replaced(function: types.FunctionType, code_and_defaults: tuple[Any, Any, A
 def _is_mutable(value: Any) -> bool:
     if type(value) in (tuple, frozenset):
         return any(map(_is_mutable, value))
+    if type(value) is FROZENDICT:
+        return _is_mutable(tuple(value.items()))
     # A method such as `table.get` is sent with its collection.
     if type(value) is types.BuiltinFunctionType:
         return isinstance(value.__self__, Collection)

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from grid.api.analysis.kinds import ITEMS_MAX, is_from_library, parts_of
 from grid.api.analysis.stored import items_of
 from grid.api.analysis.ways import CALLED, LENGTH, METHOD, SENT, STORED
-from grid.api.call_types import Args
+from grid.api.call_types import DICTS, Args
 
 if TYPE_CHECKING:
     from grid.api.analysis.liveness import Later
@@ -219,7 +219,7 @@ def _repeated_objects(source: Any) -> list[Any]:
     values = [*map(frame.f_globals.get, code.co_names), *map(frame.f_locals.get, code.co_freevars)]
     # Collections are left out: `(rngs[i] for i in ...)` gives each item another generator, whereas
     # `((rng, i) for i in ...)` gives them all the same.
-    return [value for value in values if not issubclass(type(value), list | tuple | dict)]
+    return [value for value in values if not issubclass(type(value), (list, tuple, *DICTS))]
 
 
 def _generators_in_several_items(argument_parts: list[Any], inputs: Args) -> set[int]:

@@ -25,6 +25,7 @@ from typing import Any, Final
 from grid.api.analysis.stored import items_of
 from grid.api.analysis.uses import is_own
 from grid.api.cache_names import is_cache_name
+from grid.api.call_types import DICTS
 from grid.api.errors import type_name
 from grid.api.module_lookup import top_package
 from grid.api.pickling.definitions import SCALARS
@@ -83,7 +84,7 @@ def parts_of(value: Any, attributes: bool = True, libraries: bool = False) -> li
             if libraries and kind.__dictoffset__ and not is_service(kind):
                 limit = LIBRARY_SEARCHED_MAX
                 pending += vars(part).values() if len(pending) < limit else ()
-        elif issubclass(kind, dict | tuple) or kind in (list, deque):
+        elif issubclass(kind, (*DICTS, tuple)) or kind in (list, deque):
             children = items_of(part)
         elif kind.__module__ in ("builtins", "itertools") and hasattr(kind, "__next__"):
             children = gc.get_referents(part)

@@ -48,6 +48,7 @@ from grid.api.analysis.snapshots import snapshot
 from grid.api.analysis.stored import attributes_of
 from grid.api.analysis.uses import is_own
 from grid.api.analysis.visible_changes import Original, View
+from grid.api.call_types import DICTS
 from grid.api.module_lookup import if_imported
 from grid.api.pickling.cloudpickle_private import get_cell_contents
 from grid.api.pickling.definitions import SCALARS
@@ -64,7 +65,7 @@ LIBRARY_OBJECTS_MAX: Final = 20
 """The number of library objects in one variable of which a copy is kept for comparisons."""
 CHUNK_ITEMS: Final = 1 << 20
 """The number of an array's items that are compared at a time, because that copies them."""
-CONTAINERS: Final = (dict, list, tuple, set, frozenset, deque)
+CONTAINERS: Final = (*DICTS, list, tuple, set, frozenset, deque)
 _CONSTANTS: Final = (type, types.ModuleType, types.CodeType, types.FrameType, str, bytes)
 """The types into which a walk never looks."""
 
@@ -212,7 +213,9 @@ def _items(part: Any) -> list[Any]:
     base: Any = next((base for base in CONTAINERS if issubclass(type(part), base)), None)
     if base is None:
         return []
-    items = itertools.chain.from_iterable(dict.items(part)) if base is dict else base.__iter__(part)
+    items = (
+        itertools.chain.from_iterable(base.items(part)) if base in DICTS else base.__iter__(part)
+    )
     count = base.__len__(part)
     return [count, *itertools.islice(items, SAMPLE_ITEMS if count > LARGE_ITEMS else None)]
 

@@ -88,7 +88,7 @@ from grid.api.analysis.ways import (
     Path,
 )
 from grid.api.cache_names import is_cache_name
-from grid.api.call_types import Args
+from grid.api.call_types import FROZENDICT, SENTINEL, Args
 from grid.api.errors import tell
 from grid.api.pickling import own_variables
 from grid.api.pickling.definitions import SCALARS
@@ -139,6 +139,7 @@ _CONSTANT: Final[tuple[type, ...]] = (
     range,
     types.BuiltinFunctionType,
     partial,
+    SENTINEL,
     *DEFINED,
 )
 """The types whose values are never watched for changes in place. `DEFINED` stands for classes,
@@ -474,6 +475,8 @@ def _is_mutable(value: Any) -> bool:
     """Return True if `value` can change in a way that `snapshot` would detect."""
     if type(value) is tuple:
         return any(map(_is_mutable, value))
+    if type(value) is FROZENDICT:
+        return any(map(_is_mutable, value.values()))
     kind = type(value)
     # NumPy's scalars have the shape ().
     # The class is asked first, because a proxy's `__getattr__` may raise anything.

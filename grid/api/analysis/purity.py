@@ -21,13 +21,14 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from grid.api.analysis.bytecode import mentioned, operands
+from grid.api.call_types import DICTS
 from grid.api.pickling.definitions import SCALARS, nested
 
 _FUNCTIONS: Final = (
     abs, all, any, ascii, bin, callable, chr, divmod, format, hash, hex, id, isinstance, issubclass,
     iter, len, max, min, next, oct, ord, pow, print, repr, round, sorted, sum,
-    bool, bytes, complex, dict, enumerate, float, frozenset, int, list, range, reversed, set, slice,
-    str, tuple, zip,
+    bool, bytes, complex, *DICTS, enumerate, float, frozenset, int, list, range, reversed, set,
+    slice, str, tuple, zip,
 )  # fmt: skip
 """The built-in functions and types that a closed function may use."""
 _REACHING: Final = (

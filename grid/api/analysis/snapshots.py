@@ -42,6 +42,7 @@ from grid.api.analysis.stored import (
 )
 from grid.api.analysis.uses import is_own
 from grid.api.analysis.ways import ANY, CALLS, ITEMS, LENGTH, SENT, TEXT, VALUE, WHOLE, Path
+from grid.api.call_types import DICTS, SENTINEL
 from grid.api.pickling.fingerprint import Policy, by_address, dump
 from grid.api.pickling.main_module import Namespace
 
@@ -108,10 +109,10 @@ def snapshot(
         if visible and (base := container_base(kind)) and is_own(kind):
             if fills_itself(kind):
                 return by_address(obj)
-            items = base.items(obj) if issubclass(base, dict) else items_of(obj)
+            items = base.items(obj) if issubclass(base, DICTS) else items_of(obj)
             return list, (), None, iter([visible(obj), *items])
         # Built-in containers and the user's own objects, among others, are pickled as usual.
-        if not issubclass(kind, DEFINED) and is_compared_by_content(kind):
+        if not issubclass(kind, DEFINED) and kind is not SENTINEL and is_compared_by_content(kind):
             return NotImplemented
         if is_from_pandas(kind) and hasattr(obj, "to_numpy"):
             columns = obj.items() if obj.ndim == 2 else [("", obj)]
@@ -155,7 +156,7 @@ def is_record(kind: Any) -> bool:
     """Return True for a class whose instances consist of their attributes: a namespace, or a class
     of the user's that is no collection.
     """
-    is_collection = issubclass(kind, (dict, list, set, tuple, deque, type))
+    is_collection = issubclass(kind, (*DICTS, list, set, tuple, deque, type))
     return kind.__name__.endswith("Namespace") or (is_own(kind) and not is_collection)
 
 
@@ -184,11 +185,11 @@ def parts_at(value: Any, step: Any) -> Collection[Any] | None:
         return None
     # Iterating over a dictionary reads its keys. Any subscript but a string key may read any value,
     # and so may the user's own `__getitem__`.
-    if issubclass(kind, dict):
+    if base := next((each for each in DICTS if issubclass(kind, each)), None):
         if prefix == "[" and not is_computed(kind, "__getitem__"):
-            return [dict.get(value, name)] if dict.__contains__(value, name) else []
+            return [base.get(value, name)] if base.__contains__(value, name) else []
         if step in (".items", ".keys", ".values"):
-            return [list(getattr(dict, name)(value))]
+            return [list(getattr(base, name)(value))]
         if step == ITEMS:
             return list(container_base(kind).__iter__(value))
         return items_of(value) if prefix != "." else None

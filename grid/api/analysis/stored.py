@@ -19,10 +19,11 @@ from typing import Any, Final
 
 from grid.api.analysis.bytecode import mentioned, operands
 from grid.api.analysis.uses import class_member, is_own
+from grid.api.call_types import DICTS
 from grid.api.pickling.definitions import nested
 from grid.api.pickling.main_module import Namespace
 
-_CONTAINERS: Final = (OrderedDict, dict, list, tuple, set, frozenset, deque)
+_CONTAINERS: Final = (OrderedDict, *DICTS, list, tuple, set, frozenset, deque)
 """`OrderedDict` precedes its base class, because it keeps an order of its own."""
 _READERS: Final = (
     *("__contains__", "__getitem__", "__iter__", "__len__"),
@@ -55,6 +56,8 @@ def items_of(container: Any) -> Collection[Any]:
     base = container_base(kind)
     if issubclass(base, dict):
         return dict.values(container)
+    if base in DICTS:
+        return base.values(container)  # type: ignore[no-any-return]
     return container if kind is base else list(base.__iter__(container))
 
 

@@ -37,6 +37,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.analysis.kinds import is_random_generator
 from grid.api.cache_names import is_cache_name
+from grid.api.call_types import SENTINEL
 from grid.api.folders import observer
 from grid.api.pickling import reducers
 from grid.api.pickling.definitions import CODE_TYPES
@@ -149,7 +150,7 @@ class Original:
 
     def _reduce(self, obj: Any) -> Any:
         """Write the addresses of functions and classes, and keep them for `_load`."""
-        if not issubclass(type(obj), CODE_TYPES) and type(obj) is not object:
+        if not issubclass(type(obj), CODE_TYPES) and type(obj) not in (object, SENTINEL):
             return NotImplemented
         self._code_by_address[id(obj)] = obj
         return by_address(obj)

@@ -29,15 +29,17 @@ import io
 import os
 import sys
 import types
+import typing
 from collections.abc import Callable, Container, Iterable, Iterator
 from pickle import PickleBuffer
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, ForwardRef, TypeAlias, TypeVar
 
 import cloudpickle
 
 from grid.api.analysis.hidden_state import _writes_through
 from grid.api.as_is import import_settings
 from grid.api.cache_names import is_cache_name
+from grid.api.call_types import SENTINEL
 from grid.api.errors import type_name, warn
 from grid.api.module_lookup import if_imported, top_package
 from grid.api.pickling import fingerprint, paths, reducers
@@ -53,6 +55,8 @@ LOCAL_NAMES: Final = frozenset(
     {"current_process", "parent_process", "SharedMemory", "ShareableList"}
 )
 """Code that names one of these tells the pool's processes apart, or attaches to shared memory."""
+_KNOWN_BY_NAME: Final = SENTINEL, TypeVar, getattr(typing, "TypeAliasType", TypeVar)
+"""Pickle may not find these objects by their names, or would evaluate their deferred parts."""
 _SHARING_PACKAGES: Final = frozenset({"multiprocessing", "multiprocess", "mmap"})
 
 
@@ -113,14 +117,19 @@ class Scan:
         if kind is types.FunctionType:
             self.code.setdefault((id(part.__code__), part.__qualname__), part)
             # Only the user's functions count with the values of their closures and defaults.
-            captures = (part.__closure__, part.__defaults__) if _is_users(part) else ()
+            # The closure of an `__annotate__` holds all of its class, including Python's caches.
+            has_data = _is_users(part) and part.__name__ != "__annotate__"
+            captures = (part.__closure__, part.__defaults__) if has_data else ()
             return list, (), None, iter([part.__qualname__.encode(), captures])
         if issubclass(kind, type | types.ModuleType):
             if isinstance(part, type) and _is_users(part):
                 self.code[id(part)] = part
             return list, ([part.__name__.encode()],)
-        if is_library_function(part):
+        if is_library_function(part) or kind in _KNOWN_BY_NAME:
             return list, ([part.__name__.encode()],)
+        # A forward reference holds all globals of its module.
+        if kind is ForwardRef:
+            return list, ([part.__forward_arg__.encode()],)
         if kind is types.MethodType:
             return list, (), None, iter([part.__func__, part.__self__])
         if kind is functools.cached_property:

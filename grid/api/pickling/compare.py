@@ -25,6 +25,7 @@ import types
 from collections.abc import Callable
 from typing import Any
 
+from grid.api.call_types import FROZENDICT
 from grid.api.pickling import serialize
 from grid.api.pickling.arrays import reduce_tensor
 from grid.api.pickling.classes import loading
@@ -36,7 +37,7 @@ BYTES_MAX = 8 << 20
 """The largest combined size of two pickles that are compared. Larger pickles count as different,
 because results must not be delayed by a long comparison.
 """
-_IDENTITY_IGNORED = frozenset({str, bytes, tuple, frozenset, types.FunctionType})
+_IDENTITY_IGNORED = frozenset({str, bytes, tuple, frozenset, FROZENDICT, types.FunctionType})
 """The types whose objects are compared by value, and not by identity. One object that is used twice
 counts as two equal objects.
 """

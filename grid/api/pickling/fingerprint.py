@@ -19,6 +19,8 @@ from typing import Any, Final, NamedTuple
 
 import cloudpickle
 
+from grid.api.call_types import SENTINEL
+
 GROWTH_MAX: Final = 8
 """The limit on the size of a value's new pickle, as a multiple of the original pickle's size. The
 original is the pickle from which the value was loaded. Pickling is abandoned above this limit.
@@ -125,7 +127,8 @@ def _without_code(obj: Any) -> Any:
         # items. When it meets the function again, it finds that entry instead of recursing
         # endlessly.
         return list, (), None, iter([id(obj), obj.__closure__])
-    return by_address(obj) if isinstance(obj, type) and obj is not list else NotImplemented
+    has_no_state = type(obj) is SENTINEL or (isinstance(obj, type) and obj is not list)
+    return by_address(obj) if has_no_state else NotImplemented
 
 
 _PLAIN_DATA: Final = Policy(_refuse, has_memo=False)

@@ -27,7 +27,7 @@ from typing import Any, Final
 
 from cloudpickle import cloudpickle
 
-from grid.api.call_types import Reduced
+from grid.api.call_types import DICTS, FROZENDICT, Reduced
 from grid.api.errors import GridError
 from grid.api.pickling.fingerprint import ANY_OBJECT, dump
 from grid.api.pickling.module_origin import is_user_code
@@ -44,7 +44,7 @@ _checksums: dict[Variable, object] = {}
 """The checksum of each value in `values` that has not been seen to change."""
 
 
-_COPIED: Final = (int, float, complex, str, bytes, tuple, frozenset, type(None))
+_COPIED: Final = (int, float, complex, str, bytes, tuple, frozenset, FROZENDICT, type(None))
 """Immutable types. A copy of such a value is as good as the module's own object."""
 _BY_NAME: Final = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType)
 """Types whose values pickle already writes as imports, if they belong to an importable module."""
@@ -169,7 +169,7 @@ def checksum(value: Any, depth: int = DEPTH_MAX) -> object:
     except Exception:
         pass
     parts: Any = ()
-    if depth and isinstance(value, dict):
+    if depth and isinstance(value, DICTS):
         parts = [*value, *value.values()]
     elif depth and isinstance(value, list | tuple):
         parts = value

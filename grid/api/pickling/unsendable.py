@@ -18,6 +18,7 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from typing import Any, NamedTuple, TypeAlias
 
+from grid.api.call_types import DICTS
 from grid.api.errors import type_name
 from grid.api.module_lookup import top_package
 from grid.api.pickling import own_variables
@@ -208,7 +209,7 @@ def _parts(value: Any, place: str) -> Iterator[_Step]:
         yield from (
             (f"its argument {part!r:.40}", part) for part in (*value.args, *value.keywords.values())
         )
-    elif isinstance(value, dict):
+    elif isinstance(value, DICTS):
         yield from ((f"{place}[{key!r:.40}]", part) for key, part in value.items())
     elif isinstance(value, list | tuple):
         yield from ((f"{place}[{index}]", part) for index, part in enumerate(value))

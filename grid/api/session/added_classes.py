@@ -19,7 +19,7 @@ import pickle
 import sys
 from typing import Any
 
-from grid.api.call_types import SCALARS
+from grid.api.call_types import DICTS, SCALARS
 from grid.api.module_lookup import if_imported
 from grid.api.pickling import classes
 from grid.api.pickling.module_origin import SIZES_AT_IMPORT, is_installed
@@ -116,8 +116,8 @@ def _dump(name: str, class_: type) -> bytes:
 
 def _is_plain(value: Any) -> bool:
     """Return True for a scalar, and for a built-in container of scalars."""
-    parts = [*value, *value.values()] if type(value) is dict else value
-    is_container = type(value) in (dict, list, tuple, set, frozenset)
+    parts = [*value, *value.values()] if type(value) in DICTS else value
+    is_container = type(value) in (*DICTS, list, tuple, set, frozenset)
     return SCALARS.issuperset(map(type, parts if is_container else [value]))
 
 

@@ -23,7 +23,7 @@ from enum import Enum
 from functools import cached_property
 from typing import Any, Final, TypeAlias
 
-from grid.api.call_types import SCALARS
+from grid.api.call_types import SCALARS, SENTINEL
 from grid.api.pickling import paths
 from grid.api.settings import contents
 from grid.api.settings.module_snapshot import ModuleSnapshot
@@ -74,7 +74,7 @@ def describe(part: Any) -> Any:
         return part._name_
     if kind.__module__.startswith("pathlib"):
         return describe(str(part))
-    return repr(part) if kind.__module__ in _PRINTABLE else kind.__qualname__
+    return repr(part) if kind.__module__ in _PRINTABLE or kind is SENTINEL else kind.__qualname__
 
 
 def _is_set(node: Node) -> bool:
@@ -114,8 +114,8 @@ def combine(node: Node, stand_in: Callable[[Any], Any]) -> int:
     parts = tuple(map(stand_in, state))
     if _is_set(node):
         return sum(map(_hash, parts))
-    if node.role is PLAIN and contents.native_base(node.kind) in contents.MAPPINGS:
-        end = len(parts) - len(contents.split(node.kind, state).items)
+    if node.is_mapping():
+        end = len(parts) - len(node.items())
         return _hash(parts[:end]) + sum(map(_hash, contents.pairs(parts[end:])))
     return _hash(parts)
 
@@ -152,7 +152,7 @@ def _steps(node: Node) -> Iterator[tuple[Any, Node]]:
         for name, part in [(None, kind), *attributes.items(), *enumerate(slots)]:
             if type(part) is Node:
                 yield ("attribute", describe(name)), part
-    if node.role is PLAIN and contents.native_base(node.kind) in contents.MAPPINGS:
+    if node.is_mapping():
         for key, part in contents.pairs(items):
             if type(part) is Node:
                 yield ("value", _summary(key)), part

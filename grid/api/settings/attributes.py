@@ -35,6 +35,7 @@ from functools import reduce
 from pathlib import PurePath
 from typing import Any, Final, TypeAlias
 
+from grid.api.call_types import DICTS, SENTINEL
 from grid.api.errors import tell
 from grid.api.module_lookup import if_imported, top_package
 from grid.api.pickling.definitions import SCALARS, mentioned, nested
@@ -49,13 +50,14 @@ from grid.api.settings.standard import Setting
 Path = tuple[str, str]
 """The name of a module, and the dotted name of an attribute within it."""
 
-SIMPLE: Final = (
+SIMPLE: Final[tuple[type, ...]] = (
     str,
     bytes,
     type(None),
     tuple,
     list,
-    dict,
+    *DICTS,
+    SENTINEL,
     set,
     frozenset,
     range,

@@ -20,7 +20,7 @@ import importlib
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
-from grid.api.call_types import Function
+from grid.api.call_types import FROZENDICT, Function
 from grid.api.errors import warn
 from grid.api.settings import addresses, diffs, hashed_keys
 from grid.api.settings.addresses import Address
@@ -146,7 +146,7 @@ def _keys_in(value: WatchedValue) -> set[int]:
     pending: list[Any] = [key for node in nodes for key in hashed_keys.keys_of(node)]
     keys = set()
     for key in pending:
-        if type(key) is Node and issubclass(key.kind, tuple):
+        if type(key) is Node and (issubclass(key.kind, tuple) or key.kind is FROZENDICT):
             pending += key.contents
         elif type(key) is Node and key.get() is not GONE:
             keys.add(id(key.get()))

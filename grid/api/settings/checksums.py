@@ -17,6 +17,7 @@ import zlib
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from grid.api.call_types import SENTINEL
 from grid.api.settings import contents
 
 VALUE_BYTES_MAX: Final = 256 << 20
@@ -113,6 +114,8 @@ class _Pickler(pickle.Pickler):
             return id, ()
         if part is id:
             return NotImplemented
+        if kind is SENTINEL:
+            return id, (repr(part),)
         if self.is_separate(kind):
             self.separate.append(part)
             return id, ()

@@ -16,7 +16,7 @@ import pickle
 from collections.abc import Callable, Container
 from typing import Any, NamedTuple
 
-from grid.api.call_types import SCALARS
+from grid.api.call_types import SCALARS, SENTINEL
 from grid.api.settings import contents, diffs
 from grid.api.settings.addresses import Address
 from grid.api.settings.contents import Kept
@@ -84,7 +84,7 @@ def merge(
         if node.role is DEFINITION:
             if node.get().__qualname__ == part.__qualname__:
                 paired[id(part)] = address
-        elif node.role is OPAQUE and _is_equal(node, part):
+        elif node.kind is SENTINEL is type(part) or (node.role is OPAQUE and _is_equal(node, part)):
             paired[id(part)] = address
         elif contents.fits(node.get(), part):
             paired[id(part)] = address

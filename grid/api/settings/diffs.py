@@ -18,8 +18,8 @@ import types
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple, TypeAlias
 
-from grid.api.call_types import Reduced
-from grid.api.pickling import function_state, reducers
+from grid.api.call_types import SENTINEL, Reduced
+from grid.api.pickling import function_state, reducers, sentinels
 from grid.api.pickling.cloudpickle_private import (
     function_getnewargs,
     function_setstate,
@@ -174,6 +174,8 @@ class _ModulePickler(CloudPickler):
         return super().is_importable(definition) and not self.writer.is_rebound(*name)
 
     def _reduce_named(self, obj: Any) -> Any:
+        if type(obj) is SENTINEL and self.writer.is_rebound(obj.__module__, sentinels.name_of(obj)):
+            return sentinels.by_value(obj)
         reduced = super()._reduce_named(obj)
         # An object without state is pickled as a module's name for it, like a sentinel.
         is_by_name = type(reduced) is tuple and reduced[0] is reducers._find_constant

@@ -50,6 +50,6 @@ def keys_of(node: Node) -> list[Node]:
     """Return the nodes among the members of a set, or among the keys of a mapping."""
     base = contents.native_base(node.kind)
     keys = node.contents if node.has_nodes and base in (set, frozenset) else ()
-    if node.has_nodes and node.role is PLAIN and base in contents.MAPPINGS:
-        keys = contents.split(node.kind, node.contents).items[::2]
+    if node.has_nodes and node.is_mapping():
+        keys = node.items()[::2]
     return [key for key in keys if type(key) is Node]

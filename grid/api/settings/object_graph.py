@@ -25,11 +25,11 @@ import sys
 import types
 from _weakref import ref
 from collections.abc import Iterable
-from itertools import filterfalse
+from itertools import chain, filterfalse
 from operator import is_
 from typing import Any, Final
 
-from grid.api.call_types import SCALARS
+from grid.api.call_types import FROZENDICT, SCALARS, SENTINEL
 from grid.api.pickling.module_origin import is_library_function, is_user_code
 from grid.api.settings import batches, checksums, contents
 from grid.api.settings.checksums import Checksum
@@ -40,7 +40,10 @@ CONSTANT: Final = "constant"
 DEFINITION: Final = "definition"
 """The role of a function or class. Only its identity matters here."""
 IMMUTABLE: Final = "immutable"
-"""The role of a tuple, a frozenset or a bound method, which may lead to mutable objects."""
+"""The role of a tuple, a frozenset, a frozendict or a bound method, which may lead to mutable
+objects. A frozendict's contents are its keys and values in turns. A sentinel has this role too,
+because it may have no name, and then needs an address.
+"""
 PLAIN: Final = "plain"
 """The role of a standard container or of an object of the user's, whose contents we read."""
 OPAQUE: Final = "opaque"
@@ -58,7 +61,7 @@ _CONSTANT_NAMES: Final = """
     datetime.date datetime.datetime datetime.time datetime.timedelta datetime.timezone
     decimal.Decimal fractions.Fraction re.Pattern uuid.UUID __future__._Feature _abc._abc_data
     pathlib.PosixPath pathlib.PurePosixPath pathlib.PureWindowsPath
-    functools._lru_cache_wrapper functools.cached_property
+    annotationlib.ForwardRef functools._lru_cache_wrapper functools.cached_property
     typing.NewType typing.ParamSpec typing.TypeAliasType typing.TypeVar typing.TypeVarTuple
 """.split()  # noqa: SIM905
 """The classes whose instances are immutable, or are described by their code. A subclass may add
@@ -93,7 +96,9 @@ def _find_role(kind: Any) -> str:
         or any(f"{base.__module__}.{base.__name__}" in _CONSTANT_BASES for base in kind.__mro__)
     ):
         return CONSTANT
-    if kind in _METHODS or contents.native_base(kind) in (tuple, frozenset):
+    base = contents.native_base(kind)
+    is_frozendict = base is FROZENDICT and not contents.slot_names(kind)
+    if kind in _METHODS or base in (tuple, frozenset, SENTINEL) or is_frozendict:
         return IMMUTABLE
     is_holder = module in _STANDARD_HOLDERS or (module, kind.__name__) == ("argparse", "Namespace")
     is_readable = is_holder or is_user_code(module)
@@ -114,7 +119,8 @@ ROLES: Final = _Roles()
 
 def is_constant(value: Any) -> bool:
     """Return True for a value that is immutable, or that is pickled by name."""
-    return ROLES[type(value)] in (CONSTANT, DEFINITION) or _is_function(value)
+    kind = type(value)
+    return ROLES[kind] in (CONSTANT, DEFINITION) or kind is SENTINEL or _is_function(value)
 
 
 def _is_function(value: Any) -> bool:
@@ -179,6 +185,17 @@ class Node:
 
     def children(self) -> list[Node]:
         return [part for part in self.contents if type(part) is Node] if self.has_nodes else []
+
+    def items(self) -> Contents:
+        """Return the contents without the class, attributes and slots of a plain object."""
+        return (
+            contents.split(self.kind, self.contents).items if self.role is PLAIN else self.contents
+        )
+
+    def is_mapping(self) -> bool:
+        """Return True if the object's items are recorded as keys and values in turns."""
+        base = contents.native_base(self.kind)
+        return self.role is not OPAQUE and base in (*contents.MAPPINGS, FROZENDICT)
 
     def is_watched(self) -> bool:
         """Return True if a change to the object can be detected."""
@@ -292,9 +309,14 @@ class Graph:
             return _captured_by(part) if self._enters_functions else ()
         if node.kind in _METHODS:
             return (part.__self__,)
+        if node.kind is SENTINEL:
+            return (repr(part),)
         if node.role is IMMUTABLE:
             attributes = [contents.attributes_of(part)] if node.kind.__dictoffset__ else []
-            return *contents.native_base(node.kind).__iter__(part), *attributes
+            if (base := contents.native_base(node.kind)) is FROZENDICT:
+                # The attributes of a subclass count as one more value.
+                return tuple(chain(*base.items(part), *((None, each) for each in attributes)))
+            return *base.__iter__(part), *attributes
         is_container = issubclass(node.kind, (dict, list, set))
         node.may_skip_parts = not is_variable or is_container or is_user_code(node.kind.__module__)
         node.checksum, children = checksum_of(part, node.may_skip_parts)

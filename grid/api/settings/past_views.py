@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container
 from typing import Any, Final
 
+from grid.api.call_types import FROZENDICT
 from grid.api.settings import contents
 from grid.api.settings.addresses import Address
 from grid.api.settings.change_groups import by_new_objects, lenders_to
@@ -197,6 +198,8 @@ class _Rebuilt:
             return _alive(node)
         if node.kind in (tuple, frozenset):
             return node.kind(self._contents(node))
+        if node.kind is FROZENDICT:
+            return node.kind(contents.pairs(self._contents(node)))
         # Nothing may notice that this copy exists.
         if not is_raw(node.kind) or hasattr(node.kind, "__del__"):
             return _unchanged(node)

@@ -16,6 +16,7 @@ import types
 from collections.abc import Iterator
 from typing import Any, Final
 
+from grid.api.call_types import FROZENDICT
 from grid.api.pickling import own_variables
 from grid.api.pickling.cloudpickle_private import get_cell_contents
 from grid.api.pickling.main_module import nested
@@ -134,6 +135,8 @@ def _may_have_changed(value: Any, seen: set[int]) -> bool:
             return True
     elif type(value).__name__ == "_lru_cache_wrapper" and value.cache_info().currsize:
         return True
+    elif type(value) is FROZENDICT:
+        return any(_may_have_changed(part, seen) for part in (*value, *value.values()))
     elif not isinstance(value, tuple | property | classmethod | staticmethod):
         return not is_constant(value)
     return any(_may_have_changed(part, seen) for part in _parts_of(value))

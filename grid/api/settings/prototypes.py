@@ -29,6 +29,8 @@ from collections.abc import Iterator
 from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
+from grid.api.call_types import DICTS
+
 PARTS: Final = ("restype", "argtypes", "errcheck")
 """The attributes that make up a function's prototype."""
 SEARCHED_MAX: Final = 5_000
@@ -72,9 +74,9 @@ def _is_a(value: Any, name: str) -> bool:
 def _members(value: Any, module: str) -> Iterator[tuple[Step, Any]]:
     """Yield the objects that `value` holds, each with the step that leads to it."""
     kind = type(value)
-    if kind in (list, tuple, dict):
+    if kind in (list, tuple, *DICTS):
         if len(value) <= ITEMS_MAX:
-            items = list(value.items()) if kind is dict else enumerate(value)
+            items = list(value.items()) if kind in DICTS else enumerate(value)
             yield from ((("item", key), part) for key, part in items if type(key) in (str, int))
     elif kind is _CACHE:
         # A cached function without parameters is a common way to load a library only once.

@@ -20,10 +20,11 @@ import sys
 import types
 from collections.abc import Iterable
 from importlib.machinery import PathFinder
-from typing import Any, Final
+from typing import Any, Final, ForwardRef
 
 from grid.api.call_types import SCALARS
 from grid.api.module_lookup import top_package
+from grid.api.pickling import deferred
 from grid.api.pickling.main_module import LOOKUPS, SUBCLASSES, nested
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.pickling.reducers import CACHE
@@ -227,6 +228,9 @@ class Reach:
         self._note_module(module)
         if type(part) is CACHE and getattr(part, "__module__", "") in MODULES.snapshots:
             self.caches.append(part)
+        # A forward reference holds all globals of its module, but is sent with only a few.
+        if type(part) is ForwardRef and module == "annotationlib":
+            return [deferred.reduce_reference(part)[2]]
         return gc.get_referents(part)
 
     def _value_of(self, part: Any) -> WatchedValue | None:

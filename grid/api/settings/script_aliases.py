@@ -21,6 +21,7 @@ from collections import Counter
 from collections.abc import Container
 from typing import Any, Final, TypeAlias
 
+from grid.api.call_types import FROZENDICT
 from grid.api.pickling.main_module import namespace
 from grid.api.settings.checksums import are_equal
 from grid.api.settings.contents import is_updatable
@@ -156,4 +157,6 @@ def _shares_parts(value: Any) -> bool:
 
 def _is_searched(part: Any) -> bool:
     """Return True for a mutable object, or for a container that may hold one."""
-    return not is_constant(part) and (is_updatable(part) or type(part) in (tuple, frozenset))
+    return not is_constant(part) and (
+        is_updatable(part) or type(part) in (tuple, frozenset, FROZENDICT)
+    )

@@ -30,7 +30,7 @@ from operator import is_
 from typing import Any, Final, TypeAlias
 
 from grid.api.cache_names import is_cache_name
-from grid.api.call_types import SCALARS
+from grid.api.call_types import FROZENDICT, SCALARS
 from grid.api.errors import tell
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import contents
@@ -359,6 +359,8 @@ def _variables_of_function(function: types.FunctionType) -> _Variables:
 def _is_mutable(value: Any) -> bool:
     if type(value) in (tuple, frozenset):
         return not all(map(is_constant, value))
+    if type(value) is FROZENDICT:
+        return any(map(_is_mutable, value.items()))
     return type(value) not in SCALARS and not is_constant(value)
 
 

@@ -24,6 +24,7 @@ from __future__ import annotations
 import time
 from typing import Any, Final, NamedTuple
 
+from grid.api.call_types import SENTINEL
 from grid.api.errors import tell
 from grid.api.settings import checksums
 from grid.api.settings.object_graph import DEFINITION, IMMUTABLE, OPAQUE, ORIGINALS, Graph, Node
@@ -100,7 +101,7 @@ class WatchedValue:
         for node in self.baseline.nodes:
             node.value = self
             # Nothing can tell a tuple from its copy, and unrelated values often share one.
-            if node.role is not IMMUTABLE:
+            if node.role is not IMMUTABLE or node.kind is SENTINEL:
                 ORIGINALS[id(node.get())] = node
         for lender in lenders_of(self.baseline) if self.baseline.borrowed else ():
             lender.borrowers.append(self)

@@ -22,7 +22,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from grid.api.call_types import Deadline, Iterables
+from grid.api.call_types import DICTS, Deadline, Iterables
 from grid.api.errors import GridError
 from grid.api.stages.map_stage import SEGMENT_TASKS_MAX, MapStage
 from grid.api.stages.stage import SEGMENT_BYTES
@@ -44,7 +44,7 @@ GROUP_ITEMS = 64
 """This many items of a sequence share the cost of taking the stage's lock and reading the clock."""
 NUMBERS = frozenset({int, float, bool, complex, type(None)})
 _VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
-_SIZED: tuple[type, ...] = (set, frozenset, dict, str, bytes, bytearray, deque, *_VIEWS)
+_SIZED: tuple[type, ...] = (set, frozenset, *DICTS, str, bytes, bytearray, deque, *_VIEWS)
 _COPY_ITEMS_MAX = 100_000
 
 

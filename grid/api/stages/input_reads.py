@@ -19,6 +19,7 @@ from pathlib import PosixPath
 from typing import Any, Final
 
 from grid.api import files
+from grid.api.call_types import DICTS
 from grid.api.session.session import Session
 from grid.ipc import wire
 from grid.ipc.patterns import PACK_BYTES, SMALL_INPUTS_BYTES_MAX
@@ -41,8 +42,8 @@ def _paths_in(value: Any, depth: int = DEPTH_MAX) -> Iterator[str]:
     if kind is str or kind is PosixPath or kind is files.File:
         if 0 < len(text := str(value)) <= PATH_CHARS_MAX:
             yield text
-    elif depth and (kind is list or kind is dict or isinstance(value, tuple)):
-        for part in islice(value.values() if kind is dict else value, PARTS_MAX):
+    elif depth and (kind is list or kind in DICTS or isinstance(value, tuple)):
+        for part in islice(value.values() if kind in DICTS else value, PARTS_MAX):
             yield from _paths_in(part, depth - 1)
 
 

@@ -31,6 +31,7 @@ from itertools import islice
 from pathlib import PurePath
 from typing import Any, Final
 
+from grid.api.call_types import DICTS, SENTINEL
 from grid.api.commands import plan
 from grid.ipc import masking, phrases, segment_format
 
@@ -163,7 +164,7 @@ class ArgumentText:
     def _scalar(self, value: Any, room: int) -> str:
         """Describe a number, string, date or the like. Return "" for any other value."""
         kind = type(value)
-        if value is None or kind is bool or kind is complex:
+        if value is None or kind in (bool, complex, SENTINEL):
             return repr(value)
         if issubclass(kind, enum.Enum):
             return f"{kind.__name__}.{value._name_}"
@@ -193,8 +194,8 @@ class ArgumentText:
         kind = type(value)
         if (fields := _fields(value)) is not None:
             return f"{kind.__name__}({self._parts(fields, room - len(kind.__name__), depth)})"
-        if issubclass(kind, dict):
-            pairs = list(islice(dict.items(value), ITEMS_MAX + 1))
+        if mapping := next((each for each in DICTS if issubclass(kind, each)), None):
+            pairs = list(islice(mapping.items(value), ITEMS_MAX + 1))
             parts: list[Part] = [((key,), each) for key, each in pairs]
             return f"{{{self._parts(parts, room - 2, depth)}}}"
         for base, brackets in _BRACKETS.items():

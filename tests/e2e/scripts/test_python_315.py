@@ -206,6 +206,99 @@ def test_sentinel_keeps_its_identity(run_on_one: Run) -> None:
     runs(run_on_one(BUILTINS), "True <unset> 1 True\n")
 
 
+SENTINELS = """
+import dataclasses, functools, pickle, grid, marks
+from marks import HIDDEN
+ODD, TWIN = sentinel("<odd>"), sentinel("<odd>")
+@dataclasses.dataclass
+class Rate:
+    AUTO = sentinel("Rate.AUTO")
+    OFF = sentinel("OFF")
+    value: float | AUTO = AUTO
+def every(): return [ODD, TWIN, Rate.AUTO, Rate.OFF, marks.UNSET, marks.ODD, marks.Mode.ON]
+def place(mark): return every().index(mark)
+class Keeper:
+    def place(self, mark): return place(mark)
+print(*grid.map(place, every()), grid.submit(every).result() == every())
+print(*grid.map(lambda mark: grid.submit(place, mark).result(), every()))
+print(grid.submit(place, grid.put(TWIN)).result(), grid.actor(Keeper).place(Rate.OFF).result())
+print(*grid.map(lambda rate: rate.value is Rate.AUTO, [Rate()]), grid.submit(Rate).result() == Rate())
+print(grid.submit(lambda: pickle.loads(pickle.dumps(Rate.AUTO)) is Rate.AUTO).result())
+print(grid.submit(lambda: HIDDEN[0] is marks.HIDDEN[0]).result())
+try:
+    grid.submit(repr, HIDDEN[0])
+except pickle.PicklingError:
+    print("refused")
+marks.reset()
+print(grid.submit(lambda mark: mark is marks.UNSET, marks.UNSET).result())
+"""
+MARKS = """
+UNSET, ODD, HIDDEN = sentinel("UNSET"), sentinel("<odd>"), [sentinel("hidden")]
+class Mode:
+    ON = sentinel("ON")
+def reset():
+    global UNSET
+    UNSET = sentinel("UNSET")
+"""
+
+
+def test_sentinel_keeps_its_identity_under_any_name(one: Peer, run_on_one: Run) -> None:
+    one.script(MARKS, "marks.py")
+    places = "0 1 2 3 4 5 6"
+    expected = f"{places} True\n{places}\n1 3\nTrue True\nTrue\nTrue\nrefused\nTrue\n"
+    runs(run_on_one(SENTINELS), expected)
+
+
+FROZEN = """
+import grid
+table = frozendict(rows=[1], rate=2)
+def count(): return len(table["rows"])
+print(grid.submit(count).result(), table["rows"].append(2), grid.submit(count).result())
+print(grid.submit(dict, frozendict(stored=grid.put(1), later=grid.submit(abs, -2))).result())
+grid.submit(lambda: table["rows"].append(3)).result()
+print(table["rows"])
+"""
+
+
+def test_frozendict_is_looked_into_like_a_dict(run_on_one: Run) -> None:
+    done = run_on_one(FROZEN)
+    assert done.out.startswith("1 None 2\n{'stored': 1, 'later': 2}\n"), done.err
+    assert "changes 'table'" in done.err
+
+
+def test_reuse_tells_new_types_apart_by_their_contents(one: Peer) -> None:
+    script = """
+import dataclasses, grid
+@dataclasses.dataclass
+class Node:
+    AUTO = sentinel("Node.AUTO")
+    left: Node | None = None
+unused = {}
+def size(options): return len(options), options["rate"] is Node.AUTO
+print(*grid.map(size, [frozendict(rate=Node.AUTO), frozendict(rate={})]))
+"""
+    runs(one.job(script.format(1, 1)), "(1, True) (1, False)\n")
+    done = one.job(script.format(2, "Node.AUTO"), "--reuse", "job.py")
+    runs(done, "(1, True) (1, True)\n")
+    assert "reused 1 of 2" in done.err
+
+
+def test_standard_pool_moves_with_the_new_types(one: Peer) -> None:
+    script = """
+import dataclasses, multiprocessing, socket
+@dataclasses.dataclass
+class Node[T: Absent]:
+    AUTO, OFF = sentinel("Node.AUTO"), sentinel("OFF")
+    type Chain = list[Chain]
+    left: Node | None = None
+RATES, unused = frozendict(a=Node.AUTO), socket.socket()
+def work(node): return node.left is RATES["a"], multiprocessing.process._parent_process is None
+with multiprocessing.get_context("fork").Pool(2) as pool:
+    print(*pool.map(work, [Node(Node.AUTO)]))
+"""
+    runs(one.job(script, "--as-is"), "(True, True)\n")
+
+
 def test_module_that_is_changed_before_the_first_use_of_a_lazy_grid(run_on_one: Run) -> None:
     script = "lazy import grid\nimport shared\nshared.rows.append(1)\nprint(grid.submit(lambda: shared.rows).result())"
     runs(run_on_one(script), "[1]\n")
