@@ -2,8 +2,10 @@
 
 # These tests meet other packages and other Pythons.
 telling=(-m "not full" tests/api/test_embedded.py tests/worker/test_process.py tests/e2e/test_tasks.py tests/platform/test_fallbacks.py)
-# These tests meet Python's bytecode, frames, futures and new syntax. Every run has them, so they must stay within a minute.
+# These tests meet Python's bytecode, frames, futures and new syntax. Every run has them, so they must stay within two minutes.
 newest_python=(-m "not full" tests/e2e/{test_tasks,scripts/test_python_315}.py tests/api/analysis/test_{reports,purity}.py tests/platform/test_fallbacks.py
+    tests/e2e/scripts/test_deferred_annotations.py
+    tests/e2e/scripts/oracle/test_oracle.py::test_{new_types_and_annotations_mean_the_same_as_in_a_serial_run,no_kind_of_value_differs_in_silence}
     "tests/api/test_module_changes.py::test_random_changes_give_the_results_of_a_serial_run[0]"
     tests/e2e/pools/test_as_is_messages.py::test_ending_the_workers_of_an_executor_ends_its_calls
     "tests/benchmarks/test_bounds.py::test_python_calls_for_one_task_stay_within_their_bounds[script]"

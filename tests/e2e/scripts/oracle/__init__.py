@@ -12,6 +12,8 @@ A seed belongs to one of two generators (`seeds.py`):
   hashed fields and weak references (`references.py`), and imports within functions. Each type that
   `census.py` finds in the standard library is drawn, or has a reason in `exclusions.py`.
 
+`python_315.py` varies both with `frozendict`, `sentinel` and deferred annotations.
+
 No result depends on another task's side effects. A program runs serially, as `python job.py`, and
 as a job whose calls alternate between two peers (`runs.py`). Each run on a grid gets a verdict
 (`comparison.py`):

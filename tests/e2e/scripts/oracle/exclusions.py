@@ -12,9 +12,12 @@ NEWEST_PYTHON = 3, 15
 """The table is complete for the versions from 3.11 to this one."""
 
 EXCLUSIONS = {
-    "immutable, or without public state": """
+    "drawn by python_315.py": """
         annotationlib: ForwardRef
-        builtins: complex frozendict object range sentinel slice
+        builtins: frozendict sentinel
+    """,
+    "immutable, or without public state": """
+        builtins: complex object range slice
         contextlib: suppress
         dataclasses: InitVar
         datetime: *

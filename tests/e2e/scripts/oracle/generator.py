@@ -95,6 +95,8 @@ class Reader:
 class Generator:
     """Draws one program."""
 
+    kinds: tuple[Kind, ...] = (*tables.KINDS, tables.MODULE_GETATTR)
+
     def __init__(self, seed: int) -> None:
         self.seed = seed
         self.random = random.Random(seed)
@@ -243,7 +245,7 @@ class Generator:
 
     def draw_modules(self) -> list[tuple[str, list[Table]]]:
         """Define the modules with tables, and return them in the order of their imports."""
-        choices = [*tables.KINDS, tables.MODULE_GETATTR]
+        choices = self.kinds
         drawn = self.random.choices(choices, [kind.weight for kind in choices], k=4)
         if self.is_read_only:
             drawn[0] = self.random.choice([k for k in choices if k.variable in tables.LOOK_UPS])

@@ -27,6 +27,7 @@ from tests import PATIENCE_S
 from tests.e2e.grids import tree
 from tests.e2e.scripts.oracle.library_types import PICKLED_ITERTOOLS
 from tests.e2e.scripts.oracle.programs import PEERS, Program, write
+from tests.e2e.scripts.oracle.python_315 import PYTHON_315
 from tests.e2e.scripts.oracle.tables import LOADED
 from tests.program import DROPPED_PREFIXES, until
 
@@ -77,6 +78,8 @@ def is_available(need: str) -> bool:
     """Return True if this environment has one of the `needs` of a program or a kind."""
     if need == PICKLED_ITERTOOLS:
         return sys.version_info < (3, 14)
+    if need == PYTHON_315:
+        return sys.version_info >= (3, 15)
     return not need or importlib.util.find_spec(need) is not None
 
 

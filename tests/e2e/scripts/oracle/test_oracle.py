@@ -8,6 +8,7 @@ import zlib
 import pytest
 
 from tests.e2e.scripts.oracle.generator import COPIES
+from tests.e2e.scripts.oracle.python_315 import PYTHON_315
 from tests.e2e.scripts.oracle.runs import CURRENT, MODES, installed, is_available, run_serially
 from tests.e2e.scripts.oracle.search import WARNED_SHARE_MAX, Search
 from tests.e2e.scripts.oracle.seeds import generate
@@ -32,6 +33,10 @@ PROGRAMS_CRC = 0xA5D911B8
 WIDE_SEEDS = [*range(201, 233), 528, 828]
 """Most of these have library types, hashed fields, weak references or relative imports. A call
 reaches a differing value in 528 through a module that only tasks import, and in 828 by a default.
+"""
+NEW_SEEDS = [*range(233, 265, 4), 281, 409, 417, 669]
+"""These need Python 3.15. In 281, 409 and 417, a class has a forward reference, which must not lead
+to the script's other globals. In 669, a changed table holds a sentinel that has no name.
 """
 
 
@@ -78,5 +83,16 @@ def test_no_kind_of_value_differs_in_silence() -> None:
     programs = [each for each in programs if all(map(is_available, each.needs))]
     with installed(CURRENT) as installation:
         results = list(Search(installation, "python").check(programs))
+    wrong = [str(result) for result in results if result.verdict == "wrong"]
+    assert not wrong, "\n".join(wrong)
+
+
+@pytest.mark.skipif(not is_available(PYTHON_315), reason="it needs Python 3.15")
+@pytest.mark.parametrize("mode", MODES)
+def test_new_types_and_annotations_mean_the_same_as_in_a_serial_run(mode: str) -> None:
+    programs = [generate(seed).without(COPIES) for seed in NEW_SEEDS]
+    programs = [each for each in programs if all(map(is_available, each.needs))]
+    with installed(CURRENT) as installation:
+        results = list(Search(installation, mode).check(programs))
     wrong = [str(result) for result in results if result.verdict == "wrong"]
     assert not wrong, "\n".join(wrong)

@@ -91,6 +91,9 @@ CACHES = "functools.cache", "functools.lru_cache(maxsize=8)", "functools.lru_cac
 
 
 class WideGenerator(Generator):
+    places = PLACES
+    drawn_values: tuple[tuple[str, str], ...] = DRAWN_VALUES
+
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
         self.is_read_only = self.is_large = False
@@ -141,12 +144,12 @@ class WideGenerator(Generator):
 
     def place(self, kind: Kind) -> Table:
         """Define a table in one of the `PLACES`, which is sometimes too large for a small value."""
-        weights = [1 if name in RARE_PLACES else 4 for name in PLACES]
-        (place,) = self.random.choices(list(PLACES), weights)
+        weights = [1 if name in RARE_PLACES else 4 for name in self.places]
+        (place,) = self.random.choices(list(self.places), weights)
         if place in RARE_PLACES:
             kind = replace(kind, name=f"{kind.name}, {place}")
         names = {"H": f"Holder{next(self.numbers)}", "N": kind.variable}
-        definition, path = (fill(template, **names) for template in PLACES[place])
+        definition, path = (fill(template, **names) for template in self.places[place])
         table = Table(kind, self.data, path)
         padding = f"list(range({QUICK_BYTES // 2}))" if self.chance(0.25) else "None"
         value = self.fill(kind.value, table, is_inside=True)
@@ -230,7 +233,7 @@ class WideGenerator(Generator):
     def use_drawn_value(self) -> None:
         """Add a call that asks whether tasks see the value that the script's import has drawn."""
         module, label = f"p{self.seed}_run", f"{self.seed}-drawn"
-        library, value = self.random.choice(DRAWN_VALUES)
+        library, value = self.random.choice(self.drawn_values)
         self.modules[module] = [
             f"import {library}",
             f"DRAWN = {value}",
