@@ -73,7 +73,9 @@ class _Tmpdir:
         lasting = f"{overlays.UPPER}/{patterns.TEMPORARY_FOLDER}"
         self._spellings = {*map(os.fsencode, (self._folder, self._real_folder, lasting))}
         self._since_ns = lstat(setup.base_snapshot).st_mtime_ns
-        self._place = setup.sandbox.id if setup.sandbox else f"{os.uname().nodename} {self._folder}"
+        # A workspace's sandboxes share one folder. Without a sandbox, all of a machine's jobs do.
+        owner = f"{setup.peer} {self._since_ns}" if setup.sandbox else _identity(self._real_folder)
+        self._place = f"{os.uname().nodename} {owner}"
         """A text that is equal for the processes which share this folder."""
 
     def _entries(self) -> set[bytes]:
@@ -97,6 +99,13 @@ class _Tmpdir:
                 is_jobs = status.st_uid == os.geteuid() and status.st_ctime_ns >= self._since_ns
                 if stat.S_ISREG(mode) and is_jobs:
                     yield path.removeprefix(f"{self._real_folder}/"), status
+
+
+def _identity(folder: str) -> str:
+    with contextlib.suppress(OSError):
+        status = lstat(folder)
+        return f"{status.st_dev} {status.st_ino}"
+    return ""
 
 
 def _may_be_result(path: str) -> bool:

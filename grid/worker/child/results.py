@@ -175,6 +175,8 @@ class Reporter:
         self._charged_until_ns = 0
         """A report says how long its tasks took. The next one counts from this time."""
         self._writer = serialize.ResultWriter()
+        self._has_objects = False
+        """True if `_writer` has a result that is not among the `SCALAR_TYPES`."""
         self._unsent_reports: list[tuple[wire.Done | wire.Failed, list[wire.Buffer]]] = []
         """The reports that are complete, but not sent yet."""
         self._has_failed = False
@@ -242,6 +244,7 @@ class Reporter:
             # Classes that this result is the first to pickle get ids derived from this task.
             set_namespace(self._session.setup.job, self._run.stage, index)
             large_writer = None
+            self._has_objects = True
             try:
                 if self.stores_results:
                     # A result of that size gets a writer of its own. Any other one gives None.
@@ -471,10 +474,13 @@ class Reporter:
         # them.
         if self._temporary_files is not None and (new_temporaries := self._temporary_files.new()):
             self._attach_temporaries(self._first_unreported, new_temporaries)
-        # Most jobs leave nothing in `$TMPDIR`, and their results need not be searched.
-        if self._temporary_files and self._temporary_files.has_seen_any and tmpdir_results.sender:
-            found = tmpdir_results.sender.take(self._writer.pickles())
+        # Most jobs leave nothing in `$TMPDIR`, and numbers name no file, so few need a search.
+        sender = tmpdir_results.sender
+        is_used = self._temporary_files is not None and self._temporary_files.has_seen_any
+        if sender and is_used and (self._has_objects or sender.printed):
+            found = sender.take(self._writer.pickles())
             self.attach(self._first_unreported, TaskEffects(tmpdir_files=found))
+        self._has_objects = False
         lo = self._first_unreported
         self._first_unreported += count
         elapsed_us = (now_ns - self._charged_until_ns) // 1000
