@@ -17,6 +17,9 @@ daemon that `grid join` runs on each machine, and they print the answer.
 - `errors.py` maps errors to exit statuses, and `interrupts.py` handles signals.
 - `follow.py` shows a submitted job until it ends.
 - `download.py` fetches a job's output files, and `destination.py` writes them safely.
+  `job_files.py` gets their list and contents from the peer.
+  `download_plan.py` records each change before it is made, and settles an interrupted download,
+  with `torn_appends.py`. `cut_uploads.py` does that for the uploads into a shell.
   `project_files.py` recognizes those that would choose a later submission's packages.
   `comparison.py` decides between the user's version of a file and the job's, by the record of
   transfers in `history.py`. `aside.py` keeps the version that loses its place, and `removals.py`

@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from enum import StrEnum
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 
 from cli.comparison import has_data
 from cli.destination import Destination, written_whole
@@ -35,6 +35,9 @@ from grid.packing.versions import Version, is_at
 PREVIOUS: Final = "previous"
 OPTIONS_SHOWN_MAX: Final = 3
 """The number of `--file` options that a warning spells out."""
+
+Place: TypeAlias = Callable[[Destination, str, File], bool]
+"""Writes one of the job's files, or returns False."""
 
 
 class Reason(StrEnum):
@@ -54,6 +57,14 @@ class Reason(StrEnum):
         "{folder}"
     )
     ROWS = "another job has added to {names} too. That version stays, and this job's is in {folder}"
+    CUT = (
+        "{names} changed here after an interrupted download, and may lack some of the job's rows. "
+        "It stays as it is, and the job's version is in {folder}"
+    )
+    TORN = (
+        "an interrupted download had added only some rows to {names}. The rest now stands before "
+        "the rows that were added since. What you had is kept in {folder}"
+    )
     OPEN = "a program has the database {names} open, so the job's version is in {folder}"
     UNSENT = (
         "the job's output replaces {names}, which you did not send. What you had is kept in "
@@ -75,27 +86,23 @@ PURPOSES: Final = {
 class Aside:
     """Puts files aside for a download of `job` into the folder `into`.
 
-    `place` writes one of the job's files, or returns False. The methods take the absolute path of a
-    file's usual place, and raise OSError.
+    The methods take the absolute path of a file's usual place, and raise OSError.
     """
 
-    def __init__(
-        self, job: str, into: str, place: Callable[[Destination, str, File], bool]
-    ) -> None:
+    def __init__(self, job: str, into: str) -> None:
         self._into = into
-        self._first_folder = os.path.join(into, f"grid-{job[:8]}")
-        self._place = place
+        self.first_folder = os.path.join(into, f"grid-{job[:8]}")
         self._files: dict[tuple[Reason, str], dict[str, str]] = defaultdict(dict)
         """By reason and folder, the path of each file, and its name in the job."""
 
-    def write(self, path: str, file: File, version: Version, reason: Reason) -> bool:
+    def write(self, path: str, file: File, version: Version, reason: Reason, place: Place) -> bool:
         """Write the job's version of a file aside, or return False if it is refused."""
         name = self._name(path)
         folder = self._folder(name, partial(is_at, version))
         # The second argument returns the folder that a file must not leave.
         destination = Destination(folder, lambda name: folder)
         target = destination.path_of(name, file.mode or 0)
-        if target is None or not self._place(destination, target, file):
+        if target is None or not place(destination, target, file):
             return False
         self._files[reason, folder][path] = file.name
         return True
@@ -131,13 +138,13 @@ class Aside:
 
         `is_same` says whether a file that is already there has the right content.
         """
-        folder = self._first_folder
+        folder = self.first_folder
         numbers = itertools.count(2)
         while os.path.lexists(folder):
             # `is_ours` rejects a link or another user's folder, which anyone could plant in /tmp.
             if is_ours(folder) and _can_take(folder, name, is_same):
                 return folder
-            folder = f"{self._first_folder}-{next(numbers)}"
+            folder = f"{self.first_folder}-{next(numbers)}"
         os.mkdir(folder)
         return folder
 

@@ -2,17 +2,26 @@
 
 These are the user's file, the job's, and the version that both last shared (see `cli.history`).
 
-    the user's    the job's    result
-    missing       any          the job's is written
-    unchanged     any          the job's is written
-    changed       unchanged    the user's stays
-    grown         appended     the job's rows are added to the user's file
-    changed       changed      both are kept: a shell's goes aside, and a job's takes the place
+The first row that fits decides, and `Comparison.action` has a test for each.
+
+    the user's file                     the job's file           action
+    missing, or as the job had it       any                      WRITE
+    any                                 has arrived before       LEAVE
+    a copy of the job's, or its start   any                      WRITE
+    may have some of the job's rows     appended                 SET_ASIDE_CUT
+    grown                               appended                 APPEND
+    has another job's rows              has rows, too            SET_ASIDE_ROWS
+    not sent, and in another folder     begun by appending       SET_ASIDE_PART
+    unchanged, but not sent             may have built on it     DISPLACE_UNSENT
+    unchanged                           any                      WRITE
+    changed                             a shell's                SET_ASIDE_EDIT
+    emptied                             any                      WRITE
+    changed                             any                      DISPLACE_CHANGED
 
 A file that was not sent has no shared version. It counts as unchanged if it still has its stamp
 (see `grid.packing.versions`), or the content of a download from before the submission. The job may
 overwrite such a file, as it would at home. But if the job might have built on a file that it had
-found there, both versions are kept. The job's leader marks these cases in the file's mode.
+found there, both versions are kept. The job's leader reports how it was written (see `Origin`).
 
 For example, results.csv is sent with the jobs A and B, which append a row each. A's file replaces
 the unchanged one. B's then finds that the user's has grown, and adds only its own row. That makes
@@ -29,13 +38,37 @@ from functools import cached_property
 from typing import Final
 
 from cli.destination import is_as_old
-from cli.history import History, Kind, Transfer
+from cli.history import UNKNOWN, History, Kind, Transfer
 from grid.ipc.answers.following import File
+from grid.packing.appended_rows import rows_of
 from grid.packing.versions import Version, chunks_of, is_at
 from grid.protocol.job import APPENDED, APPENDED_UNSEEN, MAYBE_UNSEEN
 from grid.storage.blobs.manifest import DIGEST_BYTES
 
 EMPTY: Final = Version.of([])
+
+
+class Origin(Enum):
+    """The ways in which a job can have written a file. Each value is the marks in its mode."""
+
+    OVERWRITTEN = 0
+    APPENDED_TO_SENT = APPENDED
+    BEGUN_BY_APPENDING = APPENDED_UNSEEN
+    """The file was not sent, so the job's has only the new rows."""
+    MAY_HAVE_BUILT_ON = MAYBE_UNSEEN
+    """The file was not sent, and the job might have kept some of its content."""
+    CREATED_THEN_APPENDED = MAYBE_UNSEEN | APPENDED
+    """Likewise, as by `test -f t.csv || echo HEADER > t.csv; echo ROW >> t.csv`."""
+
+    @classmethod
+    def of(cls, mode: int) -> Origin:
+        marks = mode & (APPENDED | APPENDED_UNSEEN | MAYBE_UNSEEN) if stat.S_ISREG(mode) else 0
+        return ORIGINS.get(marks, cls.MAY_HAVE_BUILT_ON)
+
+
+ORIGINS: Final = {origin.value: origin for origin in Origin}
+ONLY_APPENDED: Final = Origin.APPENDED_TO_SENT, Origin.BEGUN_BY_APPENDING
+DOUBTFUL: Final = Origin.MAY_HAVE_BUILT_ON, Origin.CREATED_THEN_APPENDED
 
 
 class Action(Enum):
@@ -54,6 +87,8 @@ class Action(Enum):
     """A shell and the user have both changed the file."""
     SET_ASIDE_ROWS = auto()
     """Two jobs have added to the file in ways that can't be combined. The download fails."""
+    SET_ASIDE_CUT = auto()
+    """An interrupted download may have added some of the job's rows. The download fails."""
 
 
 def version_of(file: File, bodies: Callable[[File], Iterable[bytes]]) -> Version:
@@ -82,111 +117,167 @@ class Comparison:
         self._file = file
         self._bodies = bodies
         self._history = history
-        self._marks = mode if stat.S_ISREG(mode := file.mode or 0) else 0
-        self.is_appended = bool(
-            self._marks & (APPENDED | APPENDED_UNSEEN) and not self._marks & MAYBE_UNSEEN
-        )
-        """True if the job has only appended to the file."""
+        self._origin = Origin.of(file.mode or 0)
+        self.is_appended = self._origin in ONLY_APPENDED
 
     @cached_property
     def shared(self) -> Transfer | None:
         return self._history.shared(self._path)
 
     def action(self) -> Action:
-        """Return what the download must do with the file."""
-        # No data is lost if one link replaces another.
-        are_links = stat.S_ISLNK(self._file.mode or 0) and os.path.islink(self._path)
-        if are_links or not os.path.isfile(self._path) or self._may_be_replaced():
+        """Return what the download must do with the file, by the table at the top."""
+        if self._is_replaceable():
             return Action.WRITE
-        if self.shared and self.shared.version == self.version and not self._is_wanted_back():
+        if self._has_arrived():
             return Action.LEAVE
-        if action := self._for_appended() if self.is_appended else self._for_rewritten():
-            return action
-        if self._history.is_unchanged(self._path) and not self._has_new_log():
-            is_doubtful = self._marks & MAYBE_UNSEEN and has_data(self._path)
-            return Action.DISPLACE_UNSENT if is_doubtful else Action.WRITE
+        if self._is_copy():
+            return Action.WRITE
+        if self._may_have_some_rows():
+            return Action.SET_ASIDE_CUT
+        if self._can_add_rows:
+            return Action.APPEND
+        if self._has_rival_rows():
+            return Action.SET_ASIDE_ROWS
+        if self._is_other_file():
+            return Action.SET_ASIDE_PART
+        if self._is_unchanged and self._origin in DOUBTFUL and has_data(self._path):
+            return Action.DISPLACE_UNSENT
+        if self._is_unchanged:
+            return Action.WRITE
         if self._history.is_shell:
             return Action.SET_ASIDE_EDIT
-        return Action.DISPLACE_CHANGED if has_data(self._path) else Action.WRITE
-
-    def merged(self) -> Iterator[bytes]:
-        """Yield the user's content, followed by the rows that the job has appended."""
-        start = self._base.size if self._base else 0
-        # Each job that begins a table writes its header.
-        if not start and _begins_with(chunks_of(self._path), header := self._header()):
-            start = header.size
-        yield from chunks_of(self._path)
-        for body in self._bodies(self._file):
-            yield body[start:]
-            start = max(start - len(body), 0)
-
-    def _header(self) -> Version:
-        """Return the first line of the job's file if it names the columns of a table with rows."""
-        # Imported here because it loads much of what runs in a job.
-        from grid.api.folders.merging import kinds
-
-        beginning = b""
-        # All chunks are consumed, which ends the peer's stream cleanly.
-        for body in self._bodies(self._file):
-            beginning = beginning or body
-        line, _, rows = beginning.partition(b"\n")
-        is_table = self._path.lower().endswith(kinds.TABLE_SUFFIXES)
-        is_header = is_table and rows and not kinds.has_number(line)
-        return Version.of([line, b"\n"]) if is_header else EMPTY
-
-    def _for_appended(self) -> Action | None:
-        """Return the action for a file to which the job has appended, if that fact decides it."""
-        if not has_data(self._path) and not (self._base and self._base.size):
+        if not has_data(self._path):
             return Action.WRITE
-        if self._history.is_superseded(self._path):
-            return Action.LEAVE
-        is_extension = _begins_with(self._bodies(self._file), self._base)
-        if download := self._download:
-            # An early copy from an earlier attempt has the job's own rows, and not another job's.
-            if download.kind == Kind.EARLY_COPY and download.job in self._history.attempts:
-                return Action.WRITE if _begins_with(self._bodies(self._file), self._own) else None
-            # A folder other than that of the submission may hold any other run's file.
-            can_add = self.shared or _begins_with(chunks_of(self._path), self._base)
-            if is_extension and can_add:
-                return Action.APPEND
-            return Action.WRITE if self._has_users_rows() else Action.SET_ASIDE_ROWS
+        return Action.DISPLACE_CHANGED
+
+    def rows(self) -> Iterator[bytes]:
+        """Yield the rows that `Action.APPEND` adds to the user's file."""
+        present = next(iter(chunks_of(self._path)), b"")
+        base_bytes = self._base.size if self._base else 0
+        return rows_of(self._path, self._bodies(self._file), base_bytes, present)
+
+    def can_grow(self) -> bool:
+        """Return whether `Action.WRITE` need only add `rest` to the user's file."""
+        may_grow = self.is_appended or self.was_copied
+        return may_grow and not stat.S_ISLNK(self._file.mode or 0) and self._extends_own()
+
+    def rest(self) -> Iterator[bytes]:
+        """Yield what the job's file has beyond the length of the user's."""
+        return rows_of("", self._bodies(self._file), self.own.size if self.own else 0, b"")
+
+    @property
+    def was_copied(self) -> bool:
+        """True if the file has last come with `--now`."""
+        return self.shared is not None and self.shared.kind == Kind.EARLY_COPY
+
+    def _extends_own(self) -> bool:
+        """Return whether the job's file begins with all of the user's, and goes on."""
+        return self.own != self.version and _begins_with(self._bodies(self._file), self.own)
+
+    # ---- the rows of the table ----
+
+    def _is_replaceable(self) -> bool:
+        """Return whether the user has no file, or one that the job has had or has overwritten."""
+        # No data is lost if one link replaces another.
+        are_links = stat.S_ISLNK(self._file.mode or 0) and os.path.islink(self._path)
+        if are_links or not os.path.isfile(self._path):
+            return True
+        known = self.shared.version if self.shared else self._sent
+        # The stamp spares reading the large output of an earlier run.
+        if known is None and self._origin is Origin.OVERWRITTEN:
+            known = self._history.originals.unsent.get(self._path)
+        return is_at(known, self._path) and not self._has_new_log()
+
+    def _has_arrived(self) -> bool:
+        """Return whether the user has had the job's version, or a later step's with its rows."""
+        if self.shared and self.shared.version == self.version:
+            return not self._is_wanted_back()
+        return self.is_appended and self._history.is_superseded(self._path)
+
+    def _is_copy(self) -> bool:
+        """Return whether the user's file has nothing that the job's lacks."""
+        if not self.is_appended:
+            if self._has_begun_same_table():
+                return False
+            return self._is_equal() or (self._have_both_grown and self._extends_own())
+        if not has_data(self._path) and not (self._base and self._base.size):
+            return True
+        if self._is_own_early_copy():
+            return _begins_with(self._bodies(self._file), self.own)
+        if self._download:
+            return not self._can_add_rows and self._extends_own()
         # Equal content alone doesn't prove an earlier download, as each run may add the same line.
         # But a shell's rows are never added to the user's edit, so there is nothing to put aside.
-        is_copy = is_as_old(os.stat(self._path), self._file.time_ns or 0)
-        if self._is_equal() and (is_copy or self._history.is_shell):
-            return Action.WRITE
-        # Only in the folder of the submission is it the file to which the job meant to append.
-        is_meant = self._path == self._submitted_path and not os.path.islink(self._path)
-        if self._marks & APPENDED_UNSEEN and not (self.shared or is_meant):
-            return Action.SET_ASIDE_PART
-        has_grown = _begins_with(chunks_of(self._path), self._base)
-        return Action.APPEND if is_extension and has_grown and not self._history.is_shell else None
+        has_jobs_time = is_as_old(os.stat(self._path), self._file.time_ns or 0)
+        is_from_job = has_jobs_time or self._history.is_shell or self._may_have_some_rows()
+        return is_from_job and self._is_equal()
 
-    def _for_rewritten(self) -> Action | None:
-        """Return the action for any other file, if the two contents alone decide it."""
-        # `test -f t.csv || echo HEADER > t.csv` can't be told from a plain overwrite.
-        is_concurrent = self._download and self._download.at_s > self._history.originals.taken_s
-        if self._marks & APPENDED and is_concurrent and not self.shared:
-            return Action.SET_ASIDE_ROWS
-        if self._is_equal():
-            return Action.WRITE
-        # A program may add rows by rewriting a table, and not every machine sees an append.
-        have_both_grown = (
-            self._base
-            and self._base.size
-            and self._download
-            and _begins_with(chunks_of(self._path), self._base)
-            and _begins_with(self._bodies(self._file), self._base)
-            and self._base != self.version
-        )
-        return Action.SET_ASIDE_ROWS if have_both_grown and not self._has_users_rows() else None
+    def _may_have_some_rows(self) -> bool:
+        return self.is_appended and self._base == UNKNOWN and not self._history.is_shell
+
+    @cached_property
+    def _can_add_rows(self) -> bool:
+        """True if the job has only appended, and the user's file has grown from the same base."""
+        if not self.is_appended or self._is_own_early_copy():
+            return False
+        if not _begins_with(self._bodies(self._file), self._base):
+            return False
+        if self._download:
+            # A folder other than that of the submission may hold any other run's file.
+            return self.shared is not None or _begins_with(chunks_of(self._path), self._base)
+        if self._history.is_shell or self._is_other_file():
+            return False
+        return _begins_with(chunks_of(self._path), self._base)
+
+    def _has_rival_rows(self) -> bool:
+        """Return whether the user's file is another job's download, and both jobs have rows."""
+        if self.is_appended:
+            return self._download is not None and not self._is_own_early_copy()
+        return self._has_begun_same_table() or self._have_both_grown
+
+    def _is_other_file(self) -> bool:
+        """Return whether the job's rows were meant for a file in the folder of the submission."""
+        if self._origin is not Origin.BEGUN_BY_APPENDING or self.shared or self._download:
+            return False
+        return self._path != self._submitted_path or os.path.islink(self._path)
+
+    @cached_property
+    def _is_unchanged(self) -> bool:
+        return self._history.is_unchanged(self._path) and not self._has_new_log()
+
+    # ---- the facts that they rest on ----
+
+    def _has_begun_same_table(self) -> bool:
+        """Return whether a job that ran at the same time has created the user's file, too."""
+        if self._origin is not Origin.CREATED_THEN_APPENDED or self.shared or not self._download:
+            return False
+        return self._download.at_s > self._history.originals.taken_s
+
+    @cached_property
+    def _have_both_grown(self) -> bool:
+        """True if another job's download and this job's file both add to the same content.
+
+        A program may add rows by rewriting a table, and not every machine sees an append.
+        """
+        base = self._base
+        if not (base and base.size and self._download) or base == self.version:
+            return False
+        contents = chunks_of(self._path), self._bodies(self._file)
+        return all(_begins_with(content, base) for content in contents)
+
+    def _is_own_early_copy(self) -> bool:
+        """Return whether the user's file came with `--now`, and so has no other job's rows."""
+        download = self._download
+        if download is None:
+            return False
+        return download.kind == Kind.EARLY_COPY and download.job in self._history.attempts
 
     @cached_property
     def _base(self) -> Version | None:
         """The content from which the job's file has started, if that is known."""
         if self.shared:
             return self.shared.version
-        return EMPTY if self._marks & APPENDED_UNSEEN else self._sent
+        return EMPTY if self._origin is Origin.BEGUN_BY_APPENDING else self._sent
 
     @property
     def _sent(self) -> Version | None:
@@ -198,21 +289,13 @@ class Comparison:
         return os.path.normpath(f"{self._history.originals.folder}/{self._file.name}")
 
     @cached_property
-    def _own(self) -> Version | None:
+    def own(self) -> Version | None:
         """The version of the user's file, or None if it can't be read."""
         return Version.of(chunks_of(self._path)) if os.access(self._path, os.R_OK) else None
 
     @cached_property
     def _download(self) -> Transfer | None:
         return self._history.last_download(self._path)
-
-    def _may_be_replaced(self) -> bool:
-        """Return whether the user's file is one that the job has had, or has overwritten."""
-        known = self.shared.version if self.shared else self._sent
-        # The stamp spares reading the large output of an earlier run.
-        if known is None and not self._marks & (APPENDED_UNSEEN | MAYBE_UNSEEN):
-            known = self._history.originals.unsent.get(self._path)
-        return is_at(known, self._path) and not self._has_new_log()
 
     def _is_wanted_back(self) -> bool:
         """Return whether this is a repeated download, after another job's has taken the place."""
@@ -222,11 +305,7 @@ class Comparison:
 
     def _is_equal(self) -> bool:
         is_as_long = os.path.getsize(self._path) == self.version.size
-        return is_as_long and self._own == self.version and not has_data(f"{self._path}-wal")
-
-    def _has_users_rows(self) -> bool:
-        """Return whether the job's file begins with all of the user's, and goes on."""
-        return self._own != self.version and _begins_with(self._bodies(self._file), self._own)
+        return is_as_long and self.own == self.version and not has_data(f"{self._path}-wal")
 
     def _has_new_log(self) -> bool:
         """Return whether the file is an SQLite database whose write-ahead log has changed."""
@@ -235,7 +314,7 @@ class Comparison:
 
 
 def _begins_with(chunks: Iterable[bytes], version: Version | None) -> bool:
-    """Return whether a content begins with this version."""
+    """Return whether a content begins with this version. All chunks are consumed."""
 
     def prefix(size: int) -> Iterator[bytes]:
         for chunk in chunks:

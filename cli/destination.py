@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import math
 import os
 import re
@@ -32,6 +33,7 @@ from typing import BinaryIO, Final
 
 from grid.ipc import umask
 from grid.packing import databases
+from grid.packing.versions import chunks_of
 from grid.platform.files import drop_acl
 
 STARTUP_NAMES = re.compile(
@@ -52,6 +54,8 @@ STAGING_PREFIX: Final = ".grid-download-"
 """The start of the name of a staging folder (see `cli.staging`). A job must not write into one,
 because its files are trusted to be what their names say.
 """
+PARTIAL_PREFIX: Final = f"{STAGING_PREFIX}partial-"
+"""The start of a temporary name. No job's file has it, so a later download may delete the file."""
 LINK_BYTES_MAX = 4096
 TIME_STEP_NS_MAX: Final = 2 * 10**9
 """The coarsest step to which a file system rounds times."""
@@ -81,6 +85,10 @@ def is_as_old(status: os.stat_result, time_ns: int) -> bool:
     return not time_ns or abs(status.st_mtime_ns - time_ns) < step_ns
 
 
+def temporary_name() -> str:
+    return PARTIAL_PREFIX + os.urandom(6).hex()
+
+
 @contextlib.contextmanager
 def written_whole(path: str | Path) -> Iterator[BinaryIO]:
     """Yield a file that replaces `path` if the block succeeds. Raises OSError.
@@ -92,7 +100,7 @@ def written_whole(path: str | Path) -> Iterator[BinaryIO]:
         with open(path, "wb") as file:
             yield file
         return
-    temporary = os.path.join(os.path.dirname(path), f".grid-{os.urandom(6).hex()}")
+    temporary = os.path.join(os.path.dirname(path), temporary_name())
     try:
         with open(temporary, "wb") as file:
             yield file
@@ -110,7 +118,10 @@ class Destination:
         self._bounds = bounds
         self._home = home_folder()
         self._umask = umask.current()
-        self._temporary = f".grid-{os.urandom(6).hex()}"
+        self.temporary = temporary_name()
+        """The name under which each file is written, in its own folder."""
+        self.generation = 0
+        """This number grows whenever earlier answers about paths may have become wrong."""
         # These are `_resolve` (the real path) and `_is_startup` with caches, for use on folders.
         self._real = functools.lru_cache(FOLDERS_CACHED)(self._resolve)
         self._is_startup_folder = functools.lru_cache(FOLDERS_CACHED)(self._is_startup)
@@ -181,33 +192,32 @@ class Destination:
         else:
             self._write(path, mode & 0o777, time_ns, bodies, staged)
         if outdates_cache:
+            self.generation += 1
             self._real.cache_clear()
             self._is_startup_folder.cache_clear()
         return True
 
-    def extend(self, path: str, time_ns: int, bodies: Iterable[bytes]) -> bool:
-        """Make a file grow to the content `bodies`, or return False unless that begins with it.
+    def extend(self, path: str, mode: int, time_ns: int, rows: Iterable[bytes]) -> None:
+        """Add `rows` to a file. The other arguments are those of `place`. Raises OSError.
 
-        A file with a second name is not changed, because that may be the user's backup.
+        The file grows in place, since a logger or TensorBoard may have it open, and would never see
+        a replacement. But a file with a second name is replaced, as that may be the user's backup.
         """
         old = os.lstat(path)
         if not stat.S_ISREG(old.st_mode) or old.st_nlink > 1 or not os.access(path, os.W_OK):
-            return False
+            self.place(path, mode, time_ns, itertools.chain(chunks_of(path), rows))
+            return
         try:
-            with open(path, "r+b") as file:
-                for body in bodies:
-                    known = file.read(len(body))
-                    if not body.startswith(known):
-                        return False
-                    file.write(body[len(known) :])
+            with open(path, "ab") as file:
+                for chunk in rows:
+                    file.write(chunk)
+                    file.flush()
         except BaseException:
-            # With any other content, the file would count as the user's own.
             os.truncate(path, old.st_size)
             os.utime(path, ns=(old.st_atime_ns, old.st_mtime_ns))
             raise
         if time_ns:
             os.utime(path, ns=(time_ns, time_ns))
-        return True
 
     def _resolve(self, path: str) -> str:
         """Return `os.path.realpath(path)`, using the cached real path of the parent folder."""
@@ -265,7 +275,7 @@ class Destination:
         # apply the user's old log to the job's new file.
         databases.merge_log(path)
         replaces = os.path.isfile(path) and not os.path.islink(path)
-        temporary = os.path.join(os.path.dirname(path), self._temporary)
+        temporary = os.path.join(os.path.dirname(path), self.temporary)
         # A replacement stays private until `_inherit` has given it the old file's permissions.
         descriptor = os.open(
             temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if replaces else mode

@@ -3,10 +3,6 @@
 `fetch_in_place` puts each file where `python job.py` would have written it, replacing files from
 earlier runs. `fetch` puts all files into one folder. Both get the data from this machine's peer.
 
-A `File` entry locates its content: `size` bytes at offset `start` of the blob `blob`, whose own
-size is `whole`. If `size == whole`, the file has the blob to itself. Otherwise the blob is a *pack*
-of several small files.
-
 Large blobs arrive in a staging folder first (`cli.staging`), and small ones through the control
 socket. A download that is repeated fetches no large blob that is staged or already in its place.
 
@@ -24,6 +20,7 @@ but only after all other files have been written.
 - A file is *lost* if no reachable machine has its blob.
 
 Once all files have arrived, those that the job has removed leave their places (`cli.removals`).
+Every change is recorded before it is made, so a download can be cut anywhere (`cli.download_plan`).
 
 *Early* files are those that `grid result --now` has fetched while the job was still running.
 """
@@ -36,15 +33,15 @@ import os
 import posixpath
 import stat
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import groupby
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import chain, groupby
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 from blake3 import blake3
-from msgspec.structs import replace
 
-from cli import removals
+from cli import cut_uploads, removals
 from cli.aside import Aside, Reason
 from cli.comparison import Action, Comparison, version_of
 from cli.dead_paths import DeadPaths
@@ -57,8 +54,11 @@ from cli.destination import (
 )
 from cli.display.console import console
 from cli.display.text import clean, files_line, listed
+from cli.download_plan import Planner, Stamp, Step, stamp_of
 from cli.errors import DETACHED, GRID_FAILED, Failure
-from cli.history import History, Kind
+from cli.history import ABSENT, History, Kind
+from cli.interrupts import termination_raises
+from cli.job_files import CACHED_PACKS_MAX, FileList, Packs, damaged, is_staged, read_range
 from cli.local_names import LocalNames
 from cli.project_files import ProjectFiles
 from cli.staging import Staging
@@ -69,25 +69,20 @@ from grid.ipc.phrases import bar, plural
 from grid.ipc.sweeps import names_inside
 from grid.packing import databases, downloads
 from grid.packing.versions import Version, chunks_of, is_at
-from grid.protocol import limits, listing
-from grid.storage.disk import folder_lock
+from grid.protocol import listing
 
 OUTPUT_PREFIX = "output/"
-PACK_BYTES_MAX = 16 << 20
-"""A pack is a blob with several small files. Packs up to this size are kept in memory. A correct
-peer makes packs of at most half this size.
-"""
-STAGED_BYTES_MIN = 1 << 20
-"""A blob of at least this size goes through the staging folder."""
-READ_BYTES = 1 << 20
 LINK_DEPTH_MAX = 40
 """Linux follows at most this many symbolic links in one path."""
-FILES_BETWEEN_UPDATES = 5_000
-"""The number of files between redraws of the progress line, or about half a second's work."""
+BATCH_FILES_MAX = 5_000
+"""The number of files in one plan, and between redraws of the progress line. They take about half a
+second, beside which the wait for the record's disk is short.
+"""
 SET_ASIDE = {
     Action.SET_ASIDE_PART: Reason.PART,
     Action.SET_ASIDE_EDIT: Reason.EDIT,
     Action.SET_ASIDE_ROWS: Reason.ROWS,
+    Action.SET_ASIDE_CUT: Reason.CUT,
 }
 REMEDIES = {
     Reason.ROWS: (
@@ -95,70 +90,14 @@ REMEDIES = {
         "combine the two versions yourself. Next time, create the file before you submit, and have "
         "the jobs only append to it",
     ),
+    Reason.CUT: (
+        "it can't be told which of the job's rows {} has already",
+        "add the missing rows from the job's version yourself",
+    ),
     Reason.OPEN: ("not written: {}", "close the database, and type: {}"),
 }
 """The error and the hint for each reason that fails the download."""
 DISPLACED = {Action.DISPLACE_CHANGED: Reason.CHANGED, Action.DISPLACE_UNSENT: Reason.UNSENT}
-
-
-class FileList:
-    """The complete list of a job's output files, built from the peer's reply to `result`.
-
-    If a job has many files, the reply contains placeholder entries that refer to compressed pages
-    of the list (see `grid.protocol.listing`). The constructor downloads these pages. They stay
-    compressed and are unpacked on each iteration, because a million entries would take half a
-    gigabyte.
-
-    The constructor raises Failure if the list is damaged, or is longer than a job may produce.
-    """
-
-    def __init__(self, client: Client, job: str, entries: Sequence[File]) -> None:
-        self._named = [entry for entry in entries if entry.name != listing.PLACEHOLDER]
-        """The files that the reply lists directly, outside any page."""
-        self._pages: list[bytes] = []
-        self.names: list[str] = []
-        self.size = self._name_chars = 0
-        self._count(self._named)
-        packs = Packs(client, job)
-        for entry in entries:
-            # For a page's placeholder, `start` is the page's number of files and `whole` is its
-            # size in bytes. A placeholder whose `start` is 0 only keeps a blob of file contents
-            # from being deleted. We skip it, because the pages list those files.
-            if entry.name == listing.PLACEHOLDER and entry.start:
-                if entry.whole > listing.PAGE_BYTES_MAX:
-                    raise damaged(f"one of its pages is too large ({entry.whole} bytes)")
-                self._pages.append(
-                    b"".join(packs.bodies(replace(entry, start=0, size=entry.whole)))
-                )
-                try:
-                    self._count(listing.unpack_page(self._pages[-1]))
-                except ValueError as error:
-                    raise damaged(error) from None
-
-    def _count(self, files: Sequence[File]) -> None:
-        self.names += [file.name for file in files]
-        self.size += sum(file.size for file in files)
-        self._name_chars += sum(len(file.name.lstrip("./")) for file in files)
-        if (
-            len(self.names) > limits.OUTPUT_FILES_MAX
-            or self._name_chars > limits.OUTPUT_NAME_CHARS_MAX
-        ):
-            raise damaged("it is longer than the limit for one job")
-
-    def __iter__(self) -> Iterator[File]:
-        yield from self._named
-        for page in self._pages:
-            yield from listing.unpack_page(page)
-
-
-def damaged(why: object) -> Failure:
-    """Return the error for a list of files that can't be read."""
-    return Failure(
-        "output",
-        f"the job's list of files is damaged: {clean(str(why))}",
-        "submit the job again. If that happens again, report it as a bug of peergrid",
-        status=GRID_FAILED,
-    )
 
 
 def history_of(home: Path, client: Client, job: str) -> History:
@@ -279,8 +218,9 @@ def _fetch(
     local_names = LocalNames(into)
     download = _Download(client, job, into, staging, history, local_names)
     try:
-        names = local_names.choose(names)
-        download.run(files, names, bounds, project_folders)
+        with termination_raises():
+            names = local_names.choose(names)
+            download.run(files, names, bounds, project_folders)
     except KeyboardInterrupt:
         message, hint = "the download was interrupted", f"to continue it: {staging.resume}"
         raise Failure("interrupted", message, hint, status=DETACHED) from None
@@ -340,6 +280,22 @@ def _fetch(
         )
 
 
+class _Decision(NamedTuple):
+    """What is to become of the job's `file`, whose local name is `name`."""
+
+    name: str
+    file: File
+    path: str = ""
+    stamp: Stamp = None
+    """The state of the user's file on which the decision rests."""
+    version: Version = ABSENT
+    report_in: list[str] | None = None
+    """For a file that is not written, the list that gets its name."""
+    reason: Reason | None = None
+    """Why a version goes aside. With a `step`, that is the user's, and otherwise the job's."""
+    step: Step | None = None
+
+
 class _Download:
     """Writes the files of one job, and lists the names by what became of them."""
 
@@ -364,11 +320,10 @@ class _Download:
         self.unplaced: dict[Reason, list[str]] = {}
         """The files that went aside for a reason that fails the download."""
         self.size = 0
-        self.aside = Aside(job, into, self._place)
+        self.aside = Aside(job, into)
         self._client = client
         self._job = job
         self._into = into
-        self._is_new_folder = not os.path.exists(into)
         self._staging = staging
         self._history = history
         self._left: list[str] = []
@@ -388,17 +343,17 @@ class _Download:
     ) -> None:
         """Write all files that are allowed and available. The arguments are those of `_fetch`."""
         into = self._into
-        # `destination` checks paths and writes files. Its `path_of` is None for a refused file, and
-        # `is_run_automatically` is true for a startup file.
-        destination = Destination(into, bounds)
-        project_rules = ProjectFiles(into, () if self._is_new_folder else names, project_folders)
-
-        def is_project_file(path: str) -> bool:
-            return not self._is_new_folder and any(
-                map(project_rules.includes, {path, destination.real_path(path)})
-            )
-
+        kind = Kind.EARLY_COPY if self._staging.is_early else Kind.DOWNLOAD
+        planner = self._planner = Planner(self._history, into, kind)
+        if names and not os.path.exists(into):
+            planner.new_folders.add(into)
+        self._is_new_folder = into in planner.new_folders
+        destination = self._destination = Destination(into, bounds)
+        project_names = () if self._is_new_folder else names
+        self._project = ProjectFiles(into, project_names, project_folders, planner.new_folders)
         # 1. Fetch the large blobs. To a shell, a file that was sent into it is output.
+        if self._history.is_shell and not self._staging.is_early:
+            self._settle_uploads(files)
         uploads = self._history.latest(Kind.UPLOAD)
         as_uploaded = {
             name
@@ -410,22 +365,20 @@ class _Download:
         def wanted() -> Iterator[tuple[str, File]]:
             return (each for each in zip(names, files, strict=True) if each[0] not in as_uploaded)
 
-        lost_blobs = self._stage(wanted(), sum(file.size for _, file in wanted()))
+        self._lost_blobs = self._stage(wanted(), sum(file.size for _, file in wanted()))
         # 2. Decide on each file. Another download must not come between a decision and its record.
-        if names:
+        if self._is_new_folder:
+            planner.reserve()
             os.makedirs(into, exist_ok=True)
-        with folder_lock(into), contextlib.closing(self._history):
-            for file_number, (name, file) in enumerate(_logs_last(wanted()), 1):
-                path = destination.path_of(name, _mode(file))
-                if path is None:
-                    self.refused.append(clean(name))
-                elif file.size and file.blob in lost_blobs and name not in self._already_placed:
-                    self.lost.append(clean(name))
-                else:
-                    self._deliver(destination, name, path, file, is_project_file(path))
-                if file_number % FILES_BETWEEN_UPDATES == 0:
-                    count = f"{file_number:,} of {plural(len(names), 'file')}"
-                    console.live([[(f"{bar(file_number, len(names), 20)} {count} fetched", "")]])
+        above = (self._path(name) for name in names if name.startswith("../"))
+        with planner.running(destination, os.path.commonpath([into, *above])):
+            self._history.add_descent()
+            count = 0
+            for batch in _batches(_logs_last(wanted())):
+                self._deliver_batch(batch)
+                if (count := count + len(batch)) >= BATCH_FILES_MAX:
+                    counted = f"{count:,} of {plural(len(names), 'file')}"
+                    console.live([[(f"{bar(count, len(names), 20)} {counted} fetched", "")]])
             # 3. Correct the links, now that their targets exist, and carry out the removals.
             if self._local.renamed:
                 self._redirect_links(destination)
@@ -433,10 +386,9 @@ class _Download:
                 self.lost or self.refused or self.startup or self.unplaced or self._staging.is_early
             )
             if is_complete:
-                self._remove(
-                    names,
-                    lambda path: is_project_file(path) or destination.is_run_automatically(path),
-                )
+                self._remove(names)
+            if not self.lost:
+                planner.new_folders.clear()
         self._report(names)
         # The next job with `--as-is` gets these files.
         downloads.record(os.path.join(into, name) for name in self.written)
@@ -455,66 +407,118 @@ class _Download:
         name = file.name.replace(unfinished_folder(self._job), "", 1)
         return os.path.normpath(os.path.join(self._history.originals.folder, name))
 
-    def _deliver(
-        self, destination: Destination, name: str, path: str, file: File, is_project_file: bool
-    ) -> None:
-        """Bring one available file to its place, or aside, or note why that is not done."""
-        is_startup = not self._is_new_folder and destination.is_run_automatically(path)
+    def _settle_uploads(self, files: FileList) -> None:
+        """Find out which files of an interrupted upload an ended shell has got."""
+        outputs = {self._source(file): file for file in files}
+
+        def has(path: str, version: Version) -> bool:
+            file = outputs.get(path)
+            return version == (version_of(file, self._packs.bodies) if file else ABSENT)
+
+        cut_uploads.settle(self._history, has, outputs)
+
+    def _is_project_file(self, path: str) -> bool:
+        spellings = path, self._destination.real_path(path)
+        return not self._is_new_folder and any(map(self._project.includes, {*spellings}))
+
+    def _is_startup_file(self, path: str) -> bool:
+        return not self._is_new_folder and self._destination.is_run_automatically(path)
+
+    def _deliver_batch(self, batch: list[tuple[str, File]]) -> None:
+        """Decide on some files, record the plan, and carry it out."""
+        generation = self._destination.generation
+        decisions = [self._decide(name, file) for name, file in batch]
+        self._planner.announce([each.step for each in decisions if each.step])
+        for planned in decisions:
+            decision = planned
+            # The user may have edited the file since, or an earlier file may be a link above it.
+            is_edited = planned.path and stamp_of(planned.path) != planned.stamp
+            if is_edited or self._destination.generation != generation:
+                decision = self._decide(planned.name, planned.file)
+                self._planner.revise(planned.step, decision.step)
+            self._deliver(decision)
+
+    def _decide(self, name: str, file: File) -> _Decision:
+        """Return what is to become of a file. This changes none of the user's files."""
+        path = self._destination.path_of(name, _mode(file))
+        if path is None:
+            return _Decision(name, file, report_in=self.refused)
+        if file.size and file.blob in self._lost_blobs and name not in self._already_placed:
+            return _Decision(name, file, report_in=self.lost)
 
         def bodies(file: File) -> Iterable[bytes]:
             return chunks_of(path) if name in self._already_placed else self._packs.bodies(file)
 
+        stamp = stamp_of(path)
         comparison = Comparison(path, file, bodies, self._history)
-        version = comparison.version
-        # If the user has the same content, there is nothing to put aside or to report.
-        if is_project_file or is_startup:
-            if is_at(version, path):
-                return
-            if not is_project_file:
-                self.startup.append(clean(name))
-            elif not self.aside.write(path, file, version, Reason.PROJECT):
-                self.refused.append(clean(name))
-            return
+        decided = partial(_Decision, name, file, path, stamp, comparison.version)
+        is_project_file = self._is_project_file(path)
+        if is_project_file or self._is_startup_file(path):
+            # If the user has the same content, there is nothing to put aside or to report.
+            if is_at(comparison.version, path):
+                return decided()
+            if is_project_file:
+                return decided(reason=Reason.PROJECT)
+            return decided(report_in=self.startup)
         action = comparison.action()
         if action is Action.LEAVE:
             # Appended rows have arrived before, and are among the others.
-            if not comparison.is_appended:
-                self._left.append(clean(name))
-            return
-        reason = SET_ASIDE.get(action) or (Reason.OPEN if databases.is_open(path) else None)
-        if reason:
-            if not self.aside.write(path, file, version, reason):
-                self.refused.append(clean(name))
-            elif reason in REMEDIES:
-                self.unplaced.setdefault(reason, []).append(clean(name))
-            return
-        if action in DISPLACED:
-            self.aside.keep_previous(path, file.name, DISPLACED[action])
-        result = version
-        if action is Action.APPEND:
-            if not destination.extend(path, 0, comparison.merged()):
-                destination.place(path, _mode(file), 0, comparison.merged())
-            result = Version.of(chunks_of(path))
-        elif name in self._already_placed:
-            # The job may have changed only the mode of one of its inputs.
-            destination.update_mode(path, _mode(file))
-        elif not (
-            self._extend(destination, path, file, comparison)
-            or self._place(destination, path, file)
-        ):
-            self.unsafe_links.append(clean(name))
-            return
-        if self._staging.is_early:
-            self._history.add(path, Kind.EARLY_COPY, version, number=file.time_ns or 0)
-        else:
-            self._history.add(path, Kind.DOWNLOAD, version, result)
-        # Rows that are not on record would be added again by the next download.
-        if action is Action.APPEND:
-            self._history.record.save()
-        self.written.append(name)
-        self.size += result.size
+            return decided(report_in=None if comparison.is_appended else self._left)
+        if reason := SET_ASIDE.get(action) or (Reason.OPEN if databases.is_open(path) else None):
+            return decided(reason=reason)
+        step = Step(path, stamp, comparison.version, comparison.version, file.time_ns or 0)
+        if comparison.is_appended or self._staging.is_early or (stamp and comparison.was_copied):
+            self._plan_rows(step, comparison, action)
+        return decided(reason=DISPLACED.get(action), step=step)
 
-    def _remove(self, names: list[str], is_protected: Callable[[str], bool]) -> None:
+    def _plan_rows(self, step: Step, comparison: Comparison, action: Action) -> None:
+        """Complete the step for a file that may grow: an early copy, or one with appended rows."""
+        if comparison.shared and comparison.shared.version == step.version:
+            return
+        own = comparison.own if os.path.isfile(step.path) else None
+        step.before = own or ABSENT
+        if own and action is Action.APPEND:
+            step.result = Version.of(chain(chunks_of(step.path), comparison.rows()))
+            step.time_ns = 0
+            step.rows_offset = self._planner.keep_rows(comparison.rows())
+        elif own and action is Action.WRITE and comparison.can_grow():
+            step.rows_offset = self._planner.keep_rows(comparison.rest())
+
+    def _deliver(self, decision: _Decision) -> None:
+        """Bring one file to its place, or aside, or note why that is not done."""
+        name, file, path, _, version, report_in, reason, step = decision
+        if report_in is not None:
+            report_in.append(clean(name))
+        elif step:
+            if reason:
+                self.aside.keep_previous(path, file.name, reason)
+            if self._take(step, name, file):
+                self._planner.done()
+                self.written.append(name)
+                self.size += step.result.size
+            else:
+                self._planner.revise(step, None)
+                self.unsafe_links.append(clean(name))
+        elif reason and not self.aside.write(path, file, version, reason, self._place):
+            self.refused.append(clean(name))
+        elif reason in REMEDIES:
+            self.unplaced.setdefault(reason, []).append(clean(name))
+
+    def _take(self, step: Step, name: str, file: File) -> bool:
+        """Give a file its planned content, or return False for a link that is not allowed."""
+        destination = self._destination
+        if step.before and step.rows_offset is not None:
+            rows = self._planner.rows(step.rows_offset, step.result.size - step.before.size)
+            chunks = rows.chunks(position=step.before.size)
+            destination.extend(step.path, _mode(file), step.time_ns, chunks)
+        elif name not in self._already_placed:
+            return self._place(destination, step.path, file)
+        # The job may have changed only the mode of one of its inputs.
+        if step.result == step.version:
+            destination.update_mode(step.path, _mode(file))
+        return True
+
+    def _remove(self, names: list[str]) -> None:
         """Carry out the removals of a job that has succeeded, in the folder of its submission."""
         history = self._history
         if not history.has_succeeded or history.originals.folder != self._into:
@@ -526,9 +530,13 @@ class _Download:
                 f"get only its output with: grid result {self._job[:8]} -o NEW_FOLDER",
                 status=GRID_FAILED,
             )
+
+        def is_protected(path: str) -> bool:
+            return self._is_project_file(path) or self._is_startup_file(path)
+
         outputs = map(self._path, names)
         if staying := removals.carry_out(
-            history.removed, outputs, history, self.aside, is_protected
+            history.removed, outputs, history, self.aside, self._planner, is_protected
         ):
             shown = listed([clean(os.path.relpath(path, self._into)) for path in staying])
             console.warn(
@@ -558,8 +566,8 @@ class _Download:
         folder = unfinished_folder(self._job)
         if cut_off := sum(folder in name for name in self.written):
             console.warn(
-                f"{plural(cut_off, 'file')} of stopped commands may be unfinished, and went into "
-                f"{clean(os.path.join(into, folder))}"
+                f"the grid has stopped or failed the program, so {plural(cut_off, 'file')} of it "
+                f"may be unfinished, and went into {clean(os.path.join(into, folder))}"
             )
         if self.unsafe_links:
             console.note(
@@ -596,7 +604,7 @@ class _Download:
         an entry is the size of its blob.
         """
         blob_sizes: dict[str, int] = {}
-        large = ((name, file) for name, file in files if _is_staged(file))
+        large = ((name, file) for name, file in files if is_staged(file))
         for _, grouped in groupby(large, _group_key):
             group = dict(grouped)
             file = next(iter(group.values()))
@@ -609,27 +617,10 @@ class _Download:
         # `complete` downloads the missing blobs. It first checks that `size` bytes fit on the disk.
         return self._staging.complete(self._client, blob_sizes, size)
 
-    def _extend(
-        self, destination: Destination, path: str, file: File, comparison: Comparison
-    ) -> bool:
-        """Let an early copy, or a file that the job has appended to, grow. Return True if it did.
-
-        A logger or TensorBoard may have the file open, and would never see a replacement.
-        """
-        if not os.path.isfile(path) or os.path.getsize(path) >= file.size:
-            return False
-        is_early_copy = comparison.shared and comparison.shared.kind == Kind.EARLY_COPY
-        if not (comparison.is_appended or is_early_copy) or stat.S_ISLNK(_mode(file)):
-            return False
-        is_extended = destination.extend(path, file.time_ns or 0, self._packs.bodies(file))
-        if is_extended:
-            destination.update_mode(path, _mode(file))
-        return is_extended
-
     def _place(self, destination: Destination, path: str, file: File) -> bool:
         """Write one file. The last file that needs a staged blob takes it over or deletes it."""
         is_last = False
-        if _is_staged(file):
+        if is_staged(file):
             self._blob_users[file.blob] -= 1
             is_last = not self._blob_users[file.blob]
         # A blob that is exactly this file can be renamed into place, which saves a copy.
@@ -640,6 +631,21 @@ class _Download:
         if is_last:
             self._staging.drop(file.blob)
         return is_placed
+
+
+def _batches(files: Iterable[tuple[str, File]]) -> Iterator[list[tuple[str, File]]]:
+    """Group files into batches that are small enough for one plan, and whose packs stay cached."""
+    batch: list[tuple[str, File]] = []
+    packs: set[str] = set()
+    for name, file in files:
+        if file.size != file.whole:
+            packs.add(file.blob)
+        if len(batch) == BATCH_FILES_MAX or len(packs) > CACHED_PACKS_MAX:
+            yield batch
+            batch, packs = [], {file.blob}
+        batch.append((name, file))
+    if batch:
+        yield batch
 
 
 def _logs_last(files: Iterable[tuple[str, File]]) -> Iterator[tuple[str, File]]:
@@ -663,10 +669,6 @@ def _group_key(named_file: tuple[str, File]) -> str:
     return name if file.size == file.whole else file.blob
 
 
-def _is_staged(file: File) -> bool:
-    return bool(file.blob and file.size) and file.whole >= STAGED_BYTES_MIN
-
-
 def _are_in_place(files: Mapping[str, File], into: str, blob: str) -> bool:
     """Return whether these files exist in `into`, with the job's times and the content of `blob`.
 
@@ -680,60 +682,12 @@ def _are_in_place(files: Mapping[str, File], into: str, blob: str) -> bool:
             is_alike = status.st_size == file.size and is_as_old(status, file.time_ns or 0)
             if not (stat.S_ISREG(status.st_mode) and is_alike):
                 return False
-            for data in _read(path, 0, file.size):
+            for data in read_range(path, 0, file.size):
                 hasher.update(data)
     except (OSError, ValueError):
         return False
     return hasher.hexdigest() == blob
 
 
-def _read(path: str, start: int, size: int) -> Iterator[bytes]:
-    """Yield a range of a file in chunks. Raises OSError, and ValueError if the file is short."""
-    with open(path, "rb") as file:
-        file.seek(start)
-        while size:
-            if not (data := file.read(min(size, READ_BYTES))):
-                raise ValueError(f"a file reaches {size} bytes beyond the end of its blob")
-            size -= len(data)
-            yield data
-
-
 def _mode(file: File) -> int:
     return file.mode or 0o666
-
-
-class Packs:
-    """Downloads the contents of a job's files.
-
-    Small files are stored together in packs. The most recent pack is cached, so that consecutive
-    files need only one download. A blob that is in `staging` is read from there.
-    """
-
-    def __init__(self, client: Client, job: str, staging: Staging | None = None) -> None:
-        self._staging = staging
-        self._client = client
-        self._job = job
-        self._blob = ""
-        self._data = b""
-
-    def bodies(self, file: File) -> Iterable[bytes]:
-        """Return the file's content as an iterable of chunks."""
-        if not file.size:
-            return []
-        end = file.start + file.size
-        # Only an intact pack of a moderate size is cached. Otherwise, stream the file's range.
-        if file.size == file.whole or not end <= file.whole <= PACK_BYTES_MAX:
-            return self._chunks(file, file.start, file.size)
-        if self._blob != file.blob:
-            self._blob, self._data = file.blob, b"".join(self._chunks(file, 0, file.whole))
-        return [self._data[file.start : end]]
-
-    def _chunks(self, file: File, start: int, size: int) -> Iterator[bytes]:
-        """Return a range of a file's blob, from the staging folder or else from the peer."""
-        if self._staging and _is_staged(file) and (path := self._staging.path(file.blob)):
-            return _read(path, start, size)
-        return self._fetch(name=file.name, blob=file.blob, start=start, size=size, whole=file.whole)
-
-    def _fetch(self, **where: Any) -> Iterator[bytes]:
-        for _, _, body in self._client.stream("result_file", job=self._job, **where):
-            yield body

@@ -13,18 +13,21 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from cli import download_plan
 from cli.display.console import console
 from cli.display.progress import Progress
 from cli.display.text import clean, listed, short
-from cli.download import damaged, fetch
+from cli.download import fetch
 from cli.errors import WRONG_USE, Failure
 from cli.history import History, Kind
+from cli.job_files import damaged
 from cli.local_names import LocalNames
 from grid.ipc.answers.following import File, FolderPage
 from grid.ipc.control_client import Client, typed
 from grid.ipc.phrases import plural
 from grid.ipc.sweeps import names_inside
 from grid.protocol import listing
+from grid.storage.disk import folder_lock
 
 
 def fetch_now(client: Client, job: str, into: Path, history: History) -> list[File]:
@@ -40,6 +43,8 @@ def fetch_now(client: Client, job: str, into: Path, history: History) -> list[Fi
             status=WRONG_USE,
         )
     folder = os.path.realpath(into)
+    with folder_lock(folder):
+        download_plan.settle(history.record, folder)
     copies = history.latest(Kind.EARLY_COPY)
     local_names = LocalNames(into)
     files = _current_files(client, job, local_names)

@@ -10,23 +10,29 @@ counts its transfers in its own folder, so that a snapshot has the counts of its
 its *receipts*. For example, the receipts {A: 2} of the retry B say that B has the first two uploads
 into A, and not the third.
 
+A command can be killed between changing a file and recording that. Each batch of transfers is
+therefore recorded before it begins, too, and the next transfer *settles* what became of it (see
+`cli.download_plan` and `cli.cut_uploads`). Where that can't be known, the shared version is
+`UNKNOWN`, so both sides count as changed, and both versions are kept.
+
 The record is an SQLite database, which any number of commands may use at once. If it is missing or
 damaged, no shared version is known, and a download keeps both versions of a file that differs.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import sqlite3
 import time
 import weakref
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from enum import IntEnum
 from functools import cached_property
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import platformdirs
@@ -41,10 +47,12 @@ from grid.protocol.traits import Trait
 FILE: Final = "transfers.sqlite"
 BYTES_MAX: Final = 1 << 30
 """The older half of the record is dropped at this size, which holds about two million transfers."""
-UNSAVED_MAX: Final = 10_000
-"""The number of transfers that are saved in one transaction, during which other commands wait."""
+PLANS_MAX: Final = 100
+"""The number of folders whose interrupted downloads are remembered. The oldest are dropped."""
 ABSENT: Final = Version(-1, b"")
 """The shared version of a removed file. A file that the user puts back there is a new one."""
+UNKNOWN: Final = Version(0, b"unknown")
+"""The shared version of a file that an interrupted transfer may have changed. No file has it."""
 LOCK_WAIT_S: Final = 60.0
 ATTEMPTS_MAX: Final = 1_000
 """The number of retries through which a job is traced back to its submission."""
@@ -53,6 +61,7 @@ CREATE TABLE IF NOT EXISTS transfers
     (path, job, kind, size, digest, result_size, result, number, at_s);
 CREATE INDEX IF NOT EXISTS by_path ON transfers (path);
 CREATE INDEX IF NOT EXISTS by_job ON transfers (job, kind);
+CREATE TABLE IF NOT EXISTS plans (folder PRIMARY KEY, plan);
 """
 
 
@@ -68,6 +77,8 @@ class Kind(IntEnum):
     DOWNLOAD = 3
     DESCENDANT = 4
     """A row without a path, whose `result` is the id of a downloaded job with this ancestor."""
+    ANNOUNCED = 5
+    """An upload that may have begun. Its `result` is the shared version from before."""
 
 
 class Transfer(NamedTuple):
@@ -89,6 +100,14 @@ class Transfer(NamedTuple):
     def version(self) -> Version:
         return Version(self.size, self.digest)
 
+    @property
+    def result_version(self) -> Version:
+        return Version(self.result_size, self.result)
+
+    def in_doubt(self) -> Transfer:
+        """Return the row for a transfer that may or may not have taken place."""
+        return Transfer(self.path, self.job, self.kind, *UNKNOWN, *UNKNOWN, self.number, self.at_s)
+
 
 class Originals(msgspec.Struct):
     """The user's files as they were when a job was packed."""
@@ -106,74 +125,120 @@ class Originals(msgspec.Struct):
     """The number of folders above `folder` that a shell has too."""
 
 
+class RecordError(OSError):
+    """The record can't be read or written, so no transfer may take place."""
+
+
 class Record:
-    """The transfers of all jobs, which a peer's `home` keeps. Without one, they are not stored."""
+    """The transfers of all jobs, which a peer's `home` keeps. Without one, they are not stored.
+
+    Changes take effect only with `save`. Reading and saving raise RecordError.
+    """
 
     def __init__(self, home: Path | None = None) -> None:
-        self._unsaved: list[Transfer] = []
-        self._database = self._connect(":memory:")
         self._path: Path | None = None
-        with suppress(OSError, sqlite3.Error):
-            if home is not None:
-                # A machine that only runs local grids has no home.
-                has_home = (home / "machine.json").exists()
-                folder = home if has_home else platformdirs.user_cache_path("peergrid")
-                folder.mkdir(parents=True, exist_ok=True)
-                self._path = folder / FILE
-                self._path.touch(0o600)
-                self._database = self._connect(self._path)
-        for statement in SCHEMA.split(";"):
-            self._run(statement)
-
-    def _connect(self, path: str | Path) -> sqlite3.Connection:
-        """Open a database, which is closed when this record is no longer used."""
-        database = sqlite3.connect(path, timeout=LOCK_WAIT_S, check_same_thread=False)
-        weakref.finalize(self, database.close)
-        return database
+        if home is not None:
+            # A machine that only runs local grids has no home.
+            has_home = (home / "machine.json").exists()
+            self._path = (home if has_home else platformdirs.user_cache_path("peergrid")) / FILE
+        self._added: list[Transfer] = []
+        self._withdrawn: list[tuple[bytes, str, int]] = []
+        self._plans: dict[bytes, bytes] = {}
 
     def add_submission(self, job: str, originals: Originals) -> None:
-        """Save the files with which a job was submitted."""
+        """Save the files with which a job was submitted, if that is possible."""
         data = zlib.compress(msgpack.Encoder().encode(originals), 1)
         self.add(Transfer(b"", job, Kind.SUBMISSION, result=data))
-        self.save()
-
-    def add(self, transfer: Transfer) -> None:
-        """Add a transfer, which is found only after `save`."""
-        self._unsaved.append(transfer)
-        if len(self._unsaved) >= UNSAVED_MAX:
+        # The job is running already. Its download would then keep both versions of each file.
+        with suppress(RecordError):
             self.save()
 
+    def add(self, transfer: Transfer) -> None:
+        self._added.append(transfer)
+
+    def withdraw(self, announced: Transfer) -> None:
+        """Drop the announcement of an upload."""
+        self._withdrawn.append(announced[:3])
+
+    def set_plan(self, folder: str, plan: bytes) -> None:
+        """Replace the plan of the download into `folder`. An empty plan is dropped."""
+        self._plans[os.fsencode(folder)] = plan
+
     def save(self) -> None:
-        """Write the new transfers to the disk, and drop old ones if the record is full."""
-        rows, self._unsaved = self._unsaved, []
-        with suppress(sqlite3.Error), self._database as database:
-            database.executemany("INSERT INTO transfers VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
-            # A submission is older than its job's downloads, and so never outlasts them.
-            database.execute(
-                "DELETE FROM transfers WHERE rowid < (SELECT (min(rowid) + max(rowid)) / 2 FROM "
-                "transfers WHERE (SELECT (page_count - freelist_count) * page_size FROM "
-                "pragma_page_count, pragma_freelist_count, pragma_page_size) > ?)",
-                [BYTES_MAX],
-            )
+        """Write all changes to the disk, or else none, and drop old rows if the record is full."""
+        added, withdrawn, plans = self._added, self._withdrawn, self._plans
+        self._added, self._withdrawn, self._plans = [], [], {}
+
+        def write(database: sqlite3.Connection) -> None:
+            with database:
+                database.executemany(
+                    "DELETE FROM transfers INDEXED BY by_path "
+                    "WHERE path = ? AND job = ? AND kind = ?",
+                    withdrawn,
+                )
+                database.executemany("INSERT INTO transfers VALUES (?,?,?,?,?,?,?,?,?)", added)
+                database.executemany("REPLACE INTO plans VALUES (?, ?)", plans.items())
+                database.execute(
+                    "DELETE FROM plans WHERE length(plan) = 0 OR rowid NOT IN "
+                    "(SELECT rowid FROM plans ORDER BY rowid DESC LIMIT ?)",
+                    [PLANS_MAX],
+                )
+                # A submission is older than its job's downloads, and so never outlasts them.
+                database.execute(
+                    "DELETE FROM transfers WHERE rowid < (SELECT (min(rowid) + max(rowid)) / 2 "
+                    "FROM transfers WHERE (SELECT (page_count - freelist_count) * page_size FROM "
+                    "pragma_page_count, pragma_freelist_count, pragma_page_size) > ?)",
+                    [BYTES_MAX],
+                )
+
+        if added or withdrawn or plans:
+            self._use(write)
 
     def of_job(self, job: str, kind: Kind) -> list[Transfer]:
-        """Return a job's transfers of one kind."""
-        rows = self._run("SELECT * FROM transfers WHERE job = ? AND kind = ?", [job, kind])
-        return [*map(Transfer._make, rows)]
+        """Return a job's transfers of one kind, oldest first."""
+        statement = "SELECT * FROM transfers WHERE job = ? AND kind = ? ORDER BY rowid"
+        return [*map(Transfer._make, self._select(statement, job, kind))]
 
     def of_path(self, path: str) -> list[Transfer]:
         """Return the transfers of all jobs at this absolute path, newest first."""
         statement = "SELECT * FROM transfers WHERE path = ? ORDER BY rowid DESC"
-        return [*map(Transfer._make, self._run(statement, [os.fsencode(path)]))]
+        return [*map(Transfer._make, self._select(statement, os.fsencode(path)))]
 
-    def _run(self, statement: str, values: Sequence[object] = ()) -> list[Iterable[object]]:
+    def plans(self) -> dict[str, bytes]:
+        """Return the plans of the downloads that are running or were interrupted, by folder."""
+        return {os.fsdecode(folder): plan for folder, plan in self._select("SELECT * FROM plans")}
+
+    def _select(self, statement: str, *values: object) -> Any:
+        return self._use(lambda database: database.execute(statement, values).fetchall())
+
+    def _use(self, work: Callable[[sqlite3.Connection], Any]) -> Any:
+        """Return what `work` returns for the database, which is begun afresh if it is damaged."""
         try:
-            return self._database.execute(statement, values).fetchall()
-        except sqlite3.Error as error:
-            # An OperationalError, such as a lock or a full disk, doesn't mean that it is damaged.
-            if self._path and not isinstance(error, sqlite3.OperationalError):
+            try:
+                return work(self._database)
+            except sqlite3.DatabaseError as error:
+                # The subclasses stand for other errors, such as a lock or a full disk.
+                if type(error) is not sqlite3.DatabaseError or not self._path:
+                    raise
                 self._path.unlink(missing_ok=True)
-            return []
+                vars(self).pop("_database", None)
+                return work(self._database)
+        except (OSError, sqlite3.Error) as error:
+            why = getattr(error, "strerror", str(error))
+            raise RecordError(errno.EIO, why, str(self._path)) from None
+
+    @cached_property
+    def _database(self) -> sqlite3.Connection:
+        """The open database, which is closed when this record is no longer used."""
+        if self._path:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            self._path.touch(0o600)
+        database = sqlite3.connect(
+            self._path or ":memory:", timeout=LOCK_WAIT_S, check_same_thread=False
+        )
+        weakref.finalize(self, database.close)
+        database.executescript(SCHEMA)
+        return database
 
 
 class History:
@@ -194,7 +259,7 @@ class History:
         )
         self.is_in_place = any(each.in_place for each in descriptions)
         self.is_shell = any(Trait.SHELLS in each.needs for each in descriptions)
-        self._job = job
+        self.job = job
         self.attempts = [job, *(each.reuses for each in descriptions if each.reuses)]
         """The ids of the job, and of those that it retries."""
         dependencies = (earlier.id for each in descriptions for earlier in each.after or ())
@@ -215,6 +280,11 @@ class History:
                 descriptions.append(client.ask(Description, "show", job=last.reuses))
         return cls(record, job, descriptions)
 
+    @property
+    def receipt(self) -> int:
+        """The number of uploads that this attempt of a shell is known to have had."""
+        return self.receipts.get(self.job, 0)
+
     @cached_property
     def originals(self) -> Originals:
         """The submitted files, of which nothing is known if another machine has sent them."""
@@ -234,10 +304,10 @@ class History:
                 and each.at_s > self.originals.taken_s
                 and receipt <= self.receipts.get(each.job, 0)
             )
-            if each.job == self._job or is_inherited:
-                return each
+            if each.job == self.job or is_inherited:
+                return each.in_doubt() if each.kind == Kind.ANNOUNCED else each
         sent = self.originals.sent.get(path)
-        return Transfer(b"", self._job, Kind.SUBMISSION, *sent) if sent else None
+        return Transfer(b"", self.job, Kind.SUBMISSION, *sent) if sent else None
 
     def latest(self, kind: Kind) -> dict[str, Transfer]:
         """Return the paths whose shared version comes from this kind of transfer."""
@@ -261,15 +331,14 @@ class History:
     def last_download(self, path: str) -> Transfer | None:
         """Return a path's latest transfer, if it was a download whose result is still there."""
         for latest in self.record.of_path(path)[:1]:
-            if latest.kind != Kind.UPLOAD and is_at(
-                Version(latest.result_size, latest.result), path
-            ):
+            is_download = latest.kind in (Kind.DOWNLOAD, Kind.EARLY_COPY)
+            if is_download and is_at(latest.result_version, path):
                 return latest
         return None
 
     def is_superseded(self, path: str) -> bool:
         """Return whether a job that has built on this one's files has been downloaded to `path`."""
-        rows = self.record.of_job(self._job, Kind.DESCENDANT)
+        rows = self.record.of_job(self.job, Kind.DESCENDANT)
         descendants = {row.result.decode() for row in rows}
         return any(each.job in descendants for each in self.record.of_path(path))
 
@@ -280,14 +349,14 @@ class History:
         version: Version,
         result: Version | None = None,
         number: int = 0,
-    ) -> None:
+    ) -> Transfer:
         """Make `version` the shared one of `path`. The last arguments are as in `Transfer`."""
-        number = number or self.receipts.get(self._job, 0)
-        row = os.fsencode(path), self._job, kind, *version, *(result or version), number
-        self.record.add(Transfer(*row, time.time()))
+        row = os.fsencode(path), self.job, kind, *version, *(result or version)
+        transfer = Transfer(*row, number or self.receipt, time.time())
+        self.record.add(transfer)
+        return transfer
 
-    def close(self) -> None:
-        """Save a download's transfers, and note that they have built on the ancestors' files."""
+    def add_descent(self) -> None:
+        """Note that this job, which is being downloaded, has built on its ancestors' files."""
         for job in self._ancestors:
-            self.record.add(Transfer(b"", job, Kind.DESCENDANT, result=self._job.encode()))
-        self.record.save()
+            self.record.add(Transfer(b"", job, Kind.DESCENDANT, result=self.job.encode()))

@@ -43,9 +43,8 @@ def termination_raises() -> Iterator[None]:
             next_s = now_s + REPEAT_S
             raise KeyboardInterrupt
 
-    # A script's background commands start with SIGINT ignored, and must go on ignoring it.
-    is_in_background = signal.getsignal(signal.SIGINT) == signal.SIG_IGN
-    with handled(leave, INTERRUPTS[1:] if is_in_background else INTERRUPTS):
+    # A script's background commands must go on ignoring SIGINT, and those under nohup SIGHUP.
+    with handled(leave, [each for each in INTERRUPTS if signal.getsignal(each) != signal.SIG_IGN]):
         yield
 
 

@@ -27,6 +27,7 @@ import errno
 import functools
 import os
 import re
+import shutil
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -41,6 +42,7 @@ from cli.display.text import clean, listed
 
 RECORD: Final = f"{STAGING_PREFIX}names"
 """The names in this file are separated by "/", which no name can contain."""
+TRIAL_PREFIX: Final = f"{STAGING_PREFIX}trial-"
 NAME_BYTES_MAX: Final = 255
 SAMPLES: Final = "nul", "NUL", "é", "e\u0301", '<>:"\\|?*\n😀\udcff .', "x" * NAME_BYTES_MAX
 """A disk that stores all of these as they are has Linux's rules, so it is spared further trials."""
@@ -118,7 +120,7 @@ class LocalNames:
         new_paths = {}
         # Even a disk with Linux's rules refuses a name that is too long.
         if self._needs_trial(host) or any(len(_bytes(each)) > NAME_BYTES_MAX for each in entries):
-            with TemporaryDirectory(prefix=STAGING_PREFIX, dir=host) as trial:
+            with _trial_folder(host) as trial:
                 new_paths = self._try_names(folder, entries, trial)
         for entry, subpaths in subfolders.items():
             local_entry = new_paths.get(entry, entry)
@@ -189,9 +191,21 @@ class LocalNames:
         return substitutes
 
 
+def _trial_folder(host: str) -> TemporaryDirectory[str]:
+    """Return a new folder for a trial, and delete those that killed commands have left."""
+    for path in Path(host).glob(f"{TRIAL_PREFIX}*"):
+        try:
+            os.kill(int(path.name.removeprefix(TRIAL_PREFIX).partition("-")[0]), 0)
+        except ProcessLookupError:
+            shutil.rmtree(path, ignore_errors=True)
+        except (OSError, ValueError, OverflowError):
+            continue
+    return TemporaryDirectory(prefix=f"{TRIAL_PREFIX}{os.getpid()}-", dir=host)
+
+
 def _needs_trial(folder: str) -> bool:
     """Return whether `folder` can be written to, and has other rules for names than Linux."""
-    with suppress(OSError), TemporaryDirectory(prefix=STAGING_PREFIX, dir=folder) as trial:
+    with suppress(OSError), _trial_folder(folder) as trial:
         for name in SAMPLES:
             _create(trial, name)
         return set(os.listdir(trial)) != set(SAMPLES)

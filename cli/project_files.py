@@ -48,15 +48,18 @@ class ProjectFiles:
 
     Create this before the download writes its files, `names`, below the folder `into`. Then call
     `includes` for each path. `starts` are the folders from which a submission searches upwards: the
-    working folder and, if it is known, the script's folder.
+    working folder and, if it is known, the script's folder. `created_folders` has those that an
+    interrupted attempt at this download has made, and gets the ones that this attempt will make.
     """
 
-    def __init__(self, into: str, names: Iterable[str], starts: Iterable[str]) -> None:
+    def __init__(
+        self, into: str, names: Iterable[str], starts: Iterable[str], created_folders: set[str]
+    ) -> None:
         # The destination as a prefix of paths, both as given and with its links resolved.
         self._destination_prefixes = into + "/", os.path.realpath(into) + "/"
         self._is_searched_by_inode: dict[tuple[int, int], bool] = {}
         """The answers of `_is_searched`, by (device, inode), since a folder can have many paths."""
-        self._created_folders: set[str] = set()
+        self._created_folders = created_folders
         """The real paths of the folders that didn't exist when they were first examined. They stay
         harmless even if the download then writes scripts into them.
         """

@@ -17,6 +17,7 @@ from itertools import takewhile
 
 from cli.aside import Aside, Reason
 from cli.destination import lies_within
+from cli.download_plan import Planner, Step, stamp_of
 from cli.history import ABSENT, History, Kind
 
 
@@ -25,6 +26,7 @@ def carry_out(
     outputs: Iterable[str],
     history: History,
     aside: Aside,
+    planner: Planner,
     is_protected: Callable[[str], bool],
 ) -> list[str]:
     """Apply `Outcome.removed` to the folder of the submission, and return the paths that stay.
@@ -46,8 +48,7 @@ def carry_out(
     written = {*outputs}
     # On a disk that ignores case, a.txt is the very file that the job has renamed to A.txt.
     by_folded_name = {path.casefold(): path for path in written}
-    staying = []
-    tops, emptied = removed | cleared, set(removed)
+    staying, steps = [], []
     for path in sorted(paths - written):
         twin = by_folded_name.get(path.casefold())
         if not os.path.isfile(path):
@@ -56,12 +57,20 @@ def carry_out(
             continue
         if not _is_inside(path, folder) or is_protected(path) or not history.is_unchanged(path):
             staying.append(path)
-            continue
-        aside.keep_previous(path, "", Reason.REMOVED)
+        else:
+            steps.append(Step(path, stamp_of(path), ABSENT, ABSENT))
+    planner.announce(steps)
+    for step in steps:
+        aside.keep_previous(step.path, "", Reason.REMOVED)
         # Saving a database's log may have merged and deleted it.
         with suppress(FileNotFoundError):
-            os.unlink(path)
-        history.add(path, Kind.DOWNLOAD, ABSENT)
+            os.unlink(step.path)
+        planner.done()
+    # An interrupted download may have removed the files, and left their folders.
+    earlier = history.record.of_job(history.job, Kind.DOWNLOAD)
+    gone = [os.fsdecode(each.path) for each in earlier if each.version == ABSENT]
+    tops, emptied = removed | cleared, set(removed)
+    for path in *gone, *(step.path for step in steps):
         if not tops.isdisjoint(_upwards(path)):
             emptied.update(takewhile(lambda each: each not in tops, _upwards(path)))
     for path in sorted(emptied - written, reverse=True):

@@ -276,7 +276,8 @@ def _result(selection: Selection, into: Path | None, now: bool, json: bool, job_
     status = status_of_outcome(outcome)
     if files or json or into:
         # Imported here because it would take half the time of a job without files.
-        from cli.download import FileList, fetch, history_of
+        from cli.download import fetch, history_of
+        from cli.job_files import FileList
     if collected is not None:
         named_files = [NamedFile(file.name, file.size) for file in FileList(client, job_id, files)]
         stdout = collected.decode("utf-8", "surrogateescape")

@@ -287,8 +287,8 @@ def _run_on_grid(
     """Run the script as a job, deliver its result file, and return the exit status."""
     from cli.commands.results import report_end
     from cli.commands.submit import Job, pack_job, staging_folder
-    from cli.download import Packs
     from cli.follow import Detached, OutputStream
+    from cli.job_files import Packs
 
     output_stream = OutputStream(home.path, client)
     try:

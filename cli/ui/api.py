@@ -23,7 +23,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route, Router
 
 from cli.display.ready import JOIN_LINE
-from cli.download import Packs
+from cli.job_files import Packs
 from cli.ui.guard import DOWNLOAD_PATH, NEW_LINK, SESSION_PATH, Guard, json_response
 from cli.ui.passes import Passes
 from cli.ui.readers import GridReader, JobReader

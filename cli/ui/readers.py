@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import asdict, replace
 
-from cli.download import FileList
+from cli.job_files import FileList
 from cli.options import job_rows
 from cli.trace.reading import JobTrace, TraceReader
 from cli.ui.grid_view import JsonObject, job_lists

@@ -10,7 +10,7 @@ import errno
 import fcntl
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from dht.atomic import replacing
@@ -43,11 +43,17 @@ def sync_folder(folder: Path) -> None:
 
 
 @contextmanager
-def folder_lock(folder: str | Path) -> Iterator[None]:
-    """Wait until no other process has locked `folder`, if it exists and its disk has locks."""
+def folder_lock(folder: str | Path, *, wait: bool = True) -> Iterator[bool]:
+    """Wait until no other process has locked `folder`, if it exists and its disk has locks.
+
+    Without `wait`, yield False at once if another process has the lock.
+    """
     with ExitStack() as stack:
-        with suppress(OSError):
+        is_free = True
+        try:
             descriptor = os.open(folder, os.O_RDONLY)
             stack.callback(os.close, descriptor)
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
+            fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            is_free = not isinstance(error, BlockingIOError)
+        yield is_free

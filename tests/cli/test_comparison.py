@@ -258,10 +258,12 @@ def test_nothing_is_removed(desk, case):
 
 def test_damaged_record_keeps_both_versions_and_starts_afresh(desk, tmp_path):
     (tmp_path / "machine.json").touch()
-    (tmp_path / history.FILE).write_bytes(b"garbage" * 1000)
     desk.record = Record(tmp_path)
     desk.write({"a": b"old"})
-    desk.fetch(desk.submit("a"), {"a": b"new"})
+    job = desk.submit("a")
+    (tmp_path / history.FILE).write_bytes(b"garbage" * 1000)
+    desk.record = Record(tmp_path)
+    desk.fetch(job, {"a": b"new"})
     assert desk.files() == {"a": b"new", "aside/previous/a": b"old"}
     desk.record = Record(tmp_path)
     assert History(desk.record, desk.submit("a").id).is_unchanged(str(desk.folder / "a"))

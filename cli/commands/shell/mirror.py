@@ -34,7 +34,6 @@ from grid.packing.named_folders import NamedFolders
 from grid.packing.terms import Sizes
 from grid.packing.versions import Version, chunks_of, is_at
 from grid.packing.whole_project import Project
-from grid.storage.disk import folder_lock
 
 CLOCK_SLACK_S: Final = 2.0
 """Some disks round a file's times by this much."""
@@ -60,13 +59,7 @@ class Mirror:
         """The file or folder at which each `--file` option starts."""
         # The shell has the folders above its own only as far as it was sent files from there.
         self._top = os.path.join([self.folder, *self.folder.parents][originals.levels], "")
-        transfers = history.latest(Kind.DOWNLOAD) | history.latest(Kind.UPLOAD)
-        versions = originals.sent | {path: each.version for path, each in transfers.items()}
-        self.sizes = {
-            path: version.size
-            for path, version in versions.items()
-            if version != ABSENT and path.startswith(self._top)
-        }
+        self.sizes = self._shared_sizes()
         """The sizes of the files that both sides have had, by their absolute paths."""
         self._needed = {*originals.needed}
         packages = {Path(path).parent for path in self._needed if path.endswith("/__init__.py")}
@@ -103,9 +96,11 @@ class Mirror:
             return
         has_new_rules = any(path.endswith("/.gitignore") for path in changed)
         is_all = "" in changed or has_new_rules or len(changed) > CHANGES_MAX
-        is_wanted = bool if is_all else _around([*changed, *self._links])
-        with folder_lock(str(self.folder)), contextlib.ExitStack() as stack:
-            stack.callback(self._history.record.save)
+        with uploader.transferring(str(self.folder)) as has_settled:
+            if has_settled:
+                self.sizes = self._shared_sizes()
+                self._compared.clear()
+            is_wanted = bool if is_all or has_settled else _around([*changed, *self._links])
             # A folder's time of change shows whether it was moved into its place.
             is_old = functools.cache(self._is_old)
             is_edited = functools.cache(lambda path: self._is_edited(path, is_old))
@@ -121,7 +116,9 @@ class Mirror:
             # Removals come first, because a new file may take a folder's name, or the reverse.
             self._remove(uploader, [*filter(_is_gone, filter(is_wanted, self.sizes))], edited)
             gate = Gate([(spec, self.folder) for spec in self._roots], self.folder)
-            for path in filter(gate.admits, self._fit(edited, project, named)):
+            admitted = filter(gate.admits, self._fit(edited, project, named))
+            due = [path for path in admitted if not self._is_shells_own(uploader, path)]
+            for path in uploader.announced(due):
                 try:
                     self._send(uploader, path)
                 except UNREADABLE:
@@ -129,9 +126,18 @@ class Mirror:
                     continue
                 except ControlError as error:
                     self._warn(error.message)
-            uploader.finish()
             if withheld := [path for path in gate.withheld if not is_old(path)]:
                 self._warn(dotfiles.as_secrets(withheld))
+
+    def _shared_sizes(self) -> Sizes:
+        history = self._history
+        transfers = history.latest(Kind.DOWNLOAD) | history.latest(Kind.UPLOAD)
+        versions = history.originals.sent | {path: each.version for path, each in transfers.items()}
+        return {
+            path: version.size
+            for path, version in versions.items()
+            if version != ABSENT and path.startswith(self._top)
+        }
 
     def _select(self, is_wanted: Callable[[str], bool]) -> tuple[Sizes, Sizes]:
         """Return the sizes of the wanted files that the shell has asked for, and the project's."""
@@ -218,20 +224,26 @@ class Mirror:
             )
         return fitting + [path for path in edited if path in named]
 
-    def _send(self, uploader: Uploader, path: str) -> None:
+    def _is_shells_own(self, uploader: Uploader, path: str) -> bool:
+        """Return whether the shell has made a file of this name itself, and warn if it differs."""
+        if self._history.shared(path) is not None:
+            return False
         name = os.path.relpath(path, self.folder)
-        if self._history.shared(path) is None:
+        try:
             is_same = uploader.inspect(name, Version.of(chunks_of(path)))
-            if is_same is False:
-                self._warn(
-                    f"the shell has made a {name} of its own, so yours was not sent. "
-                    f"To send it, type: {self._command(os.path.relpath(path))}"
-                )
-            if is_same is not None:
-                return
+        except UNREADABLE:
+            return True
+        if is_same is False:
+            self._warn(
+                f"the shell has made a {name} of its own, so yours was not sent. "
+                f"To send it, type: {self._command(os.path.relpath(path))}"
+            )
+        return is_same is not None
+
+    def _send(self, uploader: Uploader, path: str) -> None:
         size = os.path.getsize(path)
         self._compared.pop(path, None)
-        uploader.send(name, path)
+        uploader.send(os.path.relpath(path, self.folder), path)
         self.sizes[path] = size
 
     def _remove(self, uploader: Uploader, gone: list[str], edited: list[str]) -> None:
@@ -246,15 +258,19 @@ class Mirror:
         )
         readable = [path for path in edited if is_emptied and os.access(path, os.R_OK)]
         moved = {Version.of(chunks_of(path)) for path in readable}
+        due = []
         for path in gone:
             shared = self._history.shared(path)
             # An early copy is a preview of the shell's own work, and another command may be ahead.
             if shared and shared.kind != Kind.EARLY_COPY and shared.version != ABSENT:
                 if not is_emptied or shared.version in moved:
-                    uploader.remove(os.path.relpath(path, self.folder), path, shared.version)
+                    due.append(path)
                 else:
                     self._warn("your folder has been emptied, but the shell keeps its files")
-            # This comes last, so that a removal is repeated if the connection breaks.
+        for path in uploader.announced(due, are_gone=True):
+            uploader.remove(os.path.relpath(path, self.folder), path)
+        # This comes last, so that a removal is repeated if the connection breaks.
+        for path in gone:
             del self.sizes[path]
             self._compared.pop(path, None)
 

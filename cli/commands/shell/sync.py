@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Final
 
 from cli.commands.shell.notices import Notices
 from cli.display.console import console
-from cli.submitting import folders
 from grid.ipc import frames, terminal
 from grid.ipc.answers.watching import Place
 from grid.ipc.channel import Channel, ChannelClosed
@@ -46,9 +45,11 @@ class Sync:
     def begin(self, home: Home, job: str, show: Callable[[str], None]) -> None:
         """Catch up, and go on in the background, if this is the folder of the job's submission.
 
-        Raises ChannelClosed if the shell can't be reached.
+        Raises ChannelClosed if the shell can't be reached, and ControlError if the edits can't be
+        recorded, since the visit's command would then run stale code.
         """
         from cli.commands.shell.watch import EVERYTHING, Watch
+        from cli.history import RecordError
 
         is_first = self._thread is None
         self._end(0.0)
@@ -57,12 +58,16 @@ class Sync:
         try:
             if not (connected := self._connect(home, job)):
                 return
+            mirror, uploader = connected
+            # The watch comes first, so that no edit falls between the two.
+            watch = Watch(mirror.folders, stop)
+            pending = self._update(mirror, uploader, {*EVERYTHING}, must_record=True)
         except ControlError as error:
             raise ChannelClosed(error.message) from None
-        mirror, uploader = connected
-        # The watch comes first, so that no edit falls between the two.
-        watch = Watch(mirror.folders, stop)
-        pending = self._update(mirror, uploader, {*EVERYTHING})
+        except RecordError as error:
+            text = f"your edits can't be sent, because {error.filename} can't be written"
+            hint = "make room on its disk, or add --no-sync"
+            raise ControlError("disk", f"{text}: {error.strerror}", hint) from None
         if is_first:
             self.notices.flush(console.warn)
 
@@ -97,9 +102,6 @@ class Sync:
         with Client.open(home.path) as client:
             history = History.of(home.path, client, job)
         folder = history.originals.folder
-        # A shell of 0.14.0 has no record, and its server would not understand us either.
-        if not folder and folders.of_job(home, job):
-            self.notices.add("this shell is too old to follow your edits. Send them with --file")
         if history.is_in_place or not folder or holds_home(folder) or not _is_in(folder):
             return None
         uploader = Uploader(self._enter(home, job), history, self.notices.add)
@@ -133,13 +135,19 @@ class Sync:
                         pending = self._update(mirror, uploader, pending)
                         break
 
-    def _update(self, mirror: Mirror, uploader: Uploader, changed: set[str]) -> set[str]:
+    def _update(
+        self, mirror: Mirror, uploader: Uploader, changed: set[str], *, must_record: bool = False
+    ) -> set[str]:
         """Send changes, and return those to try again with the next. Raises ChannelClosed."""
+        from cli.history import RecordError
+
         try:
             mirror.update(uploader, changed)
         except ChannelClosed:
             raise
         except (PackError, OSError) as error:
+            if must_record and isinstance(error, RecordError):
+                raise
             self.notices.add(f"your latest edits have not reached the shell: {error}")
             return changed
         return set()

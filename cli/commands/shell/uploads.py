@@ -18,7 +18,6 @@ from grid.ipc.channel import ChannelClosed
 from grid.ipc.control_client import Client, ControlError
 from grid.ipc.phrases import first_few
 from grid.packing import credentials, dotfiles, inputs
-from grid.storage.disk import folder_lock
 
 
 def send(visit: Visit, specs: Sequence[str]) -> None:
@@ -44,12 +43,14 @@ def send(visit: Visit, specs: Sequence[str]) -> None:
     try:
         channel, machine = visit.enter()
         uploader = Uploader(channel, history, console.warn)
-        with contextlib.closing(channel), folder_lock(folder), contextlib.ExitStack() as stack:
-            stack.callback(history.record.save)
-            for name, path in names.items():
-                console.busy(f"Sending {name}")
-                uploader.send(name, path)
-            uploader.finish()
+        with contextlib.closing(channel):
+            # The receipts show which earlier uploads a retried shell has.
+            uploader.inspect("")
+            with uploader.transferring(folder):
+                for path in uploader.announced([*names.values()]):
+                    name = os.path.relpath(path, folder)
+                    console.busy(f"Sending {name}")
+                    uploader.send(name, path)
     except (ChannelClosed, JobEnded):
         text = "the shell has ended or can't be reached, and has not got all files"
         raise ControlError("unreachable", text, f"see: grid status {short(visit.job)}") from None

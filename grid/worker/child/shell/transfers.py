@@ -65,7 +65,8 @@ class Uploads:
         self._job = job
         self._receipts_path = receipts_path
         self._receipts: dict[str, int] = {}
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
+        """An inspection waits for the last file of a killed command, whose fate it is to learn."""
         with contextlib.suppress(OSError, ValueError), open(receipts_path) as file:
             self._receipts = json.load(file)
 
@@ -77,7 +78,8 @@ class Uploads:
                 if isinstance(request, terminal.File):
                     path, stamp = self._write(channel, request)
                 else:
-                    path, stamp = request.path, _stamp(request.path)
+                    with self._lock:
+                        path, stamp = request.path, _stamp(request.path)
                     channel.send(terminal.Exit(0, stamp[0] if stamp else -1, self._receipts))
                 if stamp and stamp[0] == request.expected_bytes:
                     _send_content(channel, path)
@@ -98,10 +100,16 @@ class Uploads:
         with self._lock:
             count = final or self._receipts.get(self._job, 0) + 1
             self._receipts = self._receipts | {self._job: count}
-            # Without the count, a retry's download merely keeps both versions of a file.
-            with contextlib.suppress(OSError), open(self._receipts_path, "w") as file:
-                json.dump(self._receipts, file)
+            with contextlib.suppress(OSError):
+                self._save_receipts()
             return self._receipts
+
+    def _save_receipts(self) -> None:
+        """Overwrite the counts in place. They only grow, so a full disk can't empty the file."""
+        os.makedirs(os.path.dirname(self._receipts_path), exist_ok=True)
+        with open(os.open(self._receipts_path, os.O_WRONLY | os.O_CREAT, 0o666), "w") as file:
+            json.dump(self._receipts, file)
+            file.truncate()
 
     def _write(self, channel: Channel, file: terminal.File) -> tuple[bytes, Stamp]:
         """Receive one file and answer. Return the path and stamp of the old content's backup.
@@ -117,16 +125,12 @@ class Uploads:
             os.makedirs(folder, exist_ok=True)
             with open(partial, "wb") as target:
                 target.writelines(pieces)
-            filecmp.clear_cache()
-            if os.path.isfile(file.path) and not filecmp.cmp(file.path, partial, shallow=False):
-                names = (b"%s.~%d~" % (file.path, number) for number in itertools.count(1))
-                backup = next(itertools.filterfalse(os.path.lexists, names))
-                os.link(file.path, backup)
-            os.chmod(partial, file.mode)
-            _outdate_bytecode(file.path, partial)
-            os.replace(partial, file.path)
-            stamp = _stamp(backup)
-            channel.send(terminal.Exit(0, stamp[0] if stamp else -1, self.count_transfer()), backup)
+            with self._lock:
+                # A retry would take a file that the receipts don't count for the shell's own edit.
+                self._save_receipts()
+                backup = _replace(file, partial)
+                stamp, receipts = _stamp(backup), self.count_transfer()
+            channel.send(terminal.Exit(0, stamp[0] if stamp else -1, receipts), backup)
         except OSError as error:
             with contextlib.suppress(OSError):
                 os.unlink(partial)
@@ -134,6 +138,20 @@ class Uploads:
                 pass
             channel.send(terminal.Exit(1), str(error.strerror).encode())
         return backup, stamp
+
+
+def _replace(file: terminal.File, partial: bytes) -> bytes:
+    """Put `partial` into a file's place, and return the path of its backup if it has differed."""
+    backup = b""
+    os.chmod(partial, file.mode)
+    _outdate_bytecode(file.path, partial)
+    filecmp.clear_cache()
+    if os.path.isfile(file.path) and not filecmp.cmp(file.path, partial, shallow=False):
+        names = (b"%s.~%d~" % (file.path, number) for number in itertools.count(1))
+        backup = next(itertools.filterfalse(os.path.lexists, names))
+        os.link(file.path, backup)
+    os.replace(partial, file.path)
+    return backup
 
 
 def _send_content(channel: Channel, path: bytes) -> None:

@@ -32,7 +32,7 @@ THRESHOLDS = {
     "grid.api.folders.saved:INLINE_BYTES_MAX": 256,
     "grid.scheduler.output.output_files:PACK_BYTES": 8 * LARGE_BYTES,
     "grid.scheduler.output.output_files:PACKED_BYTES_MAX": LARGE_BYTES,
-    "cli.download:STAGED_BYTES_MIN": LARGE_BYTES,
+    "cli.job_files:STAGED_BYTES_MIN": LARGE_BYTES,
 }
 SMALL_SIZES = (0, 1, 20, 45, 90)
 """Sizes that are so small that all such files of a job stay well within `BUDGET_BYTES`."""

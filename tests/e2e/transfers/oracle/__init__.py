@@ -9,10 +9,13 @@ had it has replaced it. The oracle checks these rules too:
 - Rows that jobs have appended are there exactly once, or the download has failed.
 - `--now` replaces and removes no file of the user's.
 - A sent file that a successful job has removed leaves its place, unless the user has changed it.
+- All that holds if a transfer is cut at any step, also with edits before the next one. Without such
+  edits, the files end exactly as if nothing had been cut.
 
 The files:
 
 - `draws.py` draws the steps.
+- `cuts.py` interrupts a transfer by a signal or a full disk.
 - `program.py` makes the edits, and is the job's program on real peers.
 - `referee.py` takes the steps through a driver, and judges each transfer.
 - `one_process.py` is the driver that runs the product's transfers against a simulated peer. A seed

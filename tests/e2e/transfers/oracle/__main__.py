@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.e2e.resuming.oracle.__main__ import end, seed_range
 from tests.e2e.transfers.oracle import one_process, real_peers
-from tests.e2e.transfers.oracle.draws import draw
+from tests.e2e.transfers.oracle.draws import draw, with_cuts
 from tests.e2e.transfers.oracle.referee import Outcome
 
 
@@ -22,6 +22,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--seeds", type=seed_range, default="1..200", metavar="FIRST..LAST")
     add("--peers", action="store_true", help="use real peers and the real command line")
     add("--release", default="", metavar="BIN", help="use real peers of the release in BIN")
+    add("--no-cuts", action="store_true", help="interrupt no transfer")
     add("--jobs", type=int, default=1, metavar="N", help="run N seeds at once")
     add("--reports", type=int, default=1, metavar="N", help="explain N seeds of each broken rule")
     add("--show", action="store_true", help="print the trace of every seed")
@@ -29,9 +30,10 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def check(arguments: argparse.Namespace, seed: int) -> Outcome:
+    scenario = draw(seed) if arguments.no_cuts else with_cuts(draw(seed))
     if arguments.release:
-        return real_peers.check(draw(seed), Path(arguments.release, "python").absolute())
-    return (real_peers if arguments.peers else one_process).check(draw(seed))
+        return real_peers.check(scenario, Path(arguments.release, "python").absolute())
+    return (real_peers if arguments.peers else one_process).check(scenario)
 
 
 def main() -> int:

@@ -8,7 +8,9 @@ class here, a weight in `_next_step`, a case in `Referee.take` and a method to b
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+from tests.e2e.transfers.oracle import cuts
 
 HOME = "home"
 SHELL = "shell"
@@ -16,7 +18,7 @@ SHELL = "shell"
 NAMES = ("a.txt", "b.txt", "out/c.txt", "out/d.txt", "old/c.txt")
 FOLDERS = ("out", "old")
 TABLE = "rows.csv"
-"""Only jobs change this file, and only by appending."""
+"""This file is changed only by appending."""
 EDITS = {
     "overwrite": 5,
     "same size": 3,
@@ -26,6 +28,10 @@ EDITS = {
     "rename": 2,
     "rename folder": 1,
 }
+MANY_ROWS = 450
+"""This many rows are longer than a page, so that a write of them can be torn."""
+USUAL_POSITION, POSITION_MAX = 10, 45
+"""A transfer of a few files has between ten and forty places at which it can be cut."""
 YEAR_S = 365 * 86400
 SHIFTS_S = (None, None, 0, 0, -YEAR_S, YEAR_S)
 """An edited file gets the true time, keeps its former one, or is dated a year back or ahead."""
@@ -48,7 +54,7 @@ class Edit(Step):
 
 @dataclass(frozen=True)
 class AppendRow(Step):
-    """A job appends a row to `TABLE`. Another job may append an equal one."""
+    """A job or the user appends rows to `TABLE`. Another job may append an equal one."""
 
     row: str
 
@@ -58,6 +64,14 @@ class Send(Step):
     """`grid shell JOB --file NAME`."""
 
     name: str
+
+
+@dataclass(frozen=True)
+class Cut(Step):
+    """The transfer of the next step is interrupted, as by `cuts.arm`. That ends a visit."""
+
+    way: str
+    position: int
 
 
 class Submit(Step):
@@ -110,6 +124,12 @@ class Scenario:
     first_names: tuple[str, ...]
     """The files that the user has at the start."""
     steps: tuple[Step, ...]
+    ends_as_uncut: bool = False
+    """True if each transfer that is cut is repeated at once."""
+
+    def uncut(self) -> Scenario:
+        steps = tuple(step for step in self.steps if not isinstance(step, Cut))
+        return Scenario(self.seed, self.first_names, steps)
 
 
 def draw(seed: int) -> Scenario:
@@ -142,6 +162,53 @@ def draw(seed: int) -> Scenario:
     for _ in range(rng.randint(0, 4)):
         add(_next_step(rng, rng.choice(jobs), "finished", names, len(jobs) == 1))
     return Scenario(seed, tuple(first_names), tuple(steps))
+
+
+def with_cuts(scenario: Scenario) -> Scenario:
+    """Return the scenario with an interrupted attempt before each transfer."""
+    rng = random.Random(f"cuts {scenario.seed}")
+    has_edits = rng.random() < 0.65
+    names = sorted({step.name for step in scenario.steps if isinstance(step, Edit)}) or [NAMES[0]]
+    steps: list[Step] = []
+    is_attached = False
+    for number, step in enumerate(scenario.steps):
+        is_live_edit = is_attached and isinstance(step, Edit) and step.side == HOME
+        if isinstance(step, AppendRow) and rng.random() < 0.3:
+            rows = (f"{step.side},{number},{index}\n" for index in range(MANY_ROWS))
+            steps.append(AppendRow(step.side, "".join(rows)))
+        elif is_live_edit or isinstance(step, Send | Attach | Peek | Download):
+            # The referee can't tell what a visit should make of a half-done transfer beside it.
+            if is_attached and not is_live_edit:
+                steps.append(Detach(SHELL))
+                is_attached = False
+            position = int(rng.triangular(0, POSITION_MAX, USUAL_POSITION))
+            steps += [Cut(HOME, rng.choice(cuts.WAYS), position), step]
+            job = SHELL if is_live_edit else step.side
+            if has_edits:
+                steps += _edits_after_cut(rng, step, job, names)
+            # The user may also go on without the upload, up to the download.
+            if isinstance(step, Download) or not has_edits or rng.random() < 0.7:
+                steps.append(Attach(SHELL) if is_live_edit else step)
+        else:
+            steps.append(step)
+        if step.side == SHELL and isinstance(step, Attach | Detach | Exit | Fail | Cancel | Lose):
+            is_attached = isinstance(step, Attach)
+    return replace(scenario, steps=tuple(steps), ends_as_uncut=not has_edits)
+
+
+def _edits_after_cut(rng: random.Random, step: Step, job: str, names: list[str]) -> list[Step]:
+    """Draw what happens before a transfer is repeated. Taking an edit back is the hardest case."""
+    edits: list[Step] = []
+    name = step.name if isinstance(step, Edit | Send) else rng.choice(names)
+    if rng.random() < 0.5:
+        edits.append(Edit(HOME, "undo", name))
+    if rng.random() < 0.4:
+        edits.append(_edit(rng, HOME, names))
+    if rng.random() < 0.3 and not isinstance(step, Download):
+        edits.append(_edit(rng, job, [name]))
+    if rng.random() < 0.5 and job != SHELL:
+        edits.append(AppendRow(HOME, f"home,{rng.randrange(10**9)}\n"))
+    return edits
 
 
 _STATE_AFTER: dict[type[Step], str] = {

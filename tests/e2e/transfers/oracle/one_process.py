@@ -17,6 +17,7 @@ import stat
 import tempfile
 import threading
 import time
+import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -41,8 +42,8 @@ from grid.protocol import listing
 from grid.protocol.job import APPENDED, APPENDED_UNSEEN, BlobRef, OutputFile
 from grid.protocol.traits import Trait
 from grid.worker.child.shell.transfers import Uploads
-from tests.e2e.transfers.oracle import program, referee
-from tests.e2e.transfers.oracle.draws import SHELL, Scenario
+from tests.e2e.transfers.oracle import cuts, program, referee
+from tests.e2e.transfers.oracle.draws import SHELL, Cut, Scenario
 from tests.e2e.transfers.oracle.referee import Change, Files, Outcome
 
 WORK = "work"
@@ -53,7 +54,18 @@ RECEIPTS = "receipts"
 def check(scenario: Scenario) -> Outcome:
     """Run a scenario, and judge it."""
     with driving() as driver:
-        return referee.check(scenario, driver)
+        outcome = referee.check(scenario, driver)
+    if outcome.broken_rule or not scenario.ends_as_uncut:
+        return outcome
+    uncut = check(scenario.uncut())
+    if uncut.files == outcome.files:
+        return outcome
+    if uncut.broken_rule:
+        return uncut
+    changes = {
+        who: files.items() ^ uncut.files[who].items() for who, files in outcome.files.items()
+    }
+    return Outcome(scenario.seed, "a cut changed the result", [*outcome.trace, f"{changes}"])
 
 
 @contextlib.contextmanager
@@ -181,9 +193,9 @@ class OneProcess:
         self.home = root / "project"
         self.home.mkdir()
         self._root = root
-        self._peers_home = root / "peer"
-        self._peers_home.mkdir()
-        (self._peers_home / "machine.json").touch()
+        self.peers_home = root / "peer"
+        self.peers_home.mkdir()
+        (self.peers_home / "machine.json").touch()
         self._latest: dict[str, _Attempt] = {}
         self._snapshots: dict[str, _Attempt] = {}
         self._folders = 0
@@ -201,7 +213,7 @@ class OneProcess:
         description = Description(needs=[Trait.SHELLS] if job == SHELL else [])
         self._start(job, _Attempt(description, folder, program.read_files(folder / WORK)))
         originals = Originals(str(self.home), sent, unsent, taken_s)
-        Record(self._peers_home).add_submission(self._id(job), originals)
+        Record(self.peers_home).add_submission(self._id(job), originals)
 
     def folder_of(self, job: str) -> Path:
         return self._latest[job].folder
@@ -219,14 +231,14 @@ class OneProcess:
         attempt = self._latest[job]
         attempt.touched[name] = False
         with _connection(attempt) as channel:
-            home = SimpleNamespace(path=self._peers_home)
+            home = SimpleNamespace(path=self.peers_home)
             visit: Any = SimpleNamespace(
                 home=home, job=self._id(job), enter=lambda: (channel, "ws")
             )
             uploads.send(visit, [name])
 
     def attach(self, job: str) -> None:
-        history = History.of(self._peers_home, self.peer, self._id(job))
+        history = History.of(self.peers_home, self.peer, self._id(job))
         channel = self._visit.enter_context(_connection(self._latest[job]))
         self._uploader = uploads.Uploader(channel, history, lambda _: None)
         self._uploader.inspect("")
@@ -240,27 +252,50 @@ class OneProcess:
         self._visit.close()
 
     def _update(self, job: str, changed: list[str]) -> None:
+        with self._noting_uploads(job):
+            self._mirror.update(self._uploader, changed)
+
+    @contextlib.contextmanager
+    def _noting_uploads(self, job: str) -> Iterator[None]:
         attempt = self._latest[job]
 
         def inodes() -> dict[str, int]:
             return {name: (attempt.folder / WORK / name).stat().st_ino for name in self.files(job)}
 
         before = inodes()
-        self._mirror.update(self._uploader, changed)
+        yield
         attempt.touched |= {name: False for name, _ in inodes().items() - before.items()}
 
     def peek(self, job: str) -> None:
-        history = History.of(self._peers_home, self.peer, self._id(job))
+        history = History.of(self.peers_home, self.peer, self._id(job))
         download_now.fetch_now(self.peer, self._id(job), Path(), history)
 
     def download(self, job: str) -> bool:
         files = [*map(listing.entry_of, self.peer.output(self._id(job), is_final=True))]
-        history = download.history_of(self._peers_home, self.peer, self._id(job))
+        history = download.history_of(self.peers_home, self.peer, self._id(job))
         try:
             download.fetch(self.peer, self._id(job), files, Path(), history=history)
         except Failure:
             return False
         return True
+
+    def cut(self, cut: Cut, job: str, transfer: str, *arguments: Any) -> None:
+        """Make the transfer in a child process. The shell's end of it stays in this one."""
+        attempt = self._latest[job]
+        with self._noting_uploads(job), _connection(attempt) as channel:
+            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+                child = os.fork()  # The shell's threads are waiting for their sockets.
+            if not child:
+                try:
+                    connected = contextlib.nullcontext(channel)
+                    mock.patch(f"{__name__}._connection", return_value=connected).start()
+                    cuts.arm(cut.way, cut.position)
+                    getattr(self, transfer)(job, *arguments)
+                finally:
+                    os._exit(0)
+            os.waitpid(child, 0)
+            if transfer in ("attach", "follow", "send"):
+                self.detach(job)
 
     def exit(self, job: str, status: int) -> None:
         self._end(job, "finished")

@@ -9,16 +9,22 @@ import json
 import os
 import shutil
 import signal
+import subprocess
+import sys
 import tempfile
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 from tests import clocks
-from tests.e2e.grids import Grid, until
-from tests.e2e.transfers.oracle import program, referee
-from tests.e2e.transfers.oracle.draws import SHELL, Scenario
+from tests.e2e.grids import PATIENCE_S, Grid, until
+from tests.e2e.transfers.oracle import cuts, program, referee
+from tests.e2e.transfers.oracle.draws import SHELL, Cut, Scenario
 from tests.e2e.transfers.oracle.referee import Change, Files, Outcome, Violation
 from tests.upgrade.releases import Machine
+
+REQUEST_CALLS = 20
+"""A real command makes about this many calls to ask its peer, before its transfer begins."""
 
 
 def check(scenario: Scenario, python: Path | None = None) -> Outcome:
@@ -50,6 +56,7 @@ class RealPeers:
         self._options = "--env", f"MAILBOXES={self._mailboxes}"
         self._no_sync = [] if python else ["--no-sync"]
         self._ids: dict[str, str] = {}
+        self._visit: Any = None
 
     def submit(self, job: str, names: list[str]) -> None:
         (self._mailboxes / job).mkdir()
@@ -79,6 +86,7 @@ class RealPeers:
 
     def detach(self, job: str) -> None:
         self._visit.kill()
+        self._visit = None
 
     def peek(self, job: str) -> None:
         self._type("result", self._ids[job], "-o", ".", "--now")
@@ -87,6 +95,31 @@ class RealPeers:
         # The status of a job that has not succeeded says nothing about its download.
         has_succeeded = not self._laptop("wait", self._ids[job]).status
         return not (self._laptop("result", self._ids[job], "-o", ".").status and has_succeeded)
+
+    def cut(self, cut: Cut, job: str, transfer: str, *arguments: Any) -> None:
+        """Type the transfer's command in a process that interrupts itself."""
+        id_ = self._ids[job]
+        if transfer in ("attach", "follow", "send") and self._visit:
+            self.detach(job)
+        words = {
+            "send": ["shell", id_, "--file", *arguments],
+            "peek": ["result", id_, "-o", ".", "--now"],
+            "download": ["result", id_, "-o", "."],
+        }.get(transfer, ["shell", id_, "--", "true"])
+        code = (
+            f"import runpy, sys, cli.main; arm = runpy.run_path({cuts.__file__!r})['arm']; "
+            f"arm({cut.way!r}, {cut.position + REQUEST_CALLS}); sys.exit(cli.main.main())"
+        )
+        python = self._laptop.python or sys.executable
+        subprocess.run(
+            [python, "-Xpeergrid", "-P", "-c", code, *words],
+            cwd=self.home,
+            env=self._laptop.environment(PYTHONPATH=""),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=PATIENCE_S,
+            check=False,
+        )
 
     def exit(self, job: str, status: int) -> None:
         program.post(self._mailboxes / job / "request", status)

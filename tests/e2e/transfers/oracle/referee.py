@@ -9,6 +9,7 @@ rules that name it then demand nothing, but the rule against losses holds all th
 from __future__ import annotations
 
 import copy
+import re
 from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,6 +22,8 @@ Files = dict[str, str]
 Change = tuple[str, str, str, float | None]
 """The arguments of `program.change`, after the folder."""
 UNCLEAR = "?"
+TEMPORARY = ".grid-"
+MANY_ROWS = re.compile(r"(\w+,\d+,)\d+\\n(?:\1\d+\\n){3,}")
 
 
 class Driver(Protocol):
@@ -42,6 +45,9 @@ class Driver(Protocol):
     def lose(self, job: str) -> None: ...
     def retry(self, job: str) -> None: ...
 
+    def cut(self, cut: draws.Cut, job: str, transfer: str, *arguments: object) -> None:
+        """Call the method `transfer` with the job and these arguments, and interrupt it."""
+
     def download(self, job: str) -> bool:
         """Download the job's files into `home`, and return False if the command says it failed."""
 
@@ -55,9 +61,12 @@ class Outcome(NamedTuple):
     broken_rule: str
     """This is empty if all rules held."""
     trace: list[str]
+    files: dict[str, Files] | None = None
+    """The files of each side at the end."""
 
     def __str__(self) -> str:
-        return "\n  ".join([f"seed {self.seed}: {self.broken_rule or 'right'}", *self.trace])
+        lines = (MANY_ROWS.sub(r"\1…", line) for line in self.trace)
+        return "\n  ".join([f"seed {self.seed}: {self.broken_rule or 'right'}", *lines])
 
 
 @dataclass
@@ -84,7 +93,7 @@ def check(scenario: Scenario, driver: Driver) -> Outcome:
     except Violation as violation:
         rule, details = violation.args
         return Outcome(scenario.seed, rule, [*referee.trace, details])
-    return Outcome(scenario.seed, "", referee.trace)
+    return Outcome(scenario.seed, "", referee.trace, referee.files())
 
 
 def _require(holds: bool, rule: str, details: str) -> None:
@@ -106,6 +115,8 @@ class Referee:
         self._sides = {HOME: self._home}
         self._versions: dict[str, list[str]] = {}
         """All texts that any side has written under each name, for reverts."""
+        self._undone: Files = {}
+        """The text that each file had at home before its last edit there."""
         self._lines_written = 0
         self._past: list[_Side] = []
         """The shell after each step, to one of which a lost machine takes it back."""
@@ -120,10 +131,24 @@ class Referee:
         """The job, name and text of each output that has been at home, in place or as a copy."""
         self._early_copies: set[tuple[str, str, str]] = set()
         """The job, name and text of each file that `--now` has written. Others are the user's."""
+        self._cut: draws.Cut | None = None
+        """The interruption of the next step."""
+        self._unsettled: dict[str, set[str]] = {}
+        """For each job whose last transfer was cut, the names that it may have changed."""
+        self._doubtful: set[tuple[str, str]] = set()
+        """The jobs and names of those files that were then edited, so their fate may be unknown."""
+        self._backups: set[tuple[str, str]] = set()
+        """The names and texts of the shell's backups that a cut upload had no time to drop."""
+        self._twins: set[tuple[str, str]] = set()
+        """Earlier backups with the same text, which can't be told from such a one."""
+
+    def files(self) -> dict[str, Files]:
+        return {who: side.files for who, side in self._sides.items()}
 
     def take(self, step: draws.Step) -> None:
         """Take one step. Raises Violation."""
         job, driver = step.side, self._driver
+        cut, self._cut = self._cut, step if isinstance(step, draws.Cut) else None
         if not isinstance(step, draws.Edit | draws.AppendRow):
             self.trace.append(repr(step))
         at_home = self._home.files
@@ -132,6 +157,15 @@ class Referee:
             driver.detach(job)
             self._is_attached = False
         match step:
+            case draws.Attach() if cut:
+                self._cut_upload(cut, [*at_home, *self._sides[job].shared], "attach")
+            case draws.Send() if cut:
+                if step.name in at_home:
+                    self._cut_upload(cut, [step.name], "send", step.name)
+            case draws.Peek() if cut:
+                self._cut_download(cut, job, "peek")
+            case draws.Download() if cut:
+                self._cut_download(cut, job, "download")
             case draws.Attach():
                 driver.attach(job)
                 self._is_attached = True
@@ -140,7 +174,7 @@ class Referee:
                 self._edit(step)
             case draws.AppendRow():
                 self._change(job, ("append", TABLE, step.row, None))
-                self._rows.setdefault(job, []).append(step.row)
+                self._rows.setdefault(job, []).extend(step.row.splitlines(keepends=True))
             case draws.Submit():
                 self._submit(job)
             case draws.Send():
@@ -165,7 +199,10 @@ class Referee:
             case draws.Retry():
                 self._retry(job)
         changed = sorted({name for name, _ in at_home.items() ^ self._home.files.items()})
-        if has_followed := self._is_attached and changed:
+        has_followed = self._is_attached and changed
+        if has_followed and cut:
+            self._cut_upload(cut, changed, "follow", changed)
+        elif has_followed:
             driver.follow(SHELL, changed)
             self._check_followed({*changed})
         if (job == SHELL or has_followed) and not self._is_lost:
@@ -183,7 +220,9 @@ class Referee:
         folder = name.partition("/")[0]
         other_folder = FOLDERS[folder == FOLDERS[0]]
         is_free = not any(each.startswith(f"{other_folder}/") for each in files)
-        if edit.kind == "revert" and former:
+        if edit.kind == "undo" and name in self._undone:
+            action, value = "write", self._undone[name]
+        elif edit.kind == "revert" and former:
             action, value = "write", former[edit.choice % len(former)]
         elif text is None:
             action, value = "write", line
@@ -214,19 +253,40 @@ class Referee:
         for name, text in before.items():
             if side.files.get(name) != text:
                 side.replaced.add((name, text))
+                if who == HOME:
+                    self._undone[name] = text
         for name, text in side.files.items():
             if before.get(name) != text:
                 side.edited.add(name)
                 self._versions.setdefault(name, []).append(text)
+        # Rows that the user adds to a table can be told from the job's.
+        if change[:2] == ("append", TABLE) and TABLE in before:
+            return
+        for job, names in self._unsettled.items():
+            for name in names if who in (HOME, job) else ():
+                if before.get(name) != side.files.get(name):
+                    self._sides[job].shared[name] = UNCLEAR
+                    self._doubtful.add((job, name))
 
     def _read(self, who: str) -> Files:
-        return program.read_files(self._driver.home) if who == HOME else self._driver.files(who)
+        """Return a side's files, without those that a cut has left for the next transfer."""
+        files = program.read_files(self._driver.home) if who == HOME else self._driver.files(who)
+        return {
+            name: text
+            for name, text in files.items()
+            if TEMPORARY not in name and (who == HOME or (name, text) not in self._backups)
+        }
 
     def _receive(self, who: str) -> tuple[Files, set[str]]:
         """Read a side after a transfer. Return its former files, and the names it had edited."""
         side = self._sides[who]
         before, edited = side.files, side.edited
         side.files = self._read(who)
+        before = {
+            name: text
+            for name, text in before.items()
+            if name in side.files or (name, text) not in self._twins
+        }
         side.edited = {name for name in edited if side.files.get(name) == before.get(name)}
         self.trace.append(f"    {who} has {side.files}")
         return before, edited
@@ -271,6 +331,9 @@ class Referee:
             senders = [side for side in self._sides.values() if side is not receiver]
             holders.append(self._home)
         for name, text in before.items():
+            # A torn row is mended, and `_check_rows` looks after the whole ones.
+            if name == TABLE and self._unsettled:
+                continue
             is_reverted = name in edited and self._sides[job].shared.get(name) not in (
                 text,
                 UNCLEAR,
@@ -286,11 +349,56 @@ class Referee:
                 f"{name} had {text!r}",
             )
 
+    def _cut_upload(self, cut: draws.Cut, names: list[str], *call: object) -> None:
+        self._driver.cut(cut, SHELL, *call)
+        self._is_attached = False
+        shell = self._sides[SHELL]
+        for name, text in self._read(SHELL).items():
+            original = name.rpartition(".~")[0]
+            base = shell.shared.get(original)
+            if text == (shell.sent.get(original) if base == UNCLEAR else base):
+                (self._twins if name in shell.files else self._backups).add((name, text))
+        before, edited = self._receive(SHELL)
+        self._check_losses(SHELL, HOME, before, edited)
+        self._unsettled.setdefault(SHELL, set()).update(names)
+        for name in names:
+            text = self._home.files.get(name)
+            if text is not None and shell.files.get(name) == text != before.get(name):
+                shell.shared[name] = shell.sent[name] = text
+            elif text != shell.shared.get(name) and shell.files.get(name) != shell.shared.get(name):
+                shell.shared[name] = UNCLEAR
+                if name not in shell.files:
+                    shell.sent.pop(name, None)
+
+    def _settle_upload(self) -> None:
+        """Note that an upload has ended. It may have finished a download that was cut."""
+        self._backups.clear()
+        if self._unsettled:
+            self._receive(HOME)
+        self._unsettled.pop(SHELL, None)
+
+    def _cut_download(self, cut: draws.Cut, job: str, transfer: str) -> None:
+        self._driver.cut(cut, job, transfer)
+        side = self._sides[job]
+        before, edited = self._receive(HOME)
+        self._check_losses(job, job, before, edited)
+        self._unsettled.setdefault(job, set()).update(before, side.files)
+        for name in sorted({*before, *side.files}):
+            now, theirs = self._home.files.get(name), side.files.get(name)
+            if now != before.get(name):
+                side.shared[name] = now if now is not None and now == theirs else UNCLEAR
+                self._outputs.add((name, now))
+                if transfer == "peek":
+                    self._early_copies.add((job, name, now))
+            elif theirs != side.shared.get(name) and now != side.shared.get(name):
+                side.shared[name] = UNCLEAR
+
     def _send(self, job: str, name: str) -> None:
         shell, text = self._sides[job], self._home.files.get(name)
         if text is None:
             return
         self._driver.send(job, name)
+        self._settle_upload()
         before, edited = self._receive(job)
         _require(shell.files.get(name) == text, "--file did not deliver", name)
         self._check_losses(job, HOME, before, edited)
@@ -301,6 +409,7 @@ class Referee:
 
     def _check_followed(self, names: set[str]) -> None:
         """Check the shell after the changes of these names at home have been sent."""
+        self._settle_upload()
         shell, home = self._sides[SHELL], self._home.files
         before, edited = self._receive(SHELL)
         self._check_losses(SHELL, HOME, before, edited)
@@ -351,7 +460,8 @@ class Referee:
         before, edited = self._receive(HOME)
         side = self._sides[job]
         for name, text in before.items():
-            if (job, name, text) not in self._early_copies:
+            is_torn = name == TABLE and self._unsettled
+            if (job, name, text) not in self._early_copies and not is_torn:
                 is_same = self._home.files.get(name) == text
                 _require(is_same, "--now changed a file of the user's", name)
         self._check_losses(job, job, before, edited)
@@ -367,6 +477,8 @@ class Referee:
         before, edited = self._receive(HOME)
         side, after = self._sides[job], self._home.files
         self._check_losses(job, job, before, edited)
+        litter = [*self._driver.home.rglob(f"{TEMPORARY}*")]
+        _require(not litter, "a temporary file has stayed", f"{litter}")
         if job == SHELL and (self._is_lost or self._is_cancelled):
             self._check_unfinished(before)
             return
@@ -378,7 +490,10 @@ class Referee:
                 and text.startswith(side.sent.get(name, ""))
                 for name, text in side.files.items()
             )
-            _require(has_met_rows, "a download failed", "no two jobs have appended rows")
+            is_in_doubt = any((job, name) in self._doubtful for name in side.files)
+            _require(
+                has_met_rows or is_in_doubt, "a download failed", "no two jobs have appended rows"
+            )
         are_plain = [
             self._check_file(job, name, before.get(name), name in edited, is_complete)
             for name in sorted({*before, *side.files, *side.shared})
@@ -391,16 +506,18 @@ class Referee:
             for name in side.files.keys() & after.keys()
             if after[name] == side.files[name] or after[name] != before.get(name)
         }
+        self._unsettled.pop(job, None)
         if is_complete:
             self._downloaded.add(job)
         self._check_rows()
 
     def _check_rows(self) -> None:
         """Check that the table has the rows of all downloaded jobs, and no row too often."""
-        due = Counter(row for job in sorted(self._downloaded) for row in self._rows.get(job, []))
+        due = Counter(row for job in (HOME, *self._downloaded) for row in self._rows.get(job, []))
+        written = Counter(row for rows in self._rows.values() for row in rows)
+        present = Counter(self._home.files.get(TABLE, "").splitlines(keepends=True))
         for row, count in due.items():
-            most = sum(rows.count(row) for rows in self._rows.values())
-            found = self._home.files.get(TABLE, "").splitlines(keepends=True).count(row)
+            most, found = written[row], present[row]
             _require(count <= found <= most, "a row is missing or doubled", f"{found} of {row!r}")
 
     def _check_unfinished(self, before: Files) -> None:
@@ -459,7 +576,8 @@ class Referee:
         elif mine == base and is_complete:
             _require(now == theirs, "a change in the job alone did not arrive", details)
         elif mine is None and name in side.edited and theirs != side.sent.get(name) and is_complete:
-            _require(now == theirs, "a missing output was not restored", details)
+            was_sent = job == SHELL and base == UNCLEAR and (name, theirs) in self._home.replaced
+            _require(now == theirs or was_sent, "a missing output was not restored", details)
         is_plain = mine in (theirs, base) or (theirs == base and now == mine)
         if now == theirs and name in side.edited:
             side.shared[name] = theirs

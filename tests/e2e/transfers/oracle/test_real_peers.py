@@ -3,7 +3,7 @@
 import pytest
 
 from tests.e2e.transfers.oracle import real_peers
-from tests.e2e.transfers.oracle.draws import draw
+from tests.e2e.transfers.oracle.draws import draw, with_cuts
 
 pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
@@ -21,4 +21,10 @@ SEEDS = [
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_content_is_lost(seed):
     if (outcome := real_peers.check(draw(seed))).broken_rule:
+        pytest.fail(str(outcome), pytrace=False)
+
+
+@pytest.mark.parametrize("seed", [63, pytest.param(217, marks=pytest.mark.full)])
+def test_interruptions_cost_nothing(seed):
+    if (outcome := real_peers.check(with_cuts(draw(seed)))).broken_rule:
         pytest.fail(str(outcome), pytrace=False)
