@@ -34,6 +34,7 @@ Other shared code:
 
 - `ambient.py` recognizes the environment variables that describe a machine, and not a job.
 - `attempts.py` names why a program's attempt has ended, and decides whether another follows.
+- `blame.py` recognizes a failure that a program wouldn't have had at home.
 - `decoding.py` turns bytes of an unknown encoding into text.
 - `errors.py` has the base class of errors that are reported to users.
 - `phrases.py` formats lists, counts, sizes, durations and progress for a message.

@@ -286,7 +286,7 @@ def library(pattern: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
 
 
 def unfinished_folder(job: str) -> str:
-    """Return the folder of a job's output that has the files of its stopped commands."""
+    """Return the folder of a job's output for the files of programs that the grid has ended."""
     return f"grid-{job[:8]}/unfinished/"
 
 

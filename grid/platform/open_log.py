@@ -87,6 +87,8 @@ file. It logs this when it merges the edit, so that the file isn't taken for a n
 """
 BEGAN: Final = "b"
 """The script's process has copied the job's folder. The number is the time of that, in ns."""
+FAILED: Final = "f"
+"""The grid has made the script fail, so its files are unfinished (see `grid.ipc.blame`)."""
 
 
 class Entry(NamedTuple):

@@ -124,9 +124,13 @@ class Conclusion:
                 error=f"the script's output files are lost: storing them stalled for {LEFT_S:g} s. "
                 "Check the disk of the machine that ran the script"
             )
+            # At its time limit, a script has had the chance to save its work.
+            is_unfinished = self.ending.state == FAILED and self.ending.code != "timeout"
             with trio.CancelScope(shield=True) as self._scope:
                 self.postpone()
-                kept = await execution.files.store(script, recorder, self.postpone)
+                kept = await execution.files.store(
+                    script, recorder, self.postpone, is_unfinished=is_unfinished
+                )
             if kept.error:
                 recorder.tell("output-lost", kept.error)
         # Only the files matter here, because `_finalize` takes the rest from `ending`.

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.identity import PeerId
-from grid.ipc import wire
+from grid.ipc import blame, wire
 from grid.ipc.answers.jobs import IDLE_REMARK
 from grid.ipc.attempts import SCRIPT, Cause, may_repeat
 from grid.ipc.masking import secret_forms
@@ -379,7 +379,10 @@ class Execution:
         status = driver.status if driver.status is not None else 1
         # A negative status is a signal, which is reported as 128 + its number, as in a shell.
         exit_code = status if status >= 0 else 128 - status
-        files, error, *_ = kept = await self.files.store(script, recorder, on_progress)
+        last_words = self.script_output.last_stderr if self.script_output else b""
+        is_unfinished = bool(driver_error or objections) or blame.is_on_grid(exit_code, last_words)
+        kept = await self.files.store(script, recorder, on_progress, is_unfinished=is_unfinished)
+        files, error = kept.files, kept.error
         error = await self.files.check_spread(lost_blobs) or error
         # A broken protocol is reported first, and then lost files. The extensions' objections count
         # only if the script has exited with 0.

@@ -63,15 +63,31 @@ class ScriptFiles:
         """The blobs of `kept` that go to two machines, and not to all replicas."""
 
     async def store(
-        self, script: Script, recorder: EventRecorder, on_progress: Callable[[], object]
+        self,
+        script: Script,
+        recorder: EventRecorder,
+        on_progress: Callable[[], object],
+        *,
+        is_unfinished: bool,
     ) -> KeptOutput:
-        """Stop the script, store the files that it has left, and begin to spread the large ones."""
+        """Stop the script, store the files that it has left, and begin to spread the large ones.
+
+        `is_unfinished` is true if the grid has failed the script.
+        """
         place = script.tenancy.place
         script.driver.kill("ended")
         await script.driver.exited.wait()
         # Storing moves the files, so it can't be repeated. A second call gets the first's result.
         kept = self.kept = await script.store_once(
-            partial(keep_output, place, script.root, self._services, self._pin_name, on_progress)
+            partial(
+                keep_output,
+                place,
+                script.root,
+                self._services,
+                self._pin_name,
+                on_progress,
+                is_unfinished=is_unfinished,
+            )
         )
         # The script's own blobs go to all replicas if they are small in total. All other blobs,
         # including those that tasks have written, are spread.

@@ -8,6 +8,7 @@ loss of machines in the same way as any other job. `grid.packing.commands` prepa
 - `stage.py` is that map. It counts failures, limits the running commands and stops them.
 - `task.py` runs one command as a task, with its own copies of its input files.
 - `own_files.py` warns of a command that has missed the input file of another one.
+- `error_paths.py` finds the files that a failed command's errors name.
 - `process.py` starts the command's process and captures what it prints.
 - `records.py` keeps a job with `--in-place` from repeating finished commands.
 - `resumable/` lets a command continue from snapshots of its files.

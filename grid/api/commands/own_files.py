@@ -25,7 +25,7 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final
 
-from grid.api.commands import plan
+from grid.api.commands import error_paths, plan
 from grid.api.errors import tell
 from grid.api.folders import outside_writes, unsent_hooks, unsent_messages
 from grid.api.folders.changes import Key
@@ -100,10 +100,8 @@ class OwnFiles:
         text = os.fsdecode(bytes(memoryview(stderr)[-ERROR_BYTES_MAX:]))
         # 1. The text names one of the user's files that were not uploaded.
         was_told = f"grid: {outside_writes.FAILURE}" in text  # A guarded program tells by itself.
-        paths = unsent_hooks.lacked(re.findall(r"[\w./-]+", text))
-        lacked = (os.path.relpath(path, self._root) for path in paths)
-        if not was_told and (name := self._named_in(text, lacked)):
-            unsent_hooks.warn(os.path.join(self._root, name))
+        if not was_told and (path := error_paths.unsent_in(text)):
+            unsent_hooks.warn(path)
         # 2. The shell missed FOLDER/bin/PROGRAM, and the job can't see FOLDER (`match[1]`) at all.
         match = NOT_FOUND.search(text)
         if match and match[1] not in self._warned and not os.path.lexists(match[1]):
@@ -122,26 +120,8 @@ class OwnFiles:
         # 3. The text names another command's own file. `check_miss` reads only `key[1]`, so the 0
         # in the key is a placeholder.
         other_inputs = self.names.difference(self._names_in(self._lines[position]))
-        if name := self._named_in(text, sorted(other_inputs)):
+        if name := error_paths.named_in(text, sorted(other_inputs)):
             self.check_miss(name, is_pattern=False, key=(0, position))
-
-    def _named_in(self, text: str, names: Iterable[str]) -> str:
-        """Return the name with the longest suffix that occurs in `text`, or "" if there is none.
-
-        A program may have changed its folder, so the text may lack the beginning of a path. Given
-        the text "can't open b/x.txt", the name "data/b/x.txt" wins over "data/a/x.txt".
-        """
-        best_name = ""
-        best_suffix = ""
-        for name in names:
-            suffix = name if os.path.basename(name) in text else ""
-            # Drop leading folders until the rest occurs as a whole name, not inside a longer one.
-            while suffix and not re.search(rf"(?<![\w.-]){re.escape(suffix)}(?![\w-]|\.\w)", text):
-                suffix = suffix.partition("/")[2]
-            if len(suffix) > len(best_suffix):
-                best_name = name
-                best_suffix = suffix
-        return best_name
 
     def check_miss(self, name: str, is_pattern: bool, key: Key) -> None:
         """Warn if the command at `key` has failed to find or to list another command's file.

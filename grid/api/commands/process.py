@@ -446,8 +446,14 @@ def settle_stop() -> None:
     assert session.stop_order is not None
     if not session.stop_order.keeps_output:
         os._exit(0)
+    set_files_aside()
+
+
+def set_files_aside(logs: Sequence[str] = ()) -> None:
+    """Have the command's files go into the job's folder for unfinished ones, except its `logs`."""
+    setup = current().setup
     if (copy := folders.current) is not None:
-        copy.mark_unfinished(session.setup.workdir, patterns.unfinished_folder(session.setup.job))
+        copy.mark_unfinished(setup.workdir, patterns.unfinished_folder(setup.job), logs)
 
 
 def _read(

@@ -20,13 +20,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import sys
 from collections.abc import Callable
 from functools import partial
 from shutil import which
 from typing import Final, NamedTuple, Protocol
 
-from grid.api.commands import plan, process
+from grid.api.commands import error_paths, plan, process
 from grid.api.commands.input_copies import InputCopies
 from grid.api.commands.input_copies import fetch as fetch
 from grid.api.errors import GridError, with_cause
@@ -39,7 +40,7 @@ from grid.api.folders import (
     unsent_messages,
 )
 from grid.api.session.current import current
-from grid.ipc import wire
+from grid.ipc import blame, wire
 from grid.ipc.attempts import COMMAND, Cause, may_repeat
 from grid.ipc.patterns import RECEIPTS
 from grid.ipc.phrases import last_line
@@ -129,6 +130,8 @@ def run(settings: plan.Settings, line: str) -> Result:
             cause = Cause.ILLEGAL_INSTRUCTION if is_sigill else Cause.ERROR
             raise with_cause(GridError(why), cause)
         current().trace_failure(why)
+        if _is_grids_fault(program, ended):
+            process.set_files_aside(_logs(call))
     if tmpdir_results.sender:
         for output in ended.out, ended.err:
             tmpdir_results.sender.note_end(output)
@@ -174,6 +177,28 @@ def _explain(program: str, ended: process.Ended) -> None:
     # A guarded program has already said it.
     if text and text not in errors:
         outside_writes.current.warn(text)
+
+
+def _is_grids_fault(program: str, ended: process.Ended) -> bool:
+    """Return True if a command has failed for a reason that it wouldn't have had at home."""
+    # At its time limit, a program has had the chance to save its work.
+    if ended.status == process.TIMED_OUT:
+        return False
+    end = bytes(memoryview(ended.err)[-ERROR_BYTES_MAX:])
+    errors = os.fsdecode(end)
+    return bool(
+        blame.is_on_grid(ended.status, end)
+        or re.search(process.GUARDS_FAILURE, ended.err)
+        or sandbox_messages.program_note(program, errors, current().setup)
+        or error_paths.unsent_in(errors)
+    )
+
+
+def _logs(call: plan.Call) -> list[str]:
+    """Return the paths of a Slurm script's files for stdout and stderr."""
+    from grid.api.commands import slurm
+
+    return slurm.log_paths(call, current().task[1])
 
 
 def _runs_again(error: str, is_sigill: bool, retries: int) -> bool:

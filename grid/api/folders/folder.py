@@ -46,7 +46,7 @@ import functools
 import os
 import stat
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, Final
 
 from grid.api.channel import requests
@@ -165,8 +165,8 @@ class Folder:
         """The locks that this process holds on those logs' databases (see `_settle`)."""
         self.store_file: Callable[[str, int], Blob | None] = lambda path, size: None
         """A function that may store a task's whole file as a blob, and return its hash and size."""
-        self._unfinished: tuple[str, str] | None = None
-        """The names of the working folder, and of the folder for its files (`mark_unfinished`)."""
+        self._unfinished: tuple[str, str, Collection[str]] | None = None
+        """The working folder, the folder for its files, and the logs (see `mark_unfinished`)."""
 
     # ---- tasks ----
 
@@ -205,26 +205,31 @@ class Folder:
         if path.startswith(os.path.realpath(self.copy.root) + os.sep):
             self._stored_states[path] = changes.state_of(path)
 
-    def mark_unfinished(self, workdir: str, subfolder: str) -> None:
-        """Report all further files as new ones in a subfolder of `workdir`, and no other change.
+    def mark_unfinished(self, workdir: str, subfolder: str, logs: Collection[str] = ()) -> None:
+        """Report this task's files as new ones in a subfolder of `workdir`, and no other change.
 
-        This is for a task that was stopped. Its files may be half written, so they must replace
-        neither an input nor the output of a task that has finished.
+        This is for a task that the grid has stopped or failed. Its files may be half written, so
+        they must replace neither an input nor the output of a task that has finished. Those at the
+        absolute paths `logs` keep their places.
         """
         name = f"{workdir}/".removeprefix(f"{self.copy.root}/")
-        self._unfinished = name, name + subfolder
+        self._unfinished = name, name + subfolder, logs
 
-    def _take_unfinished(self, changed: Changed, workdir: str, folder: str) -> TaskEffects:
+    def _split_unfinished(
+        self, changed: Changed, workdir: str, folder: str, logs: Collection[str]
+    ) -> tuple[list[FileChange], Changed]:
+        """Return the task's files under their new names, and the part of `changed` for its logs."""
         files = []
+        changed_logs: Changed = {}
         for name, state in changed.items():
-            if state is not None and stat.S_ISREG(state.mode) and name != RECEIPTS:
+            if self.copy.path(name) in logs:
+                changed_logs[name] = state
+            elif state is not None and stat.S_ISREG(state.mode) and name != RECEIPTS:
                 change = self._with_data(
                     FileChange(name, WHOLE, state.mode), state.size, is_new=True
                 )
                 files.append(change._replace(name=folder + name.removeprefix(workdir)))
-        self._restore(changed)
-        self._settle()
-        return TaskEffects(files, [])
+        return files, changed_logs
 
     def made_private(self, path: str, inode: int) -> None:
         """Record that a shared file, which had `inode`, was replaced by this process's own copy.
@@ -263,6 +268,7 @@ class Folder:
         4. Folder permissions that deny access to the folder's owner.
         """
         copy = self.copy
+        unfinished, self._unfinished = self._unfinished, None
         # 1. Find what has changed. Do it first, since our own accesses below cause events too.
         copy.poll()
         events = copy.since_task
@@ -287,8 +293,11 @@ class Folder:
             opens.forget()
             return TaskEffects([*damaged.values()], reads)
         changed, restrictive_modes = self._open_denied_folders(events, changed)
-        if self._unfinished is not None:
-            return self._take_unfinished(changed, *self._unfinished)
+        changed_names = [*changed]
+        file_changes: list[FileChange] = []
+        if unfinished is not None:
+            file_changes, changed = self._split_unfinished(changed, *unfinished)
+            restrictive_modes, damaged, reads = [], {}, []
         # 2. Describe each change while the task's version is still on disk.
         writing_inodes = open_inodes(copy.root)
         read_names = self._read_first(events, changed)
@@ -298,7 +307,6 @@ class Folder:
             name for name in changed if name in read_names or copy.path(name) in opens.opened
         }
         still_open: States = {}
-        file_changes: list[FileChange] = []
         # Only closed regular files get an entry, so all other changes sort before them.
         closed_mtimes: dict[str, int] = {}
         # Without inotify, a new ctime counts as a change. But a hard link that came and went sets
@@ -355,7 +363,7 @@ class Folder:
                 still_open[name] = changed.get(name) or self._start_states[name]
         self._start_states.update(still_open)
         self._left_open.update(still_open)
-        self._restore(name for name in changed if name not in still_open)
+        self._restore(name for name in changed_names if name not in still_open)
         # 4. The old contents are back on disk, so compare the files that seem edited with them.
         for index in edit_indices:
             name = file_changes[index].name

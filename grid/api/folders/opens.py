@@ -114,7 +114,7 @@ class _ScriptLog:
 
     def __init__(self) -> None:
         self._file = FileIO(_log, "a")
-        self._pid = os.getpid()
+        self.pid = os.getpid()
         self._file.truncate(0)
         self._written: set[Entry] = set()
 
@@ -124,7 +124,7 @@ class _ScriptLog:
         if len(self._written) >= PATHS_MAX:
             self._written.clear()
         self._written.add(entry.key)
-        if os.getpid() == self._pid:
+        if os.getpid() == self.pid:
             self._file.write(entry.encode())
         else:
             # A forked process may have closed the descriptor, and reused its number.
@@ -199,6 +199,13 @@ def begin_script(began_ns: int) -> None:
     global _script_log
     _script_log = _ScriptLog()
     _script_log.add(Entry(open_log.BEGAN, number=began_ns))
+
+
+def note_failure() -> None:
+    """Tell the peer that the grid has made the script fail, if this process runs one."""
+    # The script may well survive the failure of a process that it has forked.
+    if _script_log is not None and _script_log.pid == os.getpid():
+        _script_log.add(Entry(open_log.FAILED))
 
 
 def begin_program(root: str) -> None:

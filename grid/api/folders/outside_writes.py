@@ -34,7 +34,7 @@ import threading
 from typing import TYPE_CHECKING, Final, NoReturn, Protocol
 
 from grid.api.errors import GridError, fresh_line
-from grid.api.folders import real_paths
+from grid.api.folders import opens, real_paths
 from grid.api.folders.effects import MACHINE_PREFIX, Notice, TaskEffects, TmpdirFile
 from grid.api.patches import exists
 from grid.ipc import wire
@@ -413,6 +413,7 @@ class Outside:
         if notice.text.startswith(FAILURE) and (self._is_worker or not hasattr(sys, "ps1")):
             # Each result has its own failure, because an earlier result may have been discarded.
             if not self._is_worker:
+                opens.note_failure()
                 if len(self.failures) < FAILURES_MAX:
                     self.failures[notice.text.removeprefix(FAILURE)] = None
             elif not any(each.text.startswith(FAILURE) for each in self.unsent().notices):

@@ -17,6 +17,7 @@ import traceback
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
+from grid.api.errors import GridError
 from grid.api.folders import outside_writes, real_paths, sandbox_messages, unsent_list
 from grid.api.module_lookup import if_imported, top_package
 from grid.api.patches import exists
@@ -181,6 +182,16 @@ def explain(error: BaseException, setup: wire.Setup) -> None:
             if not any(existing_note.startswith(opening_words) for existing_note in notes):
                 # `add_note` fails on a frozen exception.
                 vars(exception)["__notes__"] = [*getattr(exception, "__notes__", ()), note]
+
+
+def is_from_grid(error: BaseException, setup: wire.Setup) -> bool:
+    """Return True if `error` or one of its causes probably comes from running in a job."""
+    return any(
+        isinstance(each, GridError | MemoryError)
+        or _note(each, setup)
+        or sandbox_messages.note(each, setup, is_session(setup))
+        for each in chain(error)
+    )
 
 
 def chain(error: BaseException | None) -> Iterator[BaseException]:

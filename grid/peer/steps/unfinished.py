@@ -216,7 +216,7 @@ class Leftovers(SnapshotFiles):
                 self.files = set_aside | self.files
             if not self.files:
                 return [NO_FILES.format(dependency.label)]
-        elif Trait.COMMANDS in shown.needs:
+        elif Trait.COMMANDS in shown.needs or set_aside:
             return _warning(LEFT_OUT, dependency, set_aside)
         warnings = _warning(UNFINISHED, dependency, self._unfinished or self.files)
         return warnings + _warning(SHARED, dependency, self._shared)

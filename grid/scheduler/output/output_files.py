@@ -38,8 +38,8 @@ from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
 import msgspec
 import trio
 
-from grid.ipc import frames
-from grid.ipc.patterns import MARKS, RECEIPTS, REMOVAL_MARK, REMOVED_INPUTS
+from grid.ipc import frames, wire
+from grid.ipc.patterns import MARKS, RECEIPTS, REMOVAL_MARK, REMOVED_INPUTS, unfinished_folder
 from grid.ipc.terminal import IDLE_RECEIPT
 from grid.platform.notifications import COUNTING
 from grid.platform.stubs import Content
@@ -113,17 +113,20 @@ async def keep_output(
     services: Services,
     owner: str,
     progress: Callable[[], object] = lambda: None,
+    *,
+    is_unfinished: bool = False,
 ) -> KeptOutput:
     """Store the new and changed files below `root` as blobs, and pin those for `owner`.
 
-    `progress` is called before each blob.
+    `progress` is called before each blob. If the grid has failed the script, as `is_unfinished` or
+    the script itself says, the files are named as if they lay in the folder for unfinished ones.
     """
     # The script may have removed its own folder.
     if not os.path.lexists(root):  # noqa: ASYNC240
         return KeptOutput()
     try:
         with open_root(place, root) as top:
-            return await _keep(place, top, root, services, owner, progress)
+            return await _keep(place, top, root, services, owner, progress, is_unfinished)
     except (OSError, PeerError, trees.TooDeepError) as error:
         why = (
             f"the script's output files can't be stored: {in_one_line(error)}. "
@@ -139,6 +142,7 @@ async def _keep(
     services: Services,
     owner: str,
     progress: Callable[[], object],
+    is_unfinished: bool,
 ) -> KeptOutput:
     """Do the work of `keep_output`. `top` is an open file descriptor of `root`.
 
@@ -157,6 +161,9 @@ async def _keep(
     origins = await trio.to_thread.run_sync(Origins, place, root)
     submitted_states = await trio.to_thread.run_sync(submitted, place)
     edited = await origins.edited(top, submitted_states)
+    # A batch job's folder has the files of finished commands, and others are set aside already.
+    is_batch = place.setup.kind is wire.JobKind.COMMANDS
+    is_unfinished = (is_unfinished or origins.has_failed) and not is_batch
     # `left_in` lists the new and changed files, and counts them in `tally`. `removed_from` lists
     # the submitted files that are gone.
     changed_files, removed_names = await trio.to_thread.run_sync(
@@ -200,7 +207,10 @@ async def _keep(
                 # Spare bits of the mode mark a file that was begun by appending, so that the
                 # download doesn't overwrite the user's own file of that name.
                 marked_mode = origins.mode_of(name, mode, submitted_states)
-                if stat.S_ISREG(mode) and marked_mode & APPENDED and name in submitted_states:
+                if is_unfinished:
+                    relative = unfinished_folder(place.setup.job) + name.removeprefix(f"{workdir}/")
+                    marked_mode = stat.S_IFMT(mode) | mode & 0o777
+                elif stat.S_ISREG(mode) and marked_mode & APPENDED and name in submitted_states:
                     base_sizes[relative] = submitted_states[name].size
                 await file_list.add(OutputFile(relative, blob, marked_mode, start, length, time_ns))
                 start += length

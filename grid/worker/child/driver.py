@@ -27,7 +27,7 @@ from typing import Any
 import grid
 from grid.api import as_is, patches, pool_hints
 from grid.api.errors import tell
-from grid.api.folders import folder, unsent_messages
+from grid.api.folders import folder, opens, unsent_messages
 from grid.api.folders.private import Private
 from grid.api.pickling.classes import set_namespace
 from grid.api.reuse import keys
@@ -101,6 +101,8 @@ def main(sock: socket.socket) -> int:
             exec(code, module.__dict__)
     except BaseException as error:
         if isinstance(error, SystemExit) and not unsent_messages.is_from_debugger(error):
+            if error.code and unsent_messages.is_from_grid(error, setup):
+                opens.note_failure()
             raise
         return report(error, setup)
     return 0
@@ -198,6 +200,8 @@ def _renew_streams() -> None:
 
 def report(error: BaseException, setup: wire.Setup) -> int:
     """Print an uncaught exception as Python would, without this module's frames, and return 1."""
+    if unsent_messages.is_from_grid(error, setup):
+        opens.note_failure()
     unsent_messages.explain(error, setup)
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_code.co_filename == __file__:
