@@ -464,7 +464,7 @@ class _Download:
         if action is Action.LEAVE:
             # Appended rows have arrived before, and are among the others.
             return decided(report_in=None if comparison.is_appended else self._left)
-        if reason := SET_ASIDE.get(action) or (Reason.OPEN if databases.is_open(path) else None):
+        if reason := SET_ASIDE.get(action):
             return decided(reason=reason)
         step = Step(path, stamp, comparison.version, comparison.version, file.time_ns or 0)
         if comparison.is_appended or self._staging.is_early or (stamp and comparison.was_copied):
@@ -487,6 +487,10 @@ class _Download:
     def _deliver(self, decision: _Decision) -> None:
         """Bring one file to its place, or aside, or note why that is not done."""
         name, file, path, _, version, report_in, reason, step = decision
+        # This test may merge the database's log, so it must come after the comparison.
+        if step and databases.is_open(path):
+            self._planner.revise(step, None)
+            reason, step = Reason.OPEN, None
         if report_in is not None:
             report_in.append(clean(name))
         elif step:

@@ -162,8 +162,8 @@ async def _keep(
     submitted_states = await trio.to_thread.run_sync(submitted, place)
     edited = await origins.edited(top, submitted_states)
     # A batch job's folder has the files of finished commands, and others are set aside already.
-    is_batch = place.setup.kind is wire.JobKind.COMMANDS
-    is_unfinished = (is_unfinished or origins.has_failed) and not is_batch
+    is_unfinished |= origins.has_failed
+    is_unfinished = is_unfinished and place.setup.kind is not wire.JobKind.COMMANDS
     # `left_in` lists the new and changed files, and counts them in `tally`. `removed_from` lists
     # the submitted files that are gone.
     changed_files, removed_names = await trio.to_thread.run_sync(
