@@ -20,7 +20,6 @@ from typing import Any
 
 import grid
 from grid.api import extension
-from grid.api.call_types import DICTS
 
 LARGE_BYTES = 64 << 10
 """A value is stored on the grid if its pickle has at least this many bytes. Smaller values are
@@ -68,14 +67,14 @@ class Parts:
 
 def map_values(function: Any, items: Any) -> Any:
     """Return a new list, tuple or dict in which `function` has been applied to each value."""
-    if type(items) in DICTS:
-        return type(items)((key, function(item)) for key, item in items.items())
+    if type(items) is dict:
+        return {key: function(item) for key, item in items.items()}
     return type(items)(map(function, items))
 
 
 def is_collection(value: Any) -> bool:
     """Return whether `value` is a plain list, tuple or dict with at most `ITEMS_MAX` items."""
-    return type(value) in (list, tuple, *DICTS) and len(value) <= ITEMS_MAX
+    return type(value) in (list, tuple, dict) and len(value) <= ITEMS_MAX
 
 
 def is_proxy(value: Any) -> bool:
@@ -123,7 +122,7 @@ class Sharing:
             return value
         if depth < DEPTH_MAX and is_collection(value):
             items = map_values(lambda item: self.share(item, depth + 1), value)
-            shared = items.values() if kind in DICTS else items
+            shared = items.values() if kind is dict else items
             return Parts(items) if any(map(is_proxy, shared)) else value
         if key in self._large:
             self._large.move_to_end(key)

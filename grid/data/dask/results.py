@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import grid
-from grid.api.call_types import DICTS
 from grid.data.dask.shuffle import Written
 from grid.data.sharing import Parts, Stored, load
 
@@ -97,5 +96,5 @@ def _refs(value: Any) -> Iterator[grid.Ref[Any]]:
     if type(value) is Stored:
         yield value.ref
     elif type(value) is Parts:
-        for item in value.items.values() if type(value.items) in DICTS else value.items:
+        for item in value.items.values() if type(value.items) is dict else value.items:
             yield from _refs(item)
