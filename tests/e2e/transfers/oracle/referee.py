@@ -140,7 +140,7 @@ class Referee:
         self._backups: set[tuple[str, str]] = set()
         """The names and texts of the shell's backups that a cut upload had no time to drop."""
         self._twins: set[tuple[str, str]] = set()
-        """Earlier backups with the same text, which can't be told from such a one."""
+        """The backups that can't be told from such a one, and so may stay or go."""
 
     def files(self) -> dict[str, Files]:
         return {who: side.files for who, side in self._sides.items()}
@@ -356,8 +356,10 @@ class Referee:
         for name, text in self._read(SHELL).items():
             original = name.rpartition(".~")[0]
             base = shell.shared.get(original)
-            if text == (shell.sent.get(original) if base == UNCLEAR else base):
-                (self._twins if name in shell.files else self._backups).add((name, text))
+            if text == base and name not in shell.files:
+                self._backups.add((name, text))
+            elif text == base or (base == UNCLEAR and (original, text) in self._home.replaced):
+                self._twins.add((name, text))
         before, edited = self._receive(SHELL)
         self._check_losses(SHELL, HOME, before, edited)
         self._unsettled.setdefault(SHELL, set()).update(names)
@@ -388,6 +390,8 @@ class Referee:
             if now != before.get(name):
                 side.shared[name] = now if now is not None and now == theirs else UNCLEAR
                 self._outputs.add((name, now))
+                if now and theirs and now.endswith(theirs.removeprefix(side.sent.get(name, ""))):
+                    self._arrived.add((job, name, theirs))
                 if transfer == "peek":
                     self._early_copies.add((job, name, now))
             elif theirs != side.shared.get(name) and now != side.shared.get(name):
