@@ -40,7 +40,7 @@ from typing import Final
 from cli.destination import is_as_old
 from cli.history import UNKNOWN, History, Kind, Transfer
 from grid.ipc.answers.following import File
-from grid.packing.appended_rows import rows_of
+from grid.packing.appended_rows import is_appended, rows_of
 from grid.packing.versions import Version, chunks_of, is_at
 from grid.protocol.job import APPENDED, APPENDED_UNSEEN, MAYBE_UNSEEN
 from grid.storage.blobs.manifest import DIGEST_BYTES
@@ -67,7 +67,6 @@ class Origin(Enum):
 
 
 ORIGINS: Final = {origin.value: origin for origin in Origin}
-ONLY_APPENDED: Final = Origin.APPENDED_TO_SENT, Origin.BEGUN_BY_APPENDING
 DOUBTFUL: Final = Origin.MAY_HAVE_BUILT_ON, Origin.CREATED_THEN_APPENDED
 
 
@@ -118,7 +117,7 @@ class Comparison:
         self._bodies = bodies
         self._history = history
         self._origin = Origin.of(file.mode or 0)
-        self.is_appended = self._origin in ONLY_APPENDED
+        self.is_appended = is_appended(file.mode or 0)
 
     @cached_property
     def shared(self) -> Transfer | None:
