@@ -425,6 +425,9 @@ class Referee:
             mine, theirs, now = home.get(name), before.get(name), shell.files.get(name)
             base = shell.shared.get(name)
             details = f"{name}: shared {base!r}, home {mine!r}, shell {theirs!r}, and now {now!r}"
+            # A new backup may take the name of a downloaded one that the shell has since lost.
+            if theirs is None and ".~" in name and mine == base:
+                continue
             if name.startswith("grid-") or mine == base:
                 _require(now == theirs, "the shell changed without an edit at home", details)
                 continue
