@@ -14,7 +14,6 @@ program's argument is the cache folder. If it fails, it prints the reason to std
 from __future__ import annotations
 
 import logging
-import os
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -39,7 +38,7 @@ async def provide(found: Environment, job: JobId, spec: JobSpec, services: Servi
     Raises EnvironmentFailed if the copy can't be fetched and the job is a query. Any other
     job goes on without it, because it may use DataFusion without `grid.sql`.
     """
-    if not _may_need_copy(found):
+    if not found.has_datafusion or is_tested(libraries()["sqlglot"]):
         return found
     from grid.worker.processes.installer import Installer
 
@@ -56,15 +55,6 @@ async def provide(found: Environment, job: JobId, spec: JobSpec, services: Servi
         )
         return found
     return replace(found, sqlglot=copy)
-
-
-def _may_need_copy(environment: Environment) -> bool:
-    """Return whether a job has DataFusion, and this peer lacks the tested sqlglot."""
-    folders = environment.path or environment.sites
-    # The job's packages are untrusted, so none of their files is opened.
-    return any(os.path.lexists(f"{folder}/datafusion") for folder in folders) and not is_tested(
-        libraries()["sqlglot"]
-    )
 
 
 if __name__ == "__main__":

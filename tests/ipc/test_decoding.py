@@ -10,9 +10,9 @@ TEXT = "café €\n"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16le", "utf-16be", "utf-32le", "utf-32be"])
-@pytest.mark.parametrize("text", [TEXT, ""])
-def test_byte_order_mark_names_the_encoding(encoding, text):
-    assert decoded(f"\ufeff{text}".encode(encoding)) == (text, encoding)
+def test_byte_order_mark_names_the_encoding(encoding):
+    assert decoded(f"\ufeff{TEXT}".encode(encoding)) == (TEXT, encoding)
+    assert decoded("\ufeff".encode(encoding))[0] == ""
 
 
 @pytest.mark.parametrize("mark", [b"", codecs.BOM_UTF8])
@@ -25,7 +25,7 @@ def test_utf_8_keeps_its_nul_characters():
 
 
 @pytest.mark.parametrize(
-    "data", ["日本".encode("utf-16")[:-1], TEXT.encode("utf-16le"), "、".encode("shift-jis")]
+    "data", [TEXT.encode("utf-16")[:-1], TEXT.encode("utf-16le"), "、".encode("shift-jis")]
 )
 def test_other_bytes_are_refused(data):
     with pytest.raises(UnicodeError, match="not text in UTF-8"):

@@ -45,7 +45,7 @@ REQUIREMENTS = (
 """The packages that are installed automatically for a job that uses SQL.
 
 The last three are for workbooks and zstd. They are small, and a folder or a computed path doesn't
-show in advance whether they will be needed. sqlglot is left out, as a job may have its own.
+show in advance whether they will be needed. The peer lends sqlglot and Beautiful Soup.
 """
 PARTITIONS_VARIABLE = "GRID_SQL_PARTITIONS"
 """The environment variable with which a user fixes the number of tasks in each stage."""

@@ -11,8 +11,8 @@ what can be imported:
 - The standard library, plus either the job's environment (`site=FOLDER`, `prefix=FOLDER`) or the
   import path of the user's own process (`path=FOLDER`).
 - The `grid` package, always from the peer's installation. `grid=FOLDER` names its parent folder.
-- `cloudpickle`, `msgspec`, `fsspec` and `sqlglot` from the peer's installation, but only if the
-  job's environment lacks them (`fallback=NAME=FOLDER`).
+- The libraries that `grid` needs, such as `cloudpickle`, from the peer's installation, but only if
+  the job's environment lacks them (`fallback=NAME=FOLDER`).
 
 The argument `control=FD` is the descriptor of the socket to the peer, and each `preload=MODULE`
 names a module to import before the first fork. With arguments of the form `shell=WORD`, this file

@@ -160,6 +160,11 @@ class Environment:
         """True if the interpreter is one of the conda packages, and therefore untrusted."""
         return self.conda is not None and self.conda.python == self.python
 
+    @property
+    def has_datafusion(self) -> bool:
+        """True if the job can run queries. Its packages are untrusted, so no file is opened."""
+        return any(os.path.lexists(f"{folder}/datafusion") for folder in self.path or self.sites)
+
     def keep(self) -> None:
         """Protect the environment from eviction even after this process calls `os.exec*`."""
         if isinstance(self.lease, _Lease):

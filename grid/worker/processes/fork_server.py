@@ -66,7 +66,7 @@ def command(environment: Environment, control_fd: int) -> list[str]:
     argv += [str(BOOTSTRAP), f"control={control_fd}"]
     # `grid` always comes from the peer's installation. The other libraries are fallbacks, which are
     # used only if the job's environment lacks them.
-    for name, folder in libraries().items():
+    for name, folder in libraries(environment).items():
         prefix = "" if name == "grid" else "fallback="
         argv.append(f"{prefix}{name}={folder.parent}")
     # A separately installed sqlglot replaces the peer's, because the last fallback for a name wins.

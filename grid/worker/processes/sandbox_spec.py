@@ -27,30 +27,37 @@ WRITABLE: Final = "spool", "work", "placeholders"
 """The subfolders of a job's folder to which the job can write. The peer must not trust their
 contents. Nor must it trust the subfolder `private`, which holds the job's /tmp and home folder.
 """
+LIBRARIES: Final = "cloudpickle", "msgspec", "fsspec", "sqlglot"
+DECODERS: Final = "bs4", "soupsieve", "typing_extensions"
+"""SQL needs these for text that is not UTF-8. A job's lock may lack them, as a stored one does."""
+
+
+def libraries(environment: Environment | None = None) -> dict[str, Path]:
+    """Return the paths of `grid` and of the libraries that it needs in a job's processes.
+
+    A job uses these copies of the libraries only if its own `environment` lacks them.
+    """
+    names = LIBRARIES + DECODERS if environment and environment.has_datafusion else LIBRARIES
+    paths = {name: path for name in names if (path := _installed(name))}
+    return {"grid": Path(__file__).parents[2], **paths}
 
 
 @functools.cache
-def libraries() -> dict[str, Path]:
-    """Return the folders of `grid` and of the libraries that it needs in a job's processes.
-
-    A job uses these copies of the libraries only if its own environment lacks them.
-    """
-    folders = {"grid": Path(__file__).parents[2]}
-    for name in ("cloudpickle", "msgspec", "fsspec", "sqlglot"):
-        spec = importlib.util.find_spec(name)
-        assert spec is not None, f"{name} is not installed"
-        assert spec.origin is not None, f"the package {name} has no location on disk"
-        folders[name] = Path(spec.origin).parent
-    return folders
+def _installed(name: str) -> Path | None:
+    """Return the folder of one of this peer's packages, or the file of a module, if it has that."""
+    spec = importlib.util.find_spec(name)
+    if spec is None or spec.origin is None:
+        return None
+    return Path(spec.origin).parent if spec.submodule_search_locations else Path(spec.origin)
 
 
-def _linked_libraries() -> list[Path]:
-    """Return the folders in which the libraries' files really are.
+def _real_location(library: Path) -> Path:
+    """Return the place where a library's files really are.
 
     Some installers fill a package's folder with symbolic links to their cache, so the sandbox must
     contain the links' targets too.
     """
-    return [(folder / "__init__.py").resolve().parent for folder in libraries().values()]
+    return (library / "__init__.py").resolve().parent if library.is_dir() else library.resolve()
 
 
 @dataclass(frozen=True)
@@ -137,7 +144,8 @@ class SandboxSpec:
         imported += environment.sqlglot.sites if environment.sqlglot else ()
         paths = *imported, *self.readable, *self.lent
         readable = [path for path in paths if not visible.is_personal(path)]
-        protected = [*libraries().values(), *_linked_libraries()]
+        own_libraries = libraries(environment).values()
+        protected = [*own_libraries, *map(_real_location, own_libraries)]
         home_links = home.links(environment.conda.path) if environment.conda else {}
         # The link lies in the job's new home, so no mount passes through what earlier jobs wrote.
         if self.cache is not None:
