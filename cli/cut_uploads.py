@@ -44,7 +44,9 @@ def settle(history: History, has: Has, known: Container[str] | None = None) -> l
                 # A retry from a snapshot in the middle of the batch gets only this first row.
                 record.add(row.in_doubt()._replace(kind=Kind.UPLOAD))
                 if has_arrived:
-                    history.add(path, Kind.UPLOAD, row.version)
+                    # The shell may have written the same content itself, after its last snapshot.
+                    number = max(history.receipt, row.number)
+                    history.add(path, Kind.UPLOAD, row.version, number=number)
             # As uploads that the user lacks, these never come home.
             for backup in backups:
                 history.add(backup, Kind.UPLOAD, before)

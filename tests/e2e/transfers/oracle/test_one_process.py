@@ -16,6 +16,7 @@ pytestmark = pytest.mark.slow
 SAMPLE = range(1, 201)
 CUT_SAMPLE = range(1, 101)
 ONCE_WRONG = 442, 443, 1242
+ONCE_WRONG_WITH_CUTS = 231, 384, 565, 1034
 HAS = Uploader._has
 
 
@@ -32,8 +33,12 @@ def test_no_content_is_lost(seeds):
 
 @pytest.mark.parametrize(
     "seeds",
-    [CUT_SAMPLE, pytest.param(range(CUT_SAMPLE.stop, 2001), marks=pytest.mark.full)],
-    ids=["sample", "others"],
+    [
+        CUT_SAMPLE,
+        ONCE_WRONG_WITH_CUTS,
+        pytest.param(range(CUT_SAMPLE.stop, 2001), marks=pytest.mark.full),
+    ],
+    ids=["sample", "once wrong", "others"],
 )
 @pytest.mark.timeout(3600)
 def test_interruptions_cost_nothing(seeds):
