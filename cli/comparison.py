@@ -32,9 +32,11 @@ from __future__ import annotations
 
 import os
 import stat
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum, auto
 from functools import cached_property
+from pathlib import Path
 from typing import Final
 
 from cli.destination import is_as_old
@@ -46,6 +48,8 @@ from grid.protocol.job import APPENDED, APPENDED_UNSEEN, MAYBE_UNSEEN
 from grid.storage.blobs.manifest import DIGEST_BYTES
 
 EMPTY: Final = Version.of([])
+COMPARED_BYTES_MAX: Final = 128 << 20
+"""The size of the largest files whose lines are compared in memory."""
 
 
 class Origin(Enum):
@@ -191,6 +195,8 @@ class Comparison:
         """Return whether the user has had the job's version, or a later step's with its rows."""
         if self.shared and self.shared.version == self.version:
             return not self._is_wanted_back()
+        if self._may_have_some_rows():
+            return self._has_all_rows()
         return self.is_appended and self._history.is_superseded(self._path)
 
     def _is_copy(self) -> bool:
@@ -208,8 +214,7 @@ class Comparison:
         # Equal content alone doesn't prove an earlier download, as each run may add the same line.
         # But a shell's rows are never added to the user's edit, so there is nothing to put aside.
         has_jobs_time = is_as_old(os.stat(self._path), self._file.time_ns or 0)
-        is_from_job = has_jobs_time or self._history.is_shell or self._may_have_some_rows()
-        return is_from_job and self._is_equal()
+        return (has_jobs_time or self._history.is_shell) and self._is_equal()
 
     def _may_have_some_rows(self) -> bool:
         return self.is_appended and self._base == UNKNOWN and not self._history.is_shell
@@ -245,6 +250,13 @@ class Comparison:
         return self._history.is_unchanged(self._path) and not self._has_new_log()
 
     # ---- the facts that they rest on ----
+
+    def _has_all_rows(self) -> bool:
+        """Return whether the user has completed the job's rows by hand, in any order."""
+        if max(self.version.size, os.path.getsize(self._path)) > COMPARED_BYTES_MAX:
+            return False
+        rows = b"".join(self._bodies(self._file))[self._sent.size if self._sent else 0 :]
+        return Counter(rows.splitlines()) <= Counter(Path(self._path).read_bytes().splitlines())
 
     def _has_begun_same_table(self) -> bool:
         """Return whether a job that ran at the same time has created the user's file, too."""

@@ -92,7 +92,7 @@ REMEDIES = {
     ),
     Reason.CUT: (
         "it can't be told which of the job's rows {} has already",
-        "add the missing rows from the job's version yourself",
+        "add the missing rows from the job's version yourself, and then type: {}",
     ),
     Reason.OPEN: ("not written: {}", "close the database, and type: {}"),
 }
@@ -570,8 +570,9 @@ class _Download:
         folder = unfinished_folder(self._job)
         if cut_off := sum(folder in name for name in self.written):
             console.warn(
-                f"the grid has stopped or failed the program, so {plural(cut_off, 'file')} of it "
-                f"may be unfinished, and went into {clean(os.path.join(into, folder))}"
+                f"{plural(cut_off, 'file')} may be unfinished, because the program was stopped or "
+                "lacked something on the grid. Your versions are unchanged, and the job's are in "
+                f"{clean(os.path.join(into, folder))}"
             )
         if self.unsafe_links:
             console.note(

@@ -27,7 +27,6 @@ from grid.ipc.control_client import Client, typed
 from grid.ipc.phrases import plural
 from grid.ipc.sweeps import names_inside
 from grid.protocol import listing
-from grid.storage.disk import folder_lock
 
 
 def fetch_now(client: Client, job: str, into: Path, history: History) -> list[File]:
@@ -43,8 +42,7 @@ def fetch_now(client: Client, job: str, into: Path, history: History) -> list[Fi
             status=WRONG_USE,
         )
     folder = os.path.realpath(into)
-    with folder_lock(folder):
-        download_plan.settle(history.record, folder)
+    download_plan.settle(history.record, folder)
     copies = history.latest(Kind.EARLY_COPY)
     local_names = LocalNames(into)
     files = _current_files(client, job, local_names)

@@ -116,13 +116,14 @@ class Planner:
         """Lock the folder, settle the plans for files below `top`, and record the block's steps."""
         self._plan.temporary = destination.temporary
         with folder_lock(self._folder):
-            settle(self._record, self._folder, top)
+            settle(self._record, top, self._folder)
             try:
                 yield
             except BaseException:
                 # The contents are easiest to judge now, before the user can edit any file.
                 with contextlib.suppress(OSError):
-                    settle(self._record, self._folder)
+                    settle(self._record, self._folder, self._folder)
+                    _close(self._record, self._folder, self._plan)
                 raise
             _close(self._record, self._folder, self._plan)
 
@@ -165,25 +166,23 @@ class Planner:
         self._pending.popleft()
 
 
-def settle(record: Record, locked_folder: str, top: str = "") -> bool:
-    """Settle the interrupted downloads into a folder, and of files below `top`. Raises OSError.
+def settle(record: Record, top: str, locked_folder: str = "") -> bool:
+    """Settle the interrupted downloads that concern the folder `top`. Raises OSError.
 
     Return whether any file was concerned. Other folders are left alone, as their disks may be away.
+    So is a running download, which has its folder's lock. The caller has that of `locked_folder`.
     """
     has_settled = False
     for folder, plan in _plans(record).items():
-        steps = plan.steps
         if folder == locked_folder:
             _settle_plan(record, folder)
-        elif any(lies_within(step.path, top or locked_folder) for step in steps):
+        elif lies_within(top, folder) or any(lies_within(step.path, top) for step in plan.steps):
             with folder_lock(folder, wait=False) as is_free:
                 if is_free:
                     _settle_plan(record, folder)
         else:
             continue
-        has_settled |= bool(steps)
-    # A download writes the rows of its first batch before it has a plan.
-    _delete([os.path.join(locked_folder, ROWS)])
+        has_settled |= bool(plan.steps)
     return has_settled
 
 

@@ -44,7 +44,7 @@ from cli.display.progress import Transfer
 from cli.display.text import download_command, listed, short
 from cli.errors import DETACHED, GRID_FAILED, Exit, Failure, UsageError, status_of_outcome
 from cli.follow import Detached, OnAccepted, OutputStream
-from cli.history import Originals, Record
+from cli.history import Originals, Record, RecordError
 from cli.interrupts import termination_raises
 from cli.options import connect, resolve_job
 from cli.parameters import options_of
@@ -627,6 +627,17 @@ def download_files(client: Client, id_: str, target: folders.Target, status: int
         console.fail(error)
 
 
+def _settle_downloads() -> None:
+    """Finish what an interrupted download has left half done here, so that no job gets that."""
+    record = Record(Home.open().path)
+    with contextlib.suppress(RecordError):
+        if record.plans():
+            # Imported here because nearly no submission needs it.
+            from cli import download_plan
+
+            download_plan.settle(record, os.getcwd())
+
+
 def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     """Pack the job into the folder `staging`, and return the submission as plain data.
 
@@ -649,6 +660,8 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
             partial(_peers_index, client),
             partial(_members, client),
         )
+    if "dry-run" not in job.options:
+        _settle_downloads()
     job.originals.folder, job.originals.taken_s = os.getcwd(), time.time()
     options = dict(job.options)
     # 1. Choose the job's stdin. The option "stdin" names a file whose content is sent now.

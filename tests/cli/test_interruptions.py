@@ -20,6 +20,7 @@ from tests.cli.test_live_edits import write
 from tests.e2e.transfers.oracle import cuts, program
 from tests.e2e.transfers.oracle.draws import HOME, SHELL, Cut
 from tests.e2e.transfers.oracle.one_process import driving
+from tests.program import PROGRAM
 
 pytestmark = pytest.mark.slow
 
@@ -92,6 +93,25 @@ def test_torn_rows_that_the_user_has_sorted_fail_the_download_and_stay(driver):
         assert not driver.download("one")
         tables = [text for name, text in at_home(driver).items() if name.endswith("all.csv")]
         assert tables == [mine, f"who\n{ROWS}"]
+    completed = "".join(sorted(ROWS.splitlines(keepends=True)))
+    write(driver.home, {"all.csv": completed})
+    assert driver.download("one")
+    assert (at_home(driver)["all.csv"], "old" in at_home(driver)) == (completed, False)
+
+
+def test_submission_finishes_torn_rows_first(driver):
+    end_job(driver, "one")
+    torn(driver)
+    write(driver.home, {"count.py": "print(len(open('all.csv').readlines()))"})
+    done = subprocess.run(
+        [*PROGRAM, "submit", "--local", "1", "count.py"],
+        env=os.environ | {"GRID_HOME": str(driver.peers_home)},
+        input="",
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.stdout == "1001\n", done.stderr
 
 
 @pytest.mark.parametrize(

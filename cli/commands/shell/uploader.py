@@ -59,7 +59,7 @@ class Uploader:
             return version == ABSENT if is_same is None else is_same
 
         with folder_lock(folder):
-            had_downloads = download_plan.settle(self._history.record, folder)
+            had_downloads = download_plan.settle(self._history.record, folder, folder)
             try:
                 backups = cut_uploads.settle(self._history, has)
                 for path in self.announced(backups or [], are_gone=True):

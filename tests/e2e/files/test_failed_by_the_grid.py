@@ -69,7 +69,7 @@ def test_files_go_aside(peer, cause, way):
     files = files_of(peer)
     assert {name: text for name, text in files.items() if name[:6] != "aside/"} == BEFORE, done.err
     assert files["aside/out.txt"] == "new\n"
-    assert "may be unfinished, and went into" in done.err
+    assert "Your versions are unchanged, and the job's are in" in done.err
 
 
 @pytest.mark.parametrize("way", ["task", "resumable", "item"])

@@ -104,7 +104,8 @@ def execute(
 def _why_unsaved(session: Session, statuses: list[int]) -> str:
     """Return `Progress.unsaved_because` for a program that has been stopped."""
     machine = session.setup.name
-    if -signal.SIGHUP in statuses:
+    # A shell's programs get SIGHUP whenever its terminal closes.
+    if -signal.SIGHUP in statuses and not session.setup.is_shell:
         return (
             f"At the shutdown of {machine}, SIGHUP left it no time to save. To avoid that, run "
             "that machine's peer with grid join --service"
