@@ -155,6 +155,8 @@ class Comparison:
 
     def rows(self) -> Iterator[bytes]:
         """Yield the rows that `Action.APPEND` adds to the user's file."""
+        if self._is_joined:
+            return iter([self._rows_beyond_joined or b""])
         present = next(iter(chunks_of(self._path)), b"")
         base_bytes = self._base.size if self._base else 0
         return rows_of(self._path, self._bodies(self._file), base_bytes, present)
@@ -224,6 +226,8 @@ class Comparison:
         """True if the job has only appended, and the user's file has grown from the same base."""
         if not self.is_appended or self._is_own_early_copy():
             return False
+        if self._is_joined:
+            return self._rows_beyond_joined is not None
         if not _begins_with(self._bodies(self._file), self._base):
             return False
         if self._download:
@@ -253,10 +257,45 @@ class Comparison:
 
     def _has_all_rows(self) -> bool:
         """Return whether the user has completed the job's rows by hand, in any order."""
-        if max(self.version.size, os.path.getsize(self._path)) > COMPARED_BYTES_MAX:
+        return self._missing_lines() == b""
+
+    @cached_property
+    def _is_joined(self) -> bool:
+        """True if the user has rows of the job's dependencies, but not as the start of its file.
+
+        A job that has waited for several has their rows in an order of its own.
+        """
+        downloads = self._history.of_dependencies(self._path)
+        if self.shared not in downloads:
             return False
-        rows = b"".join(self._bodies(self._file))[self._sent.size if self._sent else 0 :]
-        return Counter(rows.splitlines()) <= Counter(Path(self._path).read_bytes().splitlines())
+        return len(downloads) > 1 or not _begins_with(self._bodies(self._file), self._base)
+
+    @cached_property
+    def _rows_beyond_joined(self) -> bytes | None:
+        """The rows that have not come with the dependencies, or None if that can't be told."""
+        sent = self._sent or EMPTY
+        missing = self._missing_lines()
+        if missing is None or not _begins_with(chunks_of(self._path), sent):
+            return None
+        # If more lines match than were downloaded, another job or the user has added equal ones.
+        downloads = self._history.of_dependencies(self._path)
+        downloaded_bytes = sum(each.size - sent.size for each in downloads)
+        matched_bytes = self.version.size - sent.size - len(missing)
+        return missing if matched_bytes <= downloaded_bytes else None
+
+    def _missing_lines(self) -> bytes | None:
+        """Return the job's rows that the user's file lacks, or None if the files are too large."""
+        if max(self.version.size, os.path.getsize(self._path)) > COMPARED_BYTES_MAX:
+            return None
+        sent = self._sent or EMPTY
+        start = sent.size if _begins_with(chunks_of(self._path), sent) else 0
+        present = Counter(Path(self._path).read_bytes()[start:].splitlines(keepends=True))
+        missing = bytearray()
+        for line in b"".join(self._bodies(self._file))[sent.size :].splitlines(keepends=True):
+            present[line] -= 1
+            if present[line] < 0:
+                missing += line
+        return bytes(missing)
 
     def _has_begun_same_table(self) -> bool:
         """Return whether a job that ran at the same time has created the user's file, too."""

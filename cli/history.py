@@ -338,9 +338,27 @@ class History:
 
     def is_superseded(self, path: str) -> bool:
         """Return whether a job that has built on this one's files has been downloaded to `path`."""
-        rows = self.record.of_job(self.job, Kind.DESCENDANT)
-        descendants = {row.result.decode() for row in rows}
+        descendants = self._descendants(self.job)
         return any(each.job in descendants for each in self.record.of_path(path))
+
+    def of_dependencies(self, path: str) -> list[Transfer]:
+        """Return the downloads of the jobs that this one has waited for, since its submission.
+
+        Each job has at most one, and none if a later one among them has built on its files.
+        """
+        downloads = {
+            each.job: each
+            for each in reversed(self.record.of_path(path))
+            if each.job in self._ancestors and each.at_s > self.originals.taken_s
+        }
+        return [
+            each
+            for job, each in downloads.items()
+            if job not in self.attempts and self._descendants(job).isdisjoint(downloads)
+        ]
+
+    def _descendants(self, job: str) -> set[str]:
+        return {row.result.decode() for row in self.record.of_job(job, Kind.DESCENDANT)}
 
     def add(
         self,

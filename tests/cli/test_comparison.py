@@ -213,6 +213,37 @@ def test_rows_that_a_later_step_has_inherited_are_not_doubled(desk, order):
     assert desk.files() == {"r": b"0\n1\n2\n"}
 
 
+@pytest.mark.parametrize("rows", [(b"a\n", b"b\n", b"c\n"), (b"same\n",) * 3])
+@pytest.mark.parametrize("is_sent", [True, False])
+def test_rows_that_a_later_step_has_joined_arrive_once_in_any_order(tmp_path, rows, is_sent):
+    base = b"0\n" * is_sent
+    orders = (each for count in (2, 3, 4) for each in itertools.permutations("abcm", count))
+    for number, order in enumerate(each for each in orders if "c" in each):
+        desk = Desk(tmp_path.resolve() / str(number))
+        desk.write({"r": base} if is_sent else {"other": b""})
+        first, second = (desk.submit(*["r"] * is_sent) for _ in "ab")
+        after = [EarlierJob(job.id, "", must_succeed=True, folder=".") for job in (first, second)]
+        mark = APPENDED if is_sent else APPENDED_UNSEEN
+        downloads = {
+            "a": (first, {"r": base + rows[0]}, mark),
+            "b": (second, {"r": base + rows[1]}, mark),
+            "c": (
+                desk.submit(*["r"] * is_sent, after=after),
+                {"r": base + b"".join(rows)},
+                APPENDED,
+            ),
+        }
+        for step in order:
+            if step == "m":
+                desk.write({"r": desk.files().get("r", b"") + b"mine\n"})
+            else:
+                desk.fetch(*downloads[step])
+        expected = base + b"".join(rows) + b"mine\n" * ("m" in order)
+        kept = b"".join(data for name, data in desk.files().items() if name != "other")
+        assert sorted(kept.split()) == sorted(expected.split()), order
+        assert not is_sent or desk.files().keys() == {"r"}, order
+
+
 def test_removed_files_move_aside_once(desk, capfd):
     desk.write(
         {"old/deep/a": b"a", "edited": b"1", "empty": b"", "kept/unsent": b"u", "kept/b": b"b"}
