@@ -329,8 +329,9 @@ def test_files_left_in_tmp_or_the_home_come_home_or_fail_the_job(grid: Grid) -> 
     assert "what the job left there is in grid-outside/" in done.err
     assert "--share" not in done.err
     found = {
-        str(path.relative_to(folder)): path.read_bytes()
-        for path in folder.rglob("*")
+        str(path.relative_to(aside)): path.read_bytes()
+        for aside in desk.folder.glob("grid-*/unfinished/grid-outside")
+        for path in aside.rglob("*")
         if path.is_file()
     }
     assert gzip.decompress(found.pop("home/own.gz")) == b"script"

@@ -141,7 +141,7 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     if setup.base_snapshot and setup.kind in (wire.JobKind.SCRIPT, wire.JobKind.COMMANDS):
         if setup.role != "worker":
             outside_writes.current.tmpdir = tmpdir_results.Receiver(setup)
-        elif not setup.verify:
+        else:
             tmpdir_results.sender = tmpdir_results.Sender(setup)
     withheld.fail = outside_writes.current.fail
     unsent_hooks.guard(setup)

@@ -46,7 +46,7 @@ from typing import Any, Final, NoReturn
 
 from grid.api.analysis import purity
 from grid.api.errors import GridError, tell
-from grid.api.folders import folder, opens, outside_writes, touches
+from grid.api.folders import folder, opens, outside_writes, tmpdir_results, touches
 from grid.api.folders.effects import TaskEffects
 from grid.api.pickling import main_module
 from grid.api.ref_cache import cache
@@ -609,6 +609,8 @@ def _reporter_for(setup: wire.Setup) -> type[Reporter]:
         return Reporter
     from grid.worker.child.separate import SeparateReporter
 
+    # Temporary files have random names, which would make equal results differ.
+    tmpdir_results.sender = None
     return SeparateReporter
 
 

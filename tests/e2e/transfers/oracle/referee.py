@@ -548,6 +548,8 @@ class Referee:
         side, after = self._sides[job], self._home.files
         theirs, base, now = side.files.get(name), side.shared.get(name), after.get(name)
         details = f"{name}: shared {base!r}, home {mine!r}, {job} {theirs!r}, and now {now!r}"
+        if (name, theirs) in self._twins and now == mine:
+            return True
         if theirs is None:
             if mine is None:
                 side.shared[name] = UNCLEAR
