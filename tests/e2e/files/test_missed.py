@@ -431,4 +431,6 @@ def test_a_job_that_writes_to_one_of_the_users_links_fails(peer, line):
     done = peer("submit", "--file", "other", *line)
     assert (done.status != 0, done.out) == (True, "old\n")
     assert "the job changed current, which on your machine is linked" in done.err
-    assert (peer.folder / "current").read_text() == "old\nnew\n"
+    # The grid has failed the script, whereas the command itself has succeeded.
+    (changed,) = peer.folder.glob("grid-*/unfinished/current" if len(line) == 1 else "current")
+    assert changed.read_text() == "old\nnew\n"

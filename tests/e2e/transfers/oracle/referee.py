@@ -285,7 +285,7 @@ class Referee:
         before = {
             name: text
             for name, text in before.items()
-            if name in side.files or (name, text) not in self._twins
+            if side.files.get(name) == text or (name, text) not in self._twins
         }
         side.edited = {name for name in edited if side.files.get(name) == before.get(name)}
         self.trace.append(f"    {who} has {side.files}")
