@@ -42,7 +42,7 @@ from grid.api.analysis.stored import (
 )
 from grid.api.analysis.uses import is_own
 from grid.api.analysis.ways import ANY, CALLS, ITEMS, LENGTH, SENT, TEXT, VALUE, WHOLE, Path
-from grid.api.call_types import DICTS, SENTINEL
+from grid.api.call_types import DICTS, FROZENDICT, SENTINEL
 from grid.api.pickling.fingerprint import Policy, by_address, dump
 from grid.api.pickling.main_module import Namespace
 
@@ -185,7 +185,8 @@ def parts_at(value: Any, step: Any) -> Collection[Any] | None:
         return None
     # Iterating over a dictionary reads its keys. Any subscript but a string key may read any value,
     # and so may the user's own `__getitem__`.
-    if base := next((each for each in DICTS if issubclass(kind, each)), None):
+    if issubclass(kind, DICTS):
+        base = dict if issubclass(kind, dict) else FROZENDICT
         if prefix == "[" and not is_computed(kind, "__getitem__"):
             return [base.get(value, name)] if base.__contains__(value, name) else []
         if step in (".items", ".keys", ".values"):
