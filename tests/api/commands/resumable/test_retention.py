@@ -186,9 +186,10 @@ def test_full_disk_leaves_the_newest_and_the_spare():
 
 
 def test_line_says_why_the_program_could_not_save():
-    session = SimpleNamespace(
-        setup=SimpleNamespace(name="desk"), stop_order=wire.Stop(keeps_output=False)
-    )
+    setup = SimpleNamespace(name="desk", is_shell=False)
+    session = SimpleNamespace(setup=setup, stop_order=wire.Stop(keeps_output=False))
     assert attempt._why_unsaved(session, [-signal.SIGTERM, 0]) == ""
     assert "on desk: grid set --grace" in attempt._why_unsaved(session, [-signal.SIGKILL])
     assert "grid join --service" in attempt._why_unsaved(session, [-signal.SIGHUP])
+    setup.is_shell = True
+    assert attempt._why_unsaved(session, [-signal.SIGHUP]) == ""

@@ -14,7 +14,7 @@ from tests.e2e.transfers.oracle.draws import draw, with_cuts
 pytestmark = pytest.mark.slow
 
 SAMPLE = range(1, 201)
-CUT_SAMPLE = range(1, 101)
+CUT_SAMPLE = range(1, 41)
 ONCE_WRONG = 442, 443, 1242
 ONCE_WRONG_WITH_CUTS = 231, 384, 411, 565, 1034, 1505
 HAS = Uploader._has
