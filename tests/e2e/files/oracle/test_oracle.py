@@ -30,9 +30,12 @@ with signals run where a filter pauses calls.
 """
 SLOTS = {"sandbox": 64}
 """The set-ups whose helping peer has more than two slots."""
-FOUND_FAULTS = {"sandbox": [744, 1446]}
+FOUND_FAULTS = {"sandbox": [1446], "links": [744]}
 """Further seeds for a set-up. In 744, `find -samefile` opens a large input that has a hard link. In
 1446, a task appends to a file, and truncates it to its old size.
+
+744 also writes to an input that it has mapped into memory. A worker with a 64th of the room for
+copies shares that input, and the grid then refuses the write. The seed therefore runs on two slots.
 """
 SEEDS_PER_BLOCK = 12
 SEEDS_PER_SIGNAL_BLOCK = 6
