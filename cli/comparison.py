@@ -49,7 +49,7 @@ from grid.storage.blobs.manifest import DIGEST_BYTES
 
 EMPTY: Final = Version.of([])
 COMPARED_BYTES_MAX: Final = 128 << 20
-"""The size of the largest files whose lines are compared in memory."""
+"""The size of the largest files whose rows are compared in memory."""
 
 
 class Origin(Enum):
@@ -257,7 +257,10 @@ class Comparison:
 
     def _has_all_rows(self) -> bool:
         """Return whether the user has completed the job's rows by hand, in any order."""
-        return self._missing_lines() == b""
+        if self._is_too_large():
+            return False
+        rows = b"".join(self._bodies(self._file))[(self._sent or EMPTY).size :]
+        return Counter(rows.splitlines()) <= Counter(Path(self._path).read_bytes().splitlines())
 
     @cached_property
     def _is_joined(self) -> bool:
@@ -272,30 +275,25 @@ class Comparison:
 
     @cached_property
     def _rows_beyond_joined(self) -> bytes | None:
-        """The rows that have not come with the dependencies, or None if that can't be told."""
-        sent = self._sent or EMPTY
-        missing = self._missing_lines()
-        if missing is None or not _begins_with(chunks_of(self._path), sent):
+        """The job's rows without those of the downloaded dependencies, or None if in doubt."""
+        if self._is_too_large():
             return None
-        # If more lines match than were downloaded, another job or the user has added equal ones.
-        downloads = self._history.of_dependencies(self._path)
-        downloaded_bytes = sum(each.size - sent.size for each in downloads)
-        matched_bytes = self.version.size - sent.size - len(missing)
-        return missing if matched_bytes <= downloaded_bytes else None
+        own, content = Path(self._path).read_bytes(), b"".join(self._bodies(self._file))
+        rows = b"".join(rows_of(self._path, [content], (self._sent or EMPTY).size, own))
+        start = content[: len(content) - len(rows)]
+        if not own.startswith(start):
+            return None
+        for download in self._history.of_dependencies(self._path):
+            # A download leaves its rows at the end of the user's file.
+            block = own[: download.result_size][download.result_size - download.size + len(start) :]
+            rest = _without_block(rows, block)
+            if rest is None or Version.of([start, block]) != download.version:
+                return None
+            rows = rest
+        return rows
 
-    def _missing_lines(self) -> bytes | None:
-        """Return the job's rows that the user's file lacks, or None if the files are too large."""
-        if max(self.version.size, os.path.getsize(self._path)) > COMPARED_BYTES_MAX:
-            return None
-        sent = self._sent or EMPTY
-        start = sent.size if _begins_with(chunks_of(self._path), sent) else 0
-        present = Counter(Path(self._path).read_bytes()[start:].splitlines(keepends=True))
-        missing = bytearray()
-        for line in b"".join(self._bodies(self._file))[sent.size :].splitlines(keepends=True):
-            present[line] -= 1
-            if present[line] < 0:
-                missing += line
-        return bytes(missing)
+    def _is_too_large(self) -> bool:
+        return max(self.version.size, os.path.getsize(self._path)) > COMPARED_BYTES_MAX
 
     def _has_begun_same_table(self) -> bool:
         """Return whether a job that ran at the same time has created the user's file, too."""
@@ -361,6 +359,19 @@ class Comparison:
         """Return whether the file is an SQLite database whose write-ahead log has changed."""
         log = f"{self._path}-wal"
         return has_data(log) and not self._history.is_unchanged(log)
+
+
+def _without_block(rows: bytes, block: bytes) -> bytes | None:
+    """Return `rows` without these consecutive lines, or None if they are missing or ambiguous.
+
+    Removing equal lines one by one could take them from another job's record of several lines.
+    """
+    text, sought = b"\n" + rows, b"\n" + block
+    if sought not in text:
+        return None
+    without_first = text.replace(sought, b"\n", 1)
+    without_last = b"\n".join(text.rsplit(sought, 1))
+    return without_first[1:] if without_first == without_last else None
 
 
 def _begins_with(chunks: Iterable[bytes], version: Version | None) -> bool:

@@ -221,14 +221,13 @@ def test_rows_that_a_later_step_has_joined_arrive_once_in_any_order(tmp_path, ro
     for number, order in enumerate(each for each in orders if "c" in each):
         desk = Desk(tmp_path.resolve() / str(number))
         desk.write({"r": base} if is_sent else {"other": b""})
-        first, second = (desk.submit(*["r"] * is_sent) for _ in "ab")
-        after = [EarlierJob(job.id, "", must_succeed=True, folder=".") for job in (first, second)]
+        first, second, later = step_after_two(desk, *["r"] * is_sent)
         mark = APPENDED if is_sent else APPENDED_UNSEEN
         downloads = {
             "a": (first, {"r": base + rows[0]}, mark),
             "b": (second, {"r": base + rows[1]}, mark),
             "c": (
-                desk.submit(*["r"] * is_sent, after=after),
+                later,
                 {"r": base + b"".join(rows)},
                 APPENDED,
             ),
@@ -242,6 +241,41 @@ def test_rows_that_a_later_step_has_joined_arrive_once_in_any_order(tmp_path, ro
         kept = b"".join(data for name, data in desk.files().items() if name != "other")
         assert sorted(kept.split()) == sorted(expected.split()), order
         assert not is_sent or desk.files().keys() == {"r"}, order
+
+
+def step_after_two(desk, *sent):
+    """Return two independent jobs, and one that waits for both."""
+    first, second = desk.submit(*sent), desk.submit(*sent)
+    after = [EarlierJob(job.id, "", must_succeed=True, folder=".") for job in (first, second)]
+    return first, second, desk.submit(*sent, after=after)
+
+
+def test_joined_records_stay_whole_although_they_share_lines(desk):
+    desk.write({"r": b"0\n"})
+    _, second, later = step_after_two(desk, "r")
+    desk.fetch(second, {"r": b"0\n>b\nX\nZ\n"}, APPENDED)
+    desk.write({"r": b"0\n>b\nX\nZ\n>m\n"})
+    desk.fetch(later, {"r": b"0\n>a\nX\nY\n>b\nX\nZ\n>c\n"}, APPENDED)
+    assert desk.files() == {"r": b"0\n>b\nX\nZ\n>m\n>a\nX\nY\n>c\n"}
+
+
+def test_joined_rows_that_could_be_part_of_another_record_keep_both_versions(desk):
+    desk.write({"r": b"0\n"})
+    _, second, later = step_after_two(desk, "r")
+    desk.fetch(second, {"r": b"0\nX\n"}, APPENDED)
+    joined = b"0\n>a\nX\nY\nX\n>c\n"
+    desk.write({"r": b"0\nX\n>m\n"})
+    desk.fetch(later, {"r": joined}, APPENDED)
+    assert desk.files() == {"r": joined, "aside/previous/r": b"0\nX\n>m\n"}
+
+
+def test_joined_table_that_was_not_sent_keeps_one_header_and_the_users_equal_row(desk):
+    first, second, later = step_after_two(desk)
+    desk.fetch(second, {"r.csv": b"who\nb\n"}, APPENDED_UNSEEN)
+    desk.fetch(first, {"r.csv": b"who\na\n"}, APPENDED_UNSEEN)
+    desk.write({"r.csv": b"who\nb\na\nc\n"})
+    desk.fetch(later, {"r.csv": b"who\na\nb\nc\n"}, APPENDED)
+    assert desk.files() == {"r.csv": b"who\nb\na\nc\nc\n"}
 
 
 def test_removed_files_move_aside_once(desk, capfd):
