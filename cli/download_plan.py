@@ -22,11 +22,11 @@ so that any later transfer can add the rest, also that of another job.
 from __future__ import annotations
 
 import contextlib
-import glob
 import os
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Final, TypeAlias
 
 import msgspec
@@ -35,6 +35,7 @@ from cli import torn_appends
 from cli.aside import Aside, Reason
 from cli.destination import PARTIAL_PREFIX, Destination, is_as_old, lies_within
 from cli.history import ABSENT, History, Kind, Record, Transfer
+from cli.staging import is_ours
 from cli.torn_appends import Rows
 from grid import msgpack
 from grid.packing.versions import Version, is_at
@@ -197,8 +198,9 @@ def _settle_plan(record: Record, folder: str) -> None:
     aside = Aside(plan.job, folder)
     folders = dict.fromkeys(os.path.dirname(step.path) for step in plan.steps)
     _delete(os.path.join(each, plan.temporary) for each in folders)
-    pattern = f"{glob.escape(aside.first_folder)}*/**/{PARTIAL_PREFIX}*"
-    _delete(glob.glob(pattern, recursive=True, include_hidden=True))
+    # Unlike `glob.glob`, this follows none of the job's links, which may form cycles.
+    for each in Path(folder).glob(f"{os.path.basename(aside.first_folder)}*"):
+        _delete(map(str, each.rglob(f"{PARTIAL_PREFIX}*") if is_ours(each) else ()))
     # A second interruption then leaves its temporary file under the same name.
     destination = Destination(folder, lambda _: folder)
     destination.temporary = plan.temporary

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from cli import download, history, torn_appends
-from cli.destination import Destination
+from cli.destination import PARTIAL_PREFIX, Destination
 from cli.errors import Failure
 from cli.history import Record, RecordError
 from cli.local_names import TRIAL_PREFIX, LocalNames
@@ -144,6 +144,18 @@ def killed_before(name):
         return place(self, path, *arguments)
 
     return mock.patch.object(Destination, "place", place_or_die)
+
+
+def test_settling_follows_no_link_among_the_files_that_were_put_aside(driver, tmp_path):
+    end_job(driver, "one")
+    torn(driver)
+    (job,) = driver.peer.attempts
+    aside, others = driver.home / f"grid-{job[:8]}", tmp_path / f"{PARTIAL_PREFIX}1"
+    write(aside, {f"deep/{PARTIAL_PREFIX}2": ""})
+    (aside / "out").symlink_to(tmp_path)
+    others.touch()
+    assert driver.download("one")
+    assert (others.exists(), os.listdir(aside / "deep")) == (True, [])
 
 
 def test_edit_of_a_file_that_had_arrived_stays_in_its_place(driver):
