@@ -67,7 +67,8 @@ class Origins:
         number_by_kind = {entry.kind: entry.number for entry in open_log.parse(data[:READ_BYTES])}
         self._began_ns = number_by_kind.get(open_log.BEGAN)
         """The time at which the script's copy was complete, or None if the log doesn't say."""
-        self.has_failed = open_log.Entry(open_log.FAILED) in open_log.parse(data)
+        # Every entry ends in NUL. This search spares parsing a long log once more.
+        self.has_failed = b"\0" + open_log.Entry(open_log.FAILED).encode() in data
         """True if the script knew that the grid had made it fail."""
         self._origin_by_name = open_log.origins(open_log.parse(data))
         self._size_before_appends = open_log.appends(open_log.parse(data))
