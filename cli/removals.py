@@ -19,6 +19,7 @@ from cli.aside import Aside, Reason
 from cli.destination import lies_within
 from cli.download_plan import Planner, Step, stamp_of
 from cli.history import ABSENT, History, Kind
+from grid.ipc.patterns import upwards
 
 
 def carry_out(
@@ -41,7 +42,7 @@ def carry_out(
     uploads = history.latest(Kind.UPLOAD)
     if not (names or uploads):
         return []
-    paths = {path for path in sent if not removed.isdisjoint(_upwards(path))}
+    paths = {path for path in sent if not removed.isdisjoint(upwards(path))}
     paths |= {*uploads, *_files_at(cleared, folder)} - sent.keys()
     # The shell lacks these because the user had removed them. Any that are here again are new.
     paths -= {path for path, upload in uploads.items() if upload.version == ABSENT}
@@ -71,8 +72,8 @@ def carry_out(
     gone = [os.fsdecode(each.path) for each in earlier if each.version == ABSENT]
     tops, emptied = removed | cleared, set(removed)
     for path in *gone, *(step.path for step in steps):
-        if not tops.isdisjoint(_upwards(path)):
-            emptied.update(takewhile(lambda each: each not in tops, _upwards(path)))
+        if not tops.isdisjoint(upwards(path)):
+            emptied.update(takewhile(lambda each: each not in tops, upwards(path)))
     for path in sorted(emptied - written, reverse=True):
         if _is_inside(path, folder):
             with suppress(OSError):  # It is no folder, or holds other files.
@@ -87,13 +88,6 @@ def _files_at(paths: Iterable[str], folder: str) -> Iterator[str]:
             yield path
             for parent, _, names in () if os.path.islink(path) else os.walk(path):
                 yield from (os.path.join(parent, name) for name in names)
-
-
-def _upwards(path: str) -> Iterator[str]:
-    """Yield an absolute path, and the folders above it."""
-    while path:
-        yield path
-        path = path.rpartition("/")[0]
 
 
 def _is_inside(path: str, folder: str) -> bool:

@@ -189,7 +189,7 @@ class Mirror:
             if shared is None or former_mode not in (None, status.st_mode):
                 return True
             # This spares reading a large data set at each return.
-            way = _upwards(path, self._top)
+            way = (each for each in patterns.upwards(path) if each.startswith(self._top))
             if shared.kind == Kind.SUBMISSION and all(map(is_old, way)):
                 return False
             if not is_at(shared.version, path):
@@ -280,18 +280,9 @@ class Mirror:
 
 def _around(changed: Collection[str]) -> Callable[[str], bool]:
     """Return a test for whether a path is one of `changed`, or lies above or below one."""
-    above = {each for path in changed for each in _upwards(path, "/")}
+    above = {each for path in changed for each in patterns.upwards(path)}
     prefixes = tuple(f"{path}/" for path in changed)
     return lambda path: path in above or path.startswith(prefixes)
-
-
-def _upwards(path: str, top: str) -> list[str]:
-    """Return a path and the folders above it that lie below `top`, which ends in a slash."""
-    paths = []
-    while path.startswith(top):
-        paths.append(path)
-        path = path.rpartition("/")[0]
-    return paths
 
 
 def _is_gone(path: str) -> bool:
