@@ -62,7 +62,7 @@ class Origin(Enum):
     MAY_HAVE_BUILT_ON = MAYBE_UNSEEN
     """The file was not sent, and the job might have kept some of its content."""
     CREATED_THEN_APPENDED = MAYBE_UNSEEN | APPENDED
-    """Likewise, as by `test -f t.csv || echo HEADER > t.csv; echo ROW >> t.csv`."""
+    """The job has created the file and then appended, perhaps after finding its header missing."""
 
     @classmethod
     def of(cls, mode: int) -> Origin:

@@ -281,7 +281,7 @@ def _fetch(
 
 
 class _Decision(NamedTuple):
-    """What is to become of the job's `file`, whose local name is `name`."""
+    """A decision on how to deliver the job's `file`, which is called `name` on this machine."""
 
     name: str
     file: File
@@ -290,9 +290,9 @@ class _Decision(NamedTuple):
     """The state of the user's file on which the decision rests."""
     version: Version = ABSENT
     report_in: list[str] | None = None
-    """For a file that is not written, the list that gets its name."""
+    """If the file is not written, its name is added to this list for the final report."""
     reason: Reason | None = None
-    """Why a version goes aside. With a `step`, that is the user's, and otherwise the job's."""
+    """The reason to put a version aside: the user's if there is a `step`, and else the job's."""
     step: Step | None = None
 
 
@@ -439,7 +439,7 @@ class _Download:
             self._deliver(decision)
 
     def _decide(self, name: str, file: File) -> _Decision:
-        """Return what is to become of a file. This changes none of the user's files."""
+        """Decide how to deliver a file, without changing any of the user's files."""
         path = self._destination.path_of(name, _mode(file))
         if path is None:
             return _Decision(name, file, report_in=self.refused)

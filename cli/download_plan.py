@@ -62,7 +62,7 @@ class Step(msgspec.Struct, array_like=True):
     before: Version | None = None
     """The content from before, if a wrong judgement of this step could repeat or lose rows."""
     rows_offset: int | None = None
-    """For a file that grows, the position of its new rows in `ROWS`."""
+    """The position in `ROWS` of the rows to add, or None if the file is replaced whole."""
 
 
 class Plan(msgspec.Struct):
@@ -110,7 +110,7 @@ class Planner:
         if earlier and earlier.job == history.job:
             self._plan.new_folders = earlier.new_folders
         self.new_folders = self._plan.new_folders
-        """As in `Plan`. A download that continues an interrupted one keeps these."""
+        """The folders that this download creates, or that an interrupted attempt has created."""
 
     @contextlib.contextmanager
     def running(self, destination: Destination, top: str) -> Iterator[None]:

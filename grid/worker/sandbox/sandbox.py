@@ -40,7 +40,7 @@ Paths: TypeAlias = Iterable[str | os.PathLike[str]]
 LAUNCHER: Final = Path(__file__).with_name("launcher.py")
 TMPDIR: Final = "/grid-tmp"
 """The folder for temporary files. It is separate from /tmp, because all files that tasks leave in
-/tmp are sent back to the user. Of these, only the ones whose paths the job prints are.
+/tmp are sent back to the user. A file in this folder is sent only if the job prints its path.
 """
 STARTUP: Final = "/grid-startup"
 """The folder of the empty files to which `visible.STARTUP_FILES` are links. Installers append to
