@@ -11,7 +11,8 @@ from grid.api.folders import unsent_hooks
 
 def unsent_in(text: str) -> str:
     """Return the absolute path of an unsent file of the user's that `text` names, or else ""."""
-    return named_in(text, unsent_hooks.lacked(re.findall(r"[\w./-]+", text)))
+    words = re.findall(r"[\w./-]+", text)
+    return named_in(text, unsent_hooks.lacked(words, lambda path: path.rpartition("/")[2] in text))
 
 
 def named_in(text: str, names: Iterable[str]) -> str:

@@ -132,15 +132,16 @@ def warn(path: str) -> None:
         _unsent.warn(path)
 
 
-def lacked(guesses: Iterable[str]) -> list[str]:
+def lacked(guesses: Iterable[str], is_wanted: Callable[[str], bool] = bool) -> list[str]:
     """Return the absolute paths of the listed files and folders that the job still lacks.
 
-    Of those whose names are hashed, only the ones among the paths in `guesses` can be found.
+    Of those whose names are hashed, only the ones among the paths in `guesses` can be found. Each
+    path that `is_wanted` costs a look at the disk.
     """
     if _unsent is None:
         return []
     names = _unsent.names
-    paths = dict.fromkeys([*names.kinds, *map(os.path.abspath, guesses)])
+    paths = dict.fromkeys(filter(is_wanted, [*names.kinds, *map(os.path.abspath, guesses)]))
     return [path for path in paths if names.lacked(path) in (Kind.FILE, Kind.FOLDER)]
 
 
