@@ -395,6 +395,10 @@ class Setup(ToChild, tag=1, frozen=True):
     """True if the shell may use a GPU."""
     scratch: str = ""
     """The parent of the folders for `grid.scratch`, if the spool has other users too."""
+    tmpdir: str = ""
+    """The folder for temporary files that was made for this job alone, or "" if there is none."""
+    machine_tmpdir: str = ""
+    """The machine's folder for temporary files, if `tmpdir` lies in it."""
 
 
 class Function(ToChild, tag=2, frozen=True):

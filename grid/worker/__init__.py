@@ -11,6 +11,7 @@ the submitted calls of one function. A *blob* is a file that is named by the has
   them. `tarball.py` unpacks the job's code, and `private_sqlglot.py` fetches the SQL parser.
 - `tenancy.py` keeps a workspace open when the leader's term ends.
 - `in_place/` lets a job work in the user's own folder, which the machines share.
+- `job_tmpdir.py` gives a job without a sandbox its own `$TMPDIR`.
 - `model_cache.py` presents the job's models as a Hugging Face cache.
 - `runner.py` gives one job's queued tasks to its worker processes.
 - `stopping.py` stops running commands in order.

@@ -65,6 +65,7 @@ from grid.storage.job_blobs import JobData, Quota
 from grid.worker import (
     gpu_devices,
     idle_shell,
+    job_tmpdir,
     model_cache,
     owner_caches,
     shell_calls,
@@ -250,7 +251,8 @@ class _Builder:
         self._runner: TaskRunner | None = None
         self._links: HardLinks | None = None
         self._leases = ExitStack()
-        """What protects the job's cache and environment from eviction."""
+        """What protects the job's cache, environment and `$TMPDIR` from removal."""
+        self._tmpdir = ""
         self.lease: FolderLease | None = None
         folder = self.folder = (
             services.new_folder() if sandbox_spec is None else sandbox_spec.folder
@@ -341,15 +343,21 @@ class _Builder:
     ) -> _Variables:
         """Return the environment variables of the job's processes, and fill the model cache."""
         spec = self._spec
+        set_by_job = dict(spec.env) | decrypted
         # Nobody watches a notebook that a job executes, so it gets no progress bars.
         variables = environment.variables() | {"GRID_PROGRESS": "0"}
         if self._sandbox_spec is not None:
             variables = self._sandbox_spec.sandbox.variables(variables, environment.python)
             if self._sandbox_spec.cache is not None:
                 variables |= owner_caches.variables(self._sandbox_spec.cache)
+            self._tmpdir = variables["TMPDIR"]
+        elif self._kind in (JobKind.SCRIPT, JobKind.COMMANDS) and "TMPDIR" not in set_by_job:
+            parent = variables.get("TMPDIR", "/tmp")
+            self._tmpdir = self._leases.enter_context(job_tmpdir.held(self._job, parent))
+            if self._tmpdir:
+                variables["TMPDIR"] = self._tmpdir
         if spec.options.network:
-            names_set_by_job = [*dict(spec.env), *decrypted]
-            variables |= network_settings.variables(self._services.trusts(spec), names_set_by_job)
+            variables |= network_settings.variables(self._services.trusts(spec), set_by_job)
         if self._models is not None:
             await model_cache.fill(self._models, self._data, self._services.name)
             cache = self._sandbox_spec.cache if self._sandbox_spec else Path.home() / ".cache"
@@ -367,7 +375,7 @@ class _Builder:
                 variables["GRID_SHELL_SCHEDULER"] = json.dumps(shell_calls.scheduler_files())
             if self._sandbox_spec is not None and not spec.options.network:
                 variables["GRID_OFFLINE_SHELL"] = short_id(self._job)
-        variables |= dict(spec.env) | decrypted
+        variables |= set_by_job
         if spec.is_batch:
             return thread_limits.added_to(variables, spec, self._services.slots.total)
         return variables
@@ -439,6 +447,8 @@ class _Builder:
             counts_work=has_plain_tasks(spec),
             grace_s=grace_of(spec),
             is_shell=Trait.SHELLS in spec.needs,
+            tmpdir=self._tmpdir,
+            machine_tmpdir="" if self._sandbox_spec else os.path.dirname(self._tmpdir),
         )
 
     def _copy_bytes(self) -> int:

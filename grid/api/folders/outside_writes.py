@@ -183,7 +183,8 @@ class Outside:
         if not self.hold(path) and setup.is_remote:
             import tempfile
 
-            if not path.startswith(f"{real_paths.real(tempfile.gettempdir())}/"):
+            folders = filter(None, (tempfile.gettempdir(), setup.machine_tmpdir))
+            if not path.startswith(tuple(f"{real_paths.real(each)}/" for each in folders)):
                 self._add(Notice(os.path.dirname(path), setup.name))
 
     def hold(self, path: str) -> bool:

@@ -11,8 +11,9 @@ has printed a path at or below it. For example, `$TMPDIR/run-x/model.pt` arrives
 - The script's process keeps these files. At its end, it asks the leader which entries the job's
   output mentions, because it can't see what C code and programs have printed (`Receiver`).
 
-Without a sandbox, other programs use the folder too. Only files that have changed since the job
-began on this machine count. Nothing here fails a job: a line names the files that are left behind.
+Files are taken only from a folder that is the job's alone, so never from one that other programs
+share and that `--env` has named. Nothing here fails a job: a line names the files that are left
+behind.
 """
 
 from __future__ import annotations
@@ -33,12 +34,13 @@ from typing import Final
 from grid import msgpack
 from grid.api.channel import requests
 from grid.api.errors import GridError, tell
-from grid.api.folders import outside_writes, private
+from grid.api.folders import private
 from grid.api.folders.effects import TmpdirFile
 from grid.ipc import advice, patterns, wire
 from grid.ipc.mentions import mentioned
 from grid.ipc.phrases import first_few
 from grid.platform import overlays
+from grid.platform.files import SHARED_MEMORY
 
 FILES_MAX: Final = 10_000
 """The number of files that a worker sends, that the script keeps for its tasks, and that it takes
@@ -72,33 +74,27 @@ class _Tmpdir:
         # A resumable program has a third path for the folder.
         lasting = f"{overlays.UPPER}/{patterns.TEMPORARY_FOLDER}"
         self._spellings = {*map(os.fsencode, (self._folder, self._real_folder, lasting))}
-        self._since_ns = lstat(setup.base_snapshot).st_mtime_ns
-        # A workspace's sandboxes share one folder. Without a sandbox, all of a machine's jobs do.
-        owner = f"{setup.peer} {self._since_ns}" if setup.sandbox else _identity(self._real_folder)
+        began_ns = lstat(setup.base_snapshot).st_mtime_ns
+        # A workspace's sandboxes share one folder. Without a sandbox, a machine's peers do.
+        owner = f"{setup.peer} {began_ns}" if setup.sandbox else _identity(self._real_folder)
         self._place = f"{os.uname().nodename} {owner}"
         """A text that is equal for the processes which share this folder."""
 
     def _entries(self) -> set[bytes]:
         """Return the names of the entries that may be results."""
-        # With `--env`, the job may have chosen a folder whose files are returned anyway.
-        is_own = advice.contains(self._setup.workdir, self._real_folder)
-        if not (is_own or outside_writes.current.is_private(self._real_folder)):
+        is_in_memory = self._setup.sandbox and advice.contains(SHARED_MEMORY, self._real_folder)
+        if self._folder == self._setup.tmpdir or is_in_memory:
             with contextlib.suppress(OSError):
                 return set(listdir(os.fsencode(self._real_folder)))
         return set()
 
     def _files(self, entry: bytes) -> Iterator[tuple[str, os.stat_result]]:
-        """Yield the name and the status of each of the job's files at or below an entry."""
+        """Yield the name and the status of each file at or below an entry."""
         top = f"{self._real_folder}/{os.fsdecode(entry)}"
-        own_folders = self._setup.spool, self._setup.workdir, os.path.realpath(self._setup.home)
-        if any(advice.contains(top, folder) for folder in own_folders):
-            return
         for path, mode in private.walk(top, _may_be_result):
             with contextlib.suppress(OSError):
-                status = lstat(path)
-                is_jobs = status.st_uid == os.geteuid() and status.st_ctime_ns >= self._since_ns
-                if stat.S_ISREG(mode) and is_jobs:
-                    yield path.removeprefix(f"{self._real_folder}/"), status
+                if stat.S_ISREG(mode):
+                    yield path.removeprefix(f"{self._real_folder}/"), lstat(path)
 
 
 def _identity(folder: str) -> str:
@@ -167,10 +163,6 @@ class Sender(_Tmpdir):
 
     def _new_files(self, entry: bytes) -> Iterator[tuple[str, int, bytes | None]]:
         """Yield the name, mode and content of each file in an entry that has yet to be sent."""
-        # An older entry may be a large data set, which tasks mention again and again.
-        with contextlib.suppress(OSError):
-            if lstat(f"{self._real_folder}/{os.fsdecode(entry)}").st_ctime_ns < self._since_ns:
-                return
         for name, status in self._files(entry):
             if len(self._sent) >= FILES_MAX:
                 yield os.fsdecode(entry), 0, None

@@ -139,9 +139,8 @@ def test_no_result_is_reported_while_its_files_are_being_taken(
     monkeypatch.setattr("grid.api.folders.observer.subscribe", lambda *_: None)
     channel = SimpleNamespace(send=lambda message, *parts: sent.append(b"".join(parts)))
     prints = SimpleNamespace(flush=lambda: None, noted=True)
-    reporter = Reporter(
-        SimpleNamespace(channel=channel, setup=SimpleNamespace(verify=0, env={})), prints, folder
-    )  # type: ignore[arg-type]
+    setup = SimpleNamespace(verify=0, env={}, machine_tmpdir="")
+    reporter = Reporter(SimpleNamespace(channel=channel, setup=setup), prints, folder)
     reporter.begin(wire.Run(0, 0, 0, 0, 0, 1))
     reporter.next_tasks(1)
     (Path(folder.copy.root) / "new").write_text("x")

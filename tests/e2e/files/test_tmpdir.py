@@ -126,3 +126,18 @@ far(lambda: print(save("large", 200 << 20), save("small"))).result()
     assert returned(peer, done) == ["small"]
     (line,) = (line for line in done.err.splitlines() if "not returned from $TMPDIR" in line)
     assert all(f"/{name}" in line for name in ("huge", "large", "token.json"))
+
+
+@pytest.mark.parametrize("machine", ["near", "far"])
+@pytest.mark.parametrize("is_named", [False, True])
+def test_other_programs_files_stay_although_the_job_prints_their_paths(
+    peer: Peer, machine: str, is_named: bool
+) -> None:
+    if "GRID_SANDBOX=off" not in peer.wrapper:
+        pytest.skip("a sandbox shows no file of another program")
+    shared = peer.home.parent / f"{machine}-tmp"
+    # The command stands in for another program, which writes a file while the job is running.
+    code = f"echo diary > {shared}/diary; ls {shared}/diary"
+    options = ["--env", f"TMPDIR={shared}"] if is_named else []
+    done = peer("submit", "--tag", machine, *options, "--", "sh", "-c", code)
+    assert (returned(peer, done), done.out) == ([], f"{shared}/diary\n")

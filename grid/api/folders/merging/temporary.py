@@ -146,13 +146,16 @@ class Entries:
     def __init__(self, setup: wire.Setup, since_ns: int) -> None:
         self._setup = setup
         self._folder = real_paths.real(os.path.abspath(os.environ.get("TMPDIR") or "/tmp"))
+        # The script may have created its file in the machine's folder, as with `dir="/tmp"`.
+        outer = [real_paths.real(setup.machine_tmpdir)] if setup.machine_tmpdir else []
+        self._folders = {self._folder, *outer}
         self._since_ns = since_ns
-        self._folder_stamp: tuple[int, int] | None = None
-        """The folder's mtime and link count when `new` last listed it."""
-        self._handled_names: set[str] = set()
-        """The names that `new` has dealt with, and need not examine again."""
+        self._stamps: list[tuple[int, int]] = []
+        """Each folder's mtime and link count when `new` last listed it."""
+        self._handled_paths: set[str] = set()
+        """The paths that `new` has dealt with, and need not examine again."""
         self.has_seen_any = False
-        """True once the folder has had an entry that may be the job's."""
+        """True once `$TMPDIR` has had an entry that may be the job's."""
         self._pid = os.getpid()
         # A name from `tempfile` has a prefix and eight random characters. Normally only the default
         # prefix "tmp" counts. With `--as-is`, which runs an unedited program, any prefix does,
@@ -178,9 +181,8 @@ class Entries:
         """
         path = event.path
         folder, _, name = path.rpartition("/")
-        if folder not in (self._folder, real_paths.real("/tmp")) or not re.match(
-            self._pattern, name
-        ):
+        is_temporary = folder in self._folders or folder == real_paths.real("/tmp")
+        if not is_temporary or not re.match(self._pattern, name):
             return
         # `tempfile` creates the task's own files with O_EXCL, and a forked child sends no result.
         if path in opened or event.flags & os.O_EXCL or os.getpid() != self._pid:
@@ -229,26 +231,29 @@ class Entries:
     def new(self) -> list[Temporary]:
         """Return a report on each new entry, except for the copies that `take` accounts for."""
         try:
-            # "/." follows the folder if it is a symbolic link. An unchanged folder is not listed.
-            status = lstat(f"{self._folder}/.")
-            if self._folder_stamp == (stamp := (status.st_mtime_ns, status.st_nlink)):
+            # "/." follows a folder that is a symbolic link. Unchanged folders are not listed.
+            statuses = [lstat(f"{folder}/.") for folder in self._folders]
+            stamps = [(status.st_mtime_ns, status.st_nlink) for status in statuses]
+            if stamps == self._stamps:
                 return []
-            self._folder_stamp, names = stamp, listdir(self._folder)
+            self._stamps = stamps
+            paths = {f"{folder}/{name}" for folder in self._folders for name in listdir(folder)}
         except OSError:
             return []
-        previous_names = self._handled_names
-        self._handled_names = {*names}
+        new_paths = sorted(paths - self._handled_paths)
+        self._handled_paths = paths
         reports = []
-        for name in sorted(self._handled_names - previous_names):
+        for path in new_paths:
+            folder, _, name = path.rpartition("/")
             with contextlib.suppress(OSError):
-                entry = lstat(f"{self._folder}/{name}")
-                self.has_seen_any |= entry.st_ctime_ns >= self._since_ns
+                entry = lstat(path)
+                self.has_seen_any |= folder == self._folder and entry.st_ctime_ns >= self._since_ns
                 marker = self._marker(name)
                 if exists(marker) and lstat(marker).st_mtime_ns >= entry.st_ctime_ns:
                     # The marker covers this copy (step 3 above). A program may yet change it, so
                     # the next call must list the folder and look at it again.
-                    self._handled_names.remove(name)
-                    self._folder_stamp = None
+                    self._handled_paths.remove(path)
+                    self._stamps = []
                 elif entry.st_uid == os.geteuid() and entry.st_ctime_ns >= self._since_ns:
                     reports.append(Temporary(f"{_hash(name)} {_identity(entry)}"))
         return reports
