@@ -9,6 +9,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `notebook.py` packs a connected process, and `commands/` packs a batch job.
 - `in_place/` packs a job that works in a folder which the machines share.
 - `submission.py` defines the result, and `checks.py` warns of what the job will not get.
+- `job_options.py` combines the options of the command line, the header and the project.
 - `variables.py` refuses a job that would lack an environment variable which it reads, and
   `environ_uses.py` finds those reads in Python code.
 - `stdin.py` decides whether a Python job reads its stdin.

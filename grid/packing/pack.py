@@ -59,13 +59,14 @@ from grid.packing import (
     whole_project,
 )
 from grid.packing.auto_files import FileCollector, Group
+from grid.packing.job_options import with_header
 from grid.packing.named_folders import NamedFolders
 from grid.packing.own_code.runnable import Runnable
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.shared_links import SharedLinks
 from grid.packing.staging import NOBODY, Recipient, stage
-from grid.packing.submission import TARBALL, Submission, assemble, with_header
+from grid.packing.submission import TARBALL, Submission, assemble
 from grid.packing.terms import FileSpec, InputPaths, JobOptions, Notes, Sizes
 from grid.packing.without import Without
 

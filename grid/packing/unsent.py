@@ -216,6 +216,20 @@ class Scan:
         file.write_text(json.dumps([*dict.fromkeys(names)]), "ascii")
         return str(file)
 
+    @property
+    def closed(self) -> list[str]:
+        """The folders of the project that have unsent entries of which the job won't know.
+
+        Those are the folders beyond the limit, and the home folder. Only Python's lookups in them
+        are guarded.
+        """
+        folders = {path for prefix, path, suffix in self._listed if suffix == "/" and not prefix}
+        folders.update(
+            os.path.dirname(path) for _, path, _ in self._listed if self.is_concealed(path)
+        )
+        inside = {each for each in folders if self._is_in_base_folder(each)}
+        return sorted(each for each in inside if inside.isdisjoint(_with_parents([each]) - {each}))
+
     def _entry(self, prefix: str, path: str, suffix: str = "") -> str:
         """Return an entry of the list, or its hash if the path's name must stay here."""
         if not prefix and self._is_home_setting(path):

@@ -74,6 +74,7 @@ from grid.packing.commands import (
 from grid.packing.commands.command import Command
 from grid.packing.commands.placeholders import Template
 from grid.packing.commands.programs import Program, is_shell_script
+from grid.packing.job_options import with_header
 from grid.packing.named_folders import NamedFolders
 from grid.packing.pack import (
     Prepared,
@@ -94,7 +95,6 @@ from grid.packing.submission import (
     arguments_hash,
     arguments_text,
     assemble,
-    with_header,
 )
 from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes
 from grid.packing.versions import stamps
