@@ -124,7 +124,7 @@ class Scheduler(Dispatcher):
         """
         self.runner = place.runner
         self.spool = place.spool
-        self.exposure = lambda: place.data.exposure
+        self.exposure = lambda: place.data.current_exposure()
 
     def keep_own_work(self, data: JobData) -> OwnWork:
         """Begin to keep `own_work`, and return it. The caller must run it."""

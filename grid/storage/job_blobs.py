@@ -36,6 +36,7 @@ Its files are therefore stored with `guard`, which makes the store copy them ins
 from __future__ import annotations
 
 import math
+import os
 import re
 import shutil
 import time
@@ -189,6 +190,8 @@ class JobData:
         """Bit flags for the outside data that the job's tasks here could read, such as `grid://`.
         Such data may change, which `--reuse` has to consider (see `grid.ipc.reuse.book`).
         """
+        self.exposure_marks: dict[str, int] = {}
+        """The files by which the job's processes report further flags, each with its flag."""
         self.counts = StoredBlobs()
         """The reference counts by which `grid.discard` knows that a blob has no user left."""
         self.discarded: Callable[[dict[bytes, list[Task]]], list[bytes]] = lambda freed: [*freed]
@@ -218,6 +221,13 @@ class JobData:
         # sum in each stage. `has_room` expects that much of the stage's further tasks.
         self._max_file_bytes_by_stage = BoundedTable[int, int](STAGES_MEASURED_MAX)
         self._file_bytes_by_task = BoundedTable[Task, int](REQUESTS_MAX)
+
+    def current_exposure(self) -> int:
+        """Return `exposure`, after adding the flags of the `exposure_marks` that exist by now."""
+        for path, flag in self.exposure_marks.items():
+            if not self.exposure & flag and os.path.lexists(path):
+                self.exposure |= flag
+        return self.exposure
 
     def log_to(
         self,

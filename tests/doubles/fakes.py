@@ -341,6 +341,9 @@ class FakeData:
         self._folder = folder
         folder.mkdir(parents=True, exist_ok=True)
 
+    def current_exposure(self) -> int:
+        return self.exposure
+
     def bytes_per_s_from(self, peer: bytes) -> float | None:
         return self.bytes_per_s
 

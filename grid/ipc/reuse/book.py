@@ -37,12 +37,16 @@ NOT_KEPT: Final = "result not kept"
 
 # These flags say what the tasks on one machine could reach, apart from the job's own files.
 UNREPORTED, UNSANDBOXED, SHARED, NETWORK, GRID_FILES = 1, 2, 4, 8, 16
+# These say that a task there has asked Git for the job's commit, or for its uncommitted changes.
+GIT_HEAD, GIT_CHANGES = 32, 64
 OUTSIDE: Final = {
     GRID_FILES: "could have seen grid://",
     NETWORK: "could have seen the network",
     SHARED: "could have seen a shared folder",
     UNSANDBOXED: "ran without a sandbox",
     UNREPORTED: "ran on an earlier release",
+    GIT_HEAD: "could have seen another commit, branch or tag",
+    GIT_CHANGES: "could have seen another git status",
 }
 
 
@@ -155,6 +159,8 @@ class Book(_Row, frozen=True):
     """The files that have changed in the folder of a job with `--in-place`. A command that names
     one runs again.
     """
+    unchanged: int = 0
+    """The flags of `OUTSIDE` for what is known to be the same in both jobs."""
 
 
 class Segment(_Row, frozen=True):

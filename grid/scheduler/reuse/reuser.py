@@ -301,7 +301,7 @@ class Reuser:
                     earlier_stage.used.add(earlier_lo, earlier_hi)
                     # `row.outside` has a flag for each kind of outside data that those tasks could
                     # reach. The first flag's phrase is the reason, and "" means reuse.
-                    flags = 0 if is_safe else row.outside
+                    flags = 0 if is_safe else row.outside & ~self.known.unchanged
                     reason = next((text for flag, text in book.OUTSIDE.items() if flags & flag), "")
                     self._reasons[reason] += earlier_hi - earlier_lo
                     if not reason:

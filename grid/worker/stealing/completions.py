@@ -408,7 +408,7 @@ class CompletionQueue:
         # `exposure` has flags for the outside data, such as `grid://`, that the job's tasks could
         # read here. A later `--reuse` needs them.
         message = Completed(
-            sign(completion, COMPLETION_DOMAIN, self._identity), self._data.exposure
+            sign(completion, COMPLETION_DOMAIN, self._identity), self._data.current_exposure()
         )
         ranges = [TaskRange(each.stage, each.lo, each.hi) for each in results]
         ranges += [TaskRange(each.stage, each.index, each.index + 1) for each in failures]
