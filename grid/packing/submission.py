@@ -12,6 +12,7 @@ from grid.ipc.phrases import command
 from grid.packing.packages.shipment import Shipment
 from grid.packing.terms import JobOptions, Notes, OptionValues
 from grid.packing.versions import Versions
+from grid.protocol.checkout import Checkout
 from grid.protocol.job import InPlace, JobKind
 
 TARBALL = "code.tar"
@@ -87,6 +88,8 @@ class Submission:
     """True for a script whose code imports `grid`."""
     linked: list[str] = field(default_factory=list)
     """The shared folders that the job needs (see `shared_links.py`)."""
+    checkout: Checkout | None = None
+    """The state of the user's Git repository (see `checkout.py`)."""
     versions: Versions = field(default_factory=dict)
     """The versions of the user's files that are sent. The peer gets no field from here on."""
     unsent_stamps: Versions = field(default_factory=dict)

@@ -25,6 +25,7 @@ from grid.ipc.units import PRIORITY_MAX as PRIORITY_MAX
 from grid.ipc.wire import JobKind as JobKind
 from grid.protocol import codec
 from grid.protocol.branches import Branch
+from grid.protocol.checkout import Checkout
 from grid.protocol.errors import RefusedError
 from grid.protocol.resources import Gpus
 from grid.protocol.traits import NeedNames, Trait
@@ -273,6 +274,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """A hash of the arguments, the variables and `--seed`, which tells a repeated job from another
     run of a sweep. It is empty if it is unknown. See `env_encryption.variant`.
     """
+    checkout: Checkout | None = None
+    """The state of the Git repository from which the job was submitted, if there was one."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

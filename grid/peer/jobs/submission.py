@@ -39,6 +39,7 @@ from grid.peer.asking import for_each
 from grid.peer.members.profile import user
 from grid.peer.params import bad_request
 from grid.protocol import env_encryption, limits
+from grid.protocol.checkout import Checkout
 from grid.protocol.job import (
     WHEEL_NAME,
     WHEELS_MAX,
@@ -424,6 +425,7 @@ class Submissions:
             grace_s=grace_s,
             idle_s=min(float(options.get("idle-timeout") or 0), IDLE_S_MAX),
             linked=msgspec.convert(submission.get("linked") or (), tuple[str, ...]),
+            checkout=msgspec.convert(submission.get("checkout"), Checkout | None),
         )
         return spec, blobs
 

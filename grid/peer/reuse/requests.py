@@ -50,6 +50,7 @@ from grid.peer.archive import folders, keeping
 from grid.peer.archive.archive import REMOVED
 from grid.peer.reuse import differences
 from grid.protocol import codec
+from grid.protocol.checkout import same_answers
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import FINAL, BlobRef, JobId, JobKind, JobSpec, SignedSpec, job_id, kind_of
 from grid.protocol.traits import Trait
@@ -199,7 +200,13 @@ class ReuseRequests:
         # in the folder of a retried job with `--in-place`.
         edited = tuple(submission.get("edited") or ())
         new_book = book.Book(
-            job.hex(), earlier, tuple(holders), kept_functions, global_change, edited=edited
+            job.hex(),
+            earlier,
+            tuple(holders),
+            kept_functions,
+            global_change,
+            edited=edited,
+            unchanged=same_answers(old_spec.checkout, spec.checkout),
         )
         try:
             new_book = await self._compare(new_book, old_spec, spec, pins)

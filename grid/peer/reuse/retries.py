@@ -120,6 +120,8 @@ class RetrySpecs:
             after=msgspec.convert(submission["after"], Steps),
             reuse=None,
             reuses=old.job,
+            # In place, the retry runs whatever is checked out by now.
+            checkout=None if old.spec.in_place else old.spec.checkout,
             variant=env_encryption.variant(
                 old.spec.variant, submission["env"], self.reuse.membership.identity
             ),
