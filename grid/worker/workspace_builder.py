@@ -23,6 +23,7 @@ The main subfolders of a workspace's folder are:
     spool/         files that the job's processes write for the peer
     held/          arguments and results that the peer holds, and that the processes may read
     lent/          hard links to the blobs that the job has requested
+    git/           the stand-in for the program `git`
     placeholders/  the table of stubs
 """
 
@@ -71,6 +72,7 @@ from grid.worker import (
     shell_calls,
     thread_limits,
 )
+from grid.worker.git import installation as git
 from grid.worker.in_place.lease import FolderLease
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.processes.sandbox_spec import SandboxSpec
@@ -376,6 +378,16 @@ class _Builder:
             if self._sandbox_spec is not None and not spec.options.network:
                 variables["GRID_OFFLINE_SHELL"] = short_id(self._job)
         variables |= set_by_job
+        # A job with `--in-place` works in the real repository.
+        if spec.checkout and not spec.in_place:
+            variables |= git.install(
+                spec,
+                self.folder,
+                environment.python,
+                variables,
+                has_sandbox=self._sandbox_spec is not None,
+            )
+            self._data.exposure_marks |= git.marks(self.folder)
         if spec.is_batch:
             return thread_limits.added_to(variables, spec, self._services.slots.total)
         return variables
@@ -575,6 +587,8 @@ class _Builder:
                 self._data.close()
             self.spool.close()
             self._leases.close()
+            # The marks vanish with the folder, but some results may not have been reported yet.
+            self._data.current_exposure()
             await trio.to_thread.run_sync(trees.remove, self.folder)
         slots.fill()
 

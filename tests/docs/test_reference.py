@@ -20,6 +20,7 @@ pytestmark = pytest.mark.slow
 INTERNAL_VARIABLES = {
     "GRID_AS_IS",
     "GRID_CONDA_PYTHON",
+    "GRID_GIT",
     "GRID_GUARDS",
     "GRID_LIBPQ",
     "GRID_OFFLINE_SHELL",

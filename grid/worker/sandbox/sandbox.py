@@ -46,6 +46,10 @@ STARTUP: Final = "/grid-startup"
 """The folder of the empty files to which `visible.STARTUP_FILES` are links. Installers append to
 those, so they are writable. They lie outside the home folder, whose files count as output.
 """
+GIT: Final = "/grid-git"
+"""A link to the folder of the job's stand-in for `git`. A script may pass that program's path to
+its tasks, so the path is the same on every machine.
+"""
 SHARED_MEMORY_SHARE: Final = 0.25
 """The size of a sandbox's /dev/shm, as a fraction of the machine's memory."""
 ISOLATION: Final = (
@@ -194,7 +198,8 @@ class Sandbox:
 
         - If `temporary` is given, TMPDIR is a link to it, and its parent is also mounted at
           `overlays.UPPER`. There, the job reaches its working files without the overlay file
-          systems that cover them, as it must to move a file into or out of an overlay.
+          systems that cover them, as it must to move a file into or out of an overlay. `GIT`
+          is then a link too.
         - A `pid_max` other than 0 limits the number of process ids (see `launcher.py`).
         - `home_links` maps names in the home folder to the targets of symbolic links. A link is
           left out if the sandbox shows anything at or below its path.
@@ -222,6 +227,7 @@ class Sandbox:
         mounts += show(visible.matching(visible.GPU_FILES) if gpu_devices else ())
         if temporary is not None:
             mounts.append(Mount(TMPDIR, Kind.LINK, str(temporary)))
+            mounts.append(Mount(GIT, Kind.LINK, str(folder / "git")))
             mounts.append(Mount(overlays.UPPER, Kind.WRITABLE, str(temporary.parent)))
         mounts += [*show(readable, Kind.READABLE), *show(writable, Kind.WRITABLE)]
         home = os.path.realpath(os.path.expanduser("~"))
