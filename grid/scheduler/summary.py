@@ -78,7 +78,7 @@ def describe(
     None until the job has ended. A field that is `UNSET` is left out of the JSON.
     """
     mode = spec.options.verify
-    return Description(
+    description = Description(
         id=job.hex(),
         name=spec.name[:NAME_CHARS_MAX],
         arguments=spec.arguments[:NAME_CHARS_MAX] or UNSET,
@@ -118,6 +118,12 @@ def describe(
         left_s=UNSET if outcome else known.left_s,
         remarks=_remarks(spec, known, outcome) or UNSET,
     )
+    if (checkout := spec.checkout) and checkout.head.commit:
+        branch = checkout.head.branch.removeprefix("refs/heads/")
+        description.commit = checkout.head.commit[:NAME_CHARS_MAX]
+        description.git_branch = branch[:NAME_CHARS_MAX] or UNSET
+        description.is_dirty = UNSET if checkout.changes is None else checkout.is_dirty
+    return description
 
 
 def _remarks(spec: JobSpec, known: Description, outcome: Outcome | None) -> list[Remark]:

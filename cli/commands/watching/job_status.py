@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
+from msgspec import UNSET
+
 from cli.commands.jobs import findings_of
 from cli.commands.results import ending_lines
 from cli.commands.watching.tasks import task_lines, task_name
@@ -53,6 +55,8 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
     if advice := upgrade_line(explanation.updates or ()):
         lines.append([(advice, "yellow")])
     lines += remarks
+    if description.commit:
+        lines.append([(_commit_text(description), "dim")])
     if notify_record := notification.load(home.path / notification.FOLDER / job):
         what = one_line(notify_record.failure) or NOTIFY_STATES.get(notify_record.state)
         lines.append(
@@ -72,6 +76,16 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
     )
     json_parts = [OfJob(job), show_answer, explain_answer, findings, tasks, notified]
     return json_parts, [*lines, [], *next_commands]
+
+
+def _commit_text(job: Description) -> str:
+    """Return the line that says from which Git commit a job was submitted."""
+    text = one_line(f"commit {job.commit}")
+    if job.git_branch:
+        text += f" on {one_line(job.git_branch)}"
+    if job.is_dirty is UNSET:
+        return f"{text} (Git didn't tell in time whether files had changed)"
+    return f"{text}, with uncommitted changes" if job.is_dirty else text
 
 
 def _shell_state(client: Client, job: Description) -> str:

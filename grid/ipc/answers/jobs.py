@@ -234,6 +234,12 @@ class Description(Struct):
     """A code that two jobs share only if they have the same arguments, variables and seed."""
     is_fetched: bool | UnsetType = UNSET
     """True if the job's owner has downloaded its results."""
+    commit: Name | UnsetType = UNSET
+    """The Git commit that was checked out when the job was submitted."""
+    git_branch: Name | UnsetType = UNSET
+    """The Git branch of that commit, unless HEAD was detached."""
+    is_dirty: bool | UnsetType = UNSET
+    """True if tracked files differed from that commit. The key is absent if that is unknown."""
 
     @property
     def is_idle(self) -> bool:
