@@ -68,8 +68,11 @@ PARTS = {
         "grid.peer.takeover.late_claims:LEASE_S": SILENCE_S,
         "grid.peer.takeover.late_claims:CLAIMS_S": SILENCE_S,
     },
+    "git": {"grid.packing.checkout:PATIENCE_S": SILENCE_S},
 }
-"""A test that needs elections can still stop these, by adding them to `Grid.stopped_clocks`."""
+"""A test that needs elections can still stop "claims", by adding it to `Grid.stopped_clocks`. One
+that needs Git's answers stops "git" in the same way.
+"""
 
 stopped = frozenset(filter(None, os.environ.get(VARIABLE, "").split(",")))
 """The clocks that are stopped in the current test. `tests/conftest.py` sets this, and a program
@@ -93,7 +96,7 @@ def stop(is_peer: bool) -> None:
     for clock in sorted(stopped):
         for target, value in (CLOCKS | PARTS)[clock].items():
             module, _, path = target.partition(":")
-            if module.startswith("grid.") and not is_peer:
+            if module.startswith("grid.") and not is_peer and clock != "git":
                 continue
             *owners, name = path.split(".")
             found = importlib.import_module(module)

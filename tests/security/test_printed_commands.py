@@ -168,6 +168,7 @@ SHLEX_USERS = {
     "grid/api/commands/slurm/__init__.py",
     "grid/packing/commands/pack.py",
     "grid/worker/child/shell/layer.py",
+    "grid/worker/git/installation.py",
     # This makes the names by which `--after` and `--reuse` find stored jobs and items.
     "grid/packing/commands/command.py",
 }
