@@ -646,7 +646,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     """
     console.busy(f"Preparing {job.called}: its files and packages")
     from grid.ipc import wire
-    from grid.packing import locale
+    from grid.packing import checkout, locale
     from grid.packing.pack import pack
     from grid.packing.staging import Recipient
 
@@ -743,6 +743,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
         job.originals.specs = [*options.get("files", ())]
         job.originals.needed = sorted(submission.versions.keys() - submission.project)
         job.originals.levels = submission.cwd.count("/")
+    submission.checkout = checkout.record(submission)
     public = replace(submission, versions={}, unsent_stamps={}, project=[])
     return plain(public) | {"locale": variables}
 

@@ -69,7 +69,9 @@ def _path() -> str:
     found = shutil.which("python")
     is_jobs = found and os.path.samefile(found, sys.executable)
     if not (is_jobs or "GRID_CONDA_PYTHON" in os.environ):
-        folders.insert(0, os.path.dirname(sys.executable))
+        # Python's folder may have the real Git, which must not hide the job's stand-in for it.
+        position = 1 if folders[0] == os.environ.get("GRID_GIT") else 0
+        folders.insert(position, os.path.dirname(sys.executable))
     return os.pathsep.join(folders)
 
 
