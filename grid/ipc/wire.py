@@ -109,6 +109,8 @@ DIED = "died"
 """The task's worker process died. The task may not be the cause, so it runs again even if the user
 has asked for no retries.
 """
+UNSENT = "unsent"
+"""The task has read a file that was not sent, which fails the job even if the error is caught."""
 TIMEOUT = "timeout"
 MEMORY = "memory"
 
@@ -312,9 +314,7 @@ class Setup(ToChild, tag=1, frozen=True):
     It then displays only what long-running tasks print while they are still running.
     """
     unsent: str = ""
-    """The path of a JSON list of unsent files. These files lie next to the script, but were not
-    sent with the job. Their names are relative to `code`.
-    """
+    """The path of the listing of the user's unsent files (`grid.ipc.project_listing`), or ""."""
     is_remote: bool = False
     """True if this is not the machine from which the job was submitted."""
     origin: str = ""
@@ -399,6 +399,10 @@ class Setup(ToChild, tag=1, frozen=True):
     """The folder for temporary files that was made for this job alone, or "" if there is none."""
     machine_tmpdir: str = ""
     """The machine's folder for temporary files, if `tmpdir` lies in it."""
+    is_strict: bool = False
+    """True if the open of a placeholder must fail (see `grid.worker.child.placeholders`)."""
+    has_placeholders: bool = False
+    """True if the unsent files exist in `code`. The child sets this once they are watched."""
 
 
 class Function(ToChild, tag=2, frozen=True):
@@ -525,7 +529,7 @@ class Failure(ToChild, tag=5, frozen=True):
     stage: int
     index: int
     kind: str
-    """One of "raised", "died", "timeout", "memory", "unpicklable" and "failed"."""
+    """One of "raised", "died", "timeout", "memory", "unsent", "unpicklable" and "failed"."""
     type_name: str
     message: str
     traceback: str

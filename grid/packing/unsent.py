@@ -2,23 +2,25 @@
 
 `grid submit` packs only some of the user's files into the job's tarball. A program may look for a
 file that was not packed, list its folder, or append to it. On another machine it would find
-nothing, and might silently compute a wrong result. Every job therefore carries a list of the unsent
-names, against which it checks its failed lookups (see `grid.api.folders.unsent_hooks`).
+nothing, and might silently compute a wrong result. Every job therefore carries a listing of the
+unsent files (`grid.ipc.project_listing`), from which each machine makes placeholders. The listing
+also has the order of each folder's entries.
 
-The list covers all that lies below the *base folders*: the working folder, the script's, and those
-of the user's other code. It also covers the entries of any other folder that the job has, except
-for the tarball's root. It leaves out `.git`, caches, virtual environments, peers' data folders
-(homes), the logs and folders that earlier jobs have left, and what `--without` names.
+It covers all that lies below the *base folders*: the working folder, the script's, and those of the
+user's other code. It also covers the entries of any other folder that the job has, except for the
+tarball's root. It leaves out `.git`, caches, virtual environments, peers' data folders (homes), the
+logs and folders that earlier jobs have left, and what `--without` names.
 
-The list is JSON. Its paths are relative to the tarball's root, and have three forms:
+What can have no placeholder is an *entry*, against which the job checks Python's failed lookups
+(see `grid.api.folders.unsent_hooks`). Its path is relative to the tarball's root, in three forms:
 
     "desk/a.csv"       This file or folder exists on the user's machine, and is not sent.
-    "desk/data/"       This folder was not listed in full, so any path in it may be an unsent one.
+    "desk/data/"       This folder is *closed*: any path in it may be an unsent one.
     ".//desk/b.csv"    This file is sent, but is linked to another name on the user's machine. The
                        job gets a plain copy under each name, so it warns if it has changed one.
 
 For example, desk/ has job.py, a.csv and a folder data/ with a million files. If only job.py is
-sent, the list is ["desk/a.csv", "desk/data", "desk/data/"].
+sent, the job gets a placeholder for a.csv, an empty folder data, and the entry "desk/data/".
 
 The first two forms have the prefix "./" in a folder above the base folders, and for the home's
 dotfiles. Libraries search there for their settings, so such an entry counts only for the job's own
@@ -39,7 +41,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import json
 import os
 import re
 import stat
@@ -49,8 +50,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from grid.ipc import advice, patterns
+from grid.ipc import advice, patterns, project_listing
 from grid.ipc.patterns import ABSENT, EMPTY, LINKED, WITHHELD, has_magic, is_hidden, is_peer_home
+from grid.ipc.project_listing import Unsent
 from grid.packing import credentials, downloads, named_paths, tarball
 from grid.packing.auto_files import FileCollector
 from grid.packing.checks import is_passed_on
@@ -60,14 +62,17 @@ from grid.packing.tarball import FolderSnapshot
 from grid.packing.terms import FileSpec, JobOptions
 from grid.packing.without import Without
 
-NAMES_MAX: Final = 5_000
-"""The scan stops after this many names, and takes no more than this from one folder. A folder that
-has not been scanned by then is listed without its contents.
+PLACEHOLDERS_MAX: Final = 120_000
+"""The number of unsent files and folders that get placeholders. Each takes about 25 µs in each copy
+of the job's folder. A folder for which no room is left is closed.
 """
-ENTRIES_MAX: Final = 100_000
-"""The scan also stops when it has read this many unsent entries, which takes well under a second.
-`NAMES_MAX` alone would not bound the time, because a folder that proves too large to list is read
-but adds only one name.
+NAMES_MAX: Final = 5_000
+"""The number of entries, and of the names that are taken from a folder without placeholders."""
+ORDERED_MAX: Final = 250_000
+"""The number of sent files whose order is noted. The others are listed by name."""
+ENTRIES_MAX: Final = 400_000
+"""The scan also stops when it has read this many unsent names. A folder that proves too large to
+list is read, but counts towards neither of the other limits.
 """
 SALT_BYTES: Final = 16
 OUTPUTS_BYTES_MAX: Final = 16 << 20
@@ -79,6 +84,8 @@ TOOLS_OWN: Final = re.compile(
     r"|grid([-.].*)?|nfs\w+|DS_Store)"
 )
 """Matches the names under which version control and other tools keep their state or caches."""
+METADATA: Final = ".egg-info", ".dist-info"
+"""Python reads such folders whenever it looks for plugins, so they get no placeholders."""
 
 
 def _linked(paths: Iterable[str]) -> list[str]:
@@ -133,6 +140,11 @@ class Scan:
         """The unsent files that were seen, including dotfiles. A path that ends with a slash is a
         folder which may hold more.
         """
+        self._placeholders: dict[str, os.stat_result] = {}
+        """The status of each file and folder that gets a placeholder."""
+        self._order: dict[str, list[str]] = {}
+        """The names in each folder that the job may have, as the disk lists them."""
+        self._ordered_count = 0
         self._snapshot = snapshot
         self._links = links
         self._options = options
@@ -165,8 +177,8 @@ class Scan:
         if "as-is" in options:
             self._send_earlier_output()
 
-    def write(self, staging: Path, collector: FileCollector, specs: list[FileSpec]) -> str | None:
-        """Write the list into `staging`, and return its path, or None if everything is sent.
+    def write(self, staging: Path, collector: FileCollector, specs: list[FileSpec]) -> str:
+        """Write the listing into `staging`, and return its path.
 
         The empty folders below the base folders are added to the snapshot instead of the list.
         `specs` are the job's `--file` options.
@@ -210,11 +222,28 @@ class Scan:
             names += named_paths.complete_patterns(collector, snapshot.root, self.sent)
         wanted = (folder / spec for spec, folder in specs if has_magic(spec))
         names += [ABSENT + os.path.relpath(path, snapshot.root) for path in wanted]
-        if not names:
-            return None
+        for path in created:
+            self._placeholders.pop(path, None)
+        folders = {
+            self._name_of(folder): {
+                name: self._unsent(os.path.join(folder, name)) for name in order
+            }
+            for folder, order in self._order.items()
+        }
         file = staging / "unsent.json"
-        file.write_text(json.dumps([*dict.fromkeys(names)]), "ascii")
+        file.write_bytes(project_listing.encode(dict.fromkeys(names), folders))
         return str(file)
+
+    def _name_of(self, folder: str) -> str:
+        name = os.path.relpath(folder, self._snapshot.root)
+        return "" if name == os.curdir else name
+
+    def _unsent(self, path: str) -> Unsent | None:
+        if (status := self._placeholders.get(path)) is None:
+            return None
+        if stat.S_ISDIR(status.st_mode):
+            return Unsent(stat.S_IFDIR)
+        return Unsent(status.st_mode, status.st_size, status.st_mtime_ns)
 
     @property
     def closed(self) -> list[str]:
@@ -223,7 +252,12 @@ class Scan:
         Those are the folders beyond the limit, and the home folder. Only Python's lookups in them
         are guarded.
         """
-        folders = {path for prefix, path, suffix in self._listed if suffix == "/" and not prefix}
+        folders = {
+            path
+            for prefix, path, suffix in self._listed
+            if suffix == "/" and not (prefix or path.endswith(METADATA))
+            if not advice.is_secret_name(path)
+        }
         folders.update(
             os.path.dirname(path) for _, path, _ in self._listed if self.is_concealed(path)
         )
@@ -263,7 +297,9 @@ class Scan:
 
         The files that are nearest to the job come first, and only those are opened.
         """
-        paths = [path for _, path, suffix in self._listed if not suffix]
+        named = [path for _, path, suffix in self._listed if not suffix]
+        # Whoever sends one of the further files is stopped by `credentials.Gate` all the same.
+        paths = [*islice(self._placeholders, NAMES_MAX), *named]
         for count, path in enumerate(paths):
             is_searched = count < credentials.FILES_SEARCHED_MAX and os.path.isfile(path)
             is_private_link = os.path.islink(path) and advice.objection(path)
@@ -331,7 +367,7 @@ class Scan:
         gate = credentials.Gate()
         sizes = tarball.sizes_of(
             path
-            for _, path, _ in self._listed
+            for path in [*self._placeholders, *(path for _, path, _ in self._listed)]
             if downloads.key_of(path) in outputs
             and self._is_in_base_folder(path)
             and not self.is_concealed(path)
@@ -346,6 +382,8 @@ class Scan:
         self._sent_folders |= _with_parents(map(os.path.dirname, paths))
         present = _with_parents(paths)
         self.missing = [path for path in self.missing if path not in present]
+        for path in present:
+            self._placeholders.pop(path, None)
         self._listed = [
             (prefix, path, suffix)
             for prefix, path, suffix in self._listed
@@ -372,70 +410,98 @@ class Scan:
     def _is_behind_kept_link(self, path: str) -> bool:
         return not _with_parents([path]).isdisjoint(self._links.targets)
 
-    def _has_room(self) -> bool:
-        return len(self._listed) < NAMES_MAX and self._entries_read < ENTRIES_MAX
+    def _has_placeholders(self, folder: str, prefix: str) -> bool:
+        return not (prefix or self._is_personal(folder))
+
+    def _room(self, folder: str, prefix: str = "") -> int:
+        """Return the number of a folder's unsent names that can be listed."""
+        if self._entries_read >= ENTRIES_MAX:
+            return 0
+        if self._has_placeholders(folder, prefix):
+            return max(0, PLACEHOLDERS_MAX - len(self._placeholders))
+        return NAMES_MAX if len(self._listed) < NAMES_MAX else 0
 
     def _scan_present(self, folder: str, prefix: str) -> None:
         """List the unsent entries of a folder that the job has, each with `prefix`.
 
-        If the limits cut the listing short, "folder/" stands for the rest. Once the limits are
-        used up, one entry is still read, to learn whether anything is unsent at all.
+        If the limits cut the listing short, the folder is closed.
         """
-        if self._has_room():
-            entries = self._entries(folder, ENTRIES_MAX)
-            room = NAMES_MAX
-        else:
-            entries = self._entries(folder, 1)
-            room = 0
-        self._add(entries[:room], prefix)
+        room = self._room(folder, prefix)
+        entries, order = self._entries(folder, room + 1)
+        self._add(folder, entries[:room], order, prefix)
         if len(entries) > room:
             self._listed.append((prefix, folder, "/"))
 
     def _scan_absent(self, folder: str) -> None:
-        """List all entries of a folder that the job doesn't have, or "folder/" if too many."""
-        if self._has_room() and len(entries := self._entries(folder, NAMES_MAX + 1)) <= NAMES_MAX:
-            self._add(entries, "")
-            if not entries and self.is_concealed(folder):
-                self._listed.append(("", folder, "/."))
-            elif not entries:
-                self._empty_folders.append(folder)
-        else:
+        """List all entries of a folder that the job doesn't have, or close it."""
+        room = self._room(folder)
+        entries, order = self._entries(folder, room + 1)
+        if len(entries) > room:
             self._listed.append(("", folder, "/"))
+            return
+        self._add(folder, entries, order, "")
+        if not entries and self.is_concealed(folder):
+            self._listed.append(("", folder, "/."))
+        elif not entries:
+            self._empty_folders.append(folder)
 
-    def _add(self, entries: Iterable[os.DirEntry[str]], prefix: str) -> None:
-        """Add unsent entries to the list, and queue their subfolders. `prefix` is "" or "./"."""
+    def _add(
+        self, folder: str, entries: list[os.DirEntry[str]], order: list[str], prefix: str
+    ) -> None:
+        """List a folder's unsent entries, and queue its subfolders. `prefix` is "" or "./"."""
+        has_placeholders = self._has_placeholders(folder, prefix)
+        is_hidden = self._is_hidden(folder)
         for entry in entries:
-            if not entry.is_dir():
-                self._listed.append((prefix, entry.path, ""))
-            elif not is_private(entry.path):
-                self._listed.append((prefix, entry.path, ""))
-                is_open = self._is_in_base_folder(entry.path) and not entry.is_symlink()
-                # A folder that is not entered may hold anything.
-                if not is_open or advice.is_secret_name(entry.path):
-                    self._listed.append((prefix, entry.path, "/"))
-                elif self._is_hidden(entry.path):
-                    self._hidden_folders.append(entry.path)
-                else:
-                    self._absent_folders.append(entry.path)
-
-    def _entries(self, folder: str, most: int) -> list[os.DirEntry[str]]:
-        """Return at most `most` of a folder's unsent entries, sorted by name.
-
-        The files that are seen outside hidden folders are also appended to `missing`, from which
-        the user's summary is made. The home's dotfiles are not, since few concern the job.
-        """
-        is_shown = not self._is_hidden(folder)
-        entries: list[os.DirEntry[str]] = []
-        with contextlib.suppress(OSError), os.scandir(folder) as listing:
-            for entry in filter(self._is_unsent, listing):
-                self._entries_read += 1
-                has_room = is_shown and len(entries) < NAMES_MAX
-                if has_room and entry.is_file() and not self._is_home_setting(entry.path):
+            if entry.is_dir():
+                if not is_private(entry.path):
+                    self._add_folder(entry, prefix, has_placeholders=has_placeholders)
+            elif has_placeholders:
+                with contextlib.suppress(OSError):
+                    self._placeholders[entry.path] = entry.stat()
                     self.missing.append(entry.path)
-                entries.append(entry)
-                if len(entries) == most:
-                    break
-        return sorted(entries, key=lambda entry: entry.name)
+            else:
+                self._listed.append((prefix, entry.path, ""))
+                if not (is_hidden or self._is_home_setting(entry.path)):
+                    self.missing.append(entry.path)
+        # The order must reveal no name that the job doesn't know otherwise.
+        if known := [name for name in order if self._is_known(os.path.join(folder, name))]:
+            self._order[folder] = known
+
+    def _is_known(self, path: str) -> bool:
+        return path in self._placeholders or path in self.sent or path in self._job_folders
+
+    def _add_folder(self, entry: os.DirEntry[str], prefix: str, *, has_placeholders: bool) -> None:
+        is_absent = advice.is_secret_name(entry.path) or entry.name.endswith(METADATA)
+        # A folder that is not entered may hold anything.
+        is_closed = is_absent or entry.is_symlink() or not self._is_in_base_folder(entry.path)
+        if has_placeholders and not is_absent:
+            with contextlib.suppress(OSError):
+                self._placeholders[entry.path] = entry.stat()
+        else:
+            self._listed.append((prefix, entry.path, ""))
+        if is_closed:
+            self._listed.append((prefix, entry.path, "/"))
+        elif self._is_hidden(entry.path):
+            self._hidden_folders.append(entry.path)
+        else:
+            self._absent_folders.append(entry.path)
+
+    def _entries(self, folder: str, most: int) -> tuple[list[os.DirEntry[str]], list[str]]:
+        """Return at most `most` of a folder's unsent entries, sorted, and its names in order."""
+        entries: list[os.DirEntry[str]] = []
+        order: list[str] = []
+        with contextlib.suppress(OSError), os.scandir(folder) as listing:
+            for entry in listing:
+                if self._is_unsent(entry):
+                    self._entries_read += 1
+                    entries.append(entry)
+                    order.append(entry.name)
+                    if len(entries) == most:
+                        break
+                elif self._ordered_count < ORDERED_MAX:
+                    self._ordered_count += 1
+                    order.append(entry.name)
+        return sorted(entries, key=lambda entry: entry.name), order
 
     def _keeps_link(self, path: str) -> bool:
         """Return True if the tarball gets a link. In a personal folder, the job must name it."""

@@ -25,6 +25,7 @@ without them. The callers are users' processes, the command line and the peer.
   `open_monitor.py` answers them with the help of `paused_call.py`, and `open_log.py` is the format
   in which it reports them.
 - `overlays.py` makes a worker's overlay mount act like a plain folder.
+- `placeholders.py` creates and recognizes the stand-ins for files that were not sent.
 - `pipes.py` reads a child's stdout and stderr in the order in which they were written.
 - `stubs.py` records the files whose content has not been fetched yet.
 - `priority.py` lowers a process's CPU and disk priority.

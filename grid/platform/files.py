@@ -209,6 +209,22 @@ def is_hole(file: BinaryIO, size: int) -> bool:
         file.seek(start)
 
 
+def has_hole(file: BinaryIO, size: int) -> bool:
+    """Return True if a hole is known to begin within the file's first `size` bytes."""
+    seek_hole = optional(os, "SEEK_HOLE")
+    return seek_hole is not None and os.lseek(file.fileno(), 0, seek_hole) < size
+
+
+def open_unnoticed(path: str) -> BinaryIO:
+    """Open a file of this user's for reading, without following a link or setting its atime."""
+    flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | (optional(os, "O_NOATIME") or 0)
+    descriptor = os.open(path, flags)
+    if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+        os.close(descriptor)
+        raise OSError(errno.EINVAL, "not a regular file", path)
+    return open(descriptor, "rb", buffering=0)
+
+
 def watches_whole_trees() -> bool:
     """Return whether the system watches a whole tree at no cost, but single folders slowly."""
     return sys.platform == "darwin"

@@ -15,13 +15,13 @@ import re
 import signal
 import threading
 import time
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from os import listdir
 from typing import Final
 
 from grid.platform import open_filter
-from grid.platform.features import HAS_PROC, read_kernel_file
+from grid.platform.features import HAS_PROC, O_PATH, read_kernel_file
 from grid.platform.paused_call import ABI
 
 STOP_S: Final = 2.0
@@ -63,18 +63,32 @@ def _descendants(pid: int) -> Iterator[int]:
         yield from _descendants(child)
 
 
-def writers(root: str) -> dict[str, int]:
-    """Return the flags of each file below `root` that a program has open for writing, by name."""
-    flags_by_name = {}
-    for pid in _descendants(os.getpid()):
+def _open_files(pids: Iterable[int], root: str) -> Iterator[tuple[str, int]]:
+    """Yield the name and the flags of each descriptor that these processes have below `root`."""
+    for pid in pids:
         for fd in _entries(f"/proc/{pid}/fd"):
             with suppress(OSError):
-                path = os.readlink(f"/proc/{pid}/fd/{fd}")
-                found = re.search(rb"flags:\s*(\d+)", read_kernel_file(f"/proc/{pid}/fdinfo/{fd}"))
-                flags = int(found[1], 8) if found else 0
-                if path.startswith(f"{root}/") and flags & os.O_ACCMODE:
-                    flags_by_name[path.removeprefix(f"{root}/")] = flags
-    return flags_by_name
+                if (path := os.readlink(f"/proc/{pid}/fd/{fd}")).startswith(f"{root}/"):
+                    facts = read_kernel_file(f"/proc/{pid}/fdinfo/{fd}")
+                    if found := re.search(rb"flags:\s*(\d+)", facts):
+                        yield path.removeprefix(f"{root}/"), int(found[1], 8)
+
+
+def writers(root: str) -> dict[str, int]:
+    """Return the flags of each file below `root` that a program has open for writing, by name."""
+    found = _open_files(_descendants(os.getpid()), root)
+    return {name: flags for name, flags in found if flags & os.O_ACCMODE}
+
+
+def accesses(pid: int, root: str) -> Iterator[tuple[str, int]]:
+    """Yield the name and the flags of each file below `root` that a process or its programs hold.
+
+    A memory map counts as a descriptor for reading.
+    """
+    pids = [pid, *_descendants(pid)]
+    yield from ((name, flags) for name, flags in _open_files(pids, root) if not flags & O_PATH)
+    maps = os.fsdecode(b"".join(read_kernel_file(f"/proc/{each}/maps") for each in pids))
+    yield from ((name, os.O_RDONLY) for name in re.findall(rf" {re.escape(root)}/(.*)", maps))
 
 
 def mapped(root: str) -> list[str]:

@@ -17,6 +17,8 @@ from grid.platform.features import c_function, read_kernel_file
 
 READ, MODIFY, ATTRIB, CLOSE_WRITE, MOVED, CREATE, DELETE = 0x1, 0x2, 0x4, 0x8, 0xC0, 0x100, 0x200
 CLOSE_UNWRITTEN, OPEN, OVERFLOW, WATCH_ENDED, IS_FOLDER = 0x10, 0x20, 0x4000, 0x8000, 0x40000000
+MOVED_AWAY: Final = 0x40
+"""The part of `MOVED` that reports a file's old name."""
 WALK_MARKERS: Final = ".measuring", ".counting"
 """The names of two marker files beside the copies of a job's folder. The peer walks those copies to
 measure their size or to count the output. inotify doesn't say which process has listed a folder, so
@@ -64,6 +66,14 @@ class Notifications:
             else -1
         )
         return number if number >= 0 else None
+
+    def unwatch(self, number: int) -> None:
+        """End the watch with this number."""
+        c_function("inotify_rm_watch")(self._fd, number)
+
+    def fileno(self) -> int:
+        """Return the descriptor that is readable while events are pending."""
+        return self._fd
 
     def quiet(self) -> bool:
         """Return True if it is certain that no event is pending. This takes half a microsecond."""

@@ -273,7 +273,7 @@ def widen(request: str = LATER) -> bool:
     filter. The wide filter matches all the narrow one's calls, and takes precedence as the newer.
     """
     global _is_wide
-    if not _is_wide and _connection is not None:
+    if not _is_wide and _connection is not None and _may_work():
         # Ask now, so that `_was_interrupted` keeps the answer. The fork server's record of the
         # narrow filter's calls ends with its listener.
         was_interrupted()

@@ -78,6 +78,8 @@ shared file. They are about to make a copy of the same size anyway.
 """
 _RENAME_NOREPLACE, _RENAME_EXCHANGE = 1, 2
 _WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
+_BLIND: Final = os.O_TRUNC | os.O_EXCL | O_PATH
+"""An open with one of these flags can't read a file's old content."""
 
 
 class OpenMonitor:
@@ -86,11 +88,19 @@ class OpenMonitor:
     `ask(number, path, keeps_inode)` asks the peer to fill the stub at `path`. When the peer has
     answered, the fork server calls `filled(number)`. `keeps_inode` forbids the peer to replace the
     stub with another file (see `COPYING_PROGRAMS`).
+
+    `refuses(pid, name, may_write)` says whether a child's call must fail, because it could read a
+    file that was not sent.
     """
 
     def __init__(
-        self, poll: select.poll, children: Container[int], ask: Callable[[int, bytes, bool], None]
+        self,
+        poll: select.poll,
+        children: Container[int],
+        ask: Callable[[int, bytes, bool], None],
+        refuses: Callable[[int, str, bool], bool],
     ) -> None:
+        self._refuses = refuses
         self._poll = poll
         self._children = children
         self._ask = ask
@@ -186,7 +196,7 @@ class OpenMonitor:
           that program would not get the new filter.
         """
         if kind not in (open_filter.AT_START, open_filter.LATER):
-            self._listeners[descriptor] = _Process(watched, kind == WIDE)
+            self._listeners[descriptor] = _Process(watched, kind == WIDE, self._refuses)
             self._poll.register(descriptor, select.POLLIN)
             paused_call.tune(descriptor)
             return
@@ -233,9 +243,12 @@ class _Process:
     the current task. `_log_once` resets them together.
     """
 
-    def __init__(self, watched: Watched, is_wide: bool) -> None:
+    def __init__(
+        self, watched: Watched, is_wide: bool, refuses: Callable[[int, str, bool], bool]
+    ) -> None:
         self.watched = watched
-        self._table = stubs.Table(watched.stubs) if is_wide else None
+        self._refuses = refuses
+        self._table = stubs.Table(watched.stubs) if is_wide and watched.stubs else None
         """The table that says which files are stubs. Under the narrow filter there are none."""
         self._overlays = stubs.Table(watched.stubs).overlays if watched.is_overlay else None
         self._log = open_log.path_for(watched.root)
@@ -281,6 +294,9 @@ class _Process:
                 path = os.readlink(f"/proc/self/fd/{file}")
                 own_path = self._before_move(path)
                 if f"{own_path}/".startswith(f"{self.watched.root}/"):
+                    if not missing_suffix and self._is_refused(call, own_path):
+                        call.fail(errno.EACCES)
+                        return ""
                     self._log_call(call, file, own_path, missing_suffix)
                 if needs_content and not missing_suffix:
                     return self._answer_open(call, file, path)
@@ -298,6 +314,13 @@ class _Process:
                 return ""
         call.resume()
         return ""
+
+    def _is_refused(self, call: PausedCall, path: str) -> bool:
+        """Return True if a call could reach the content of a file that was not sent."""
+        access = call.flags & os.O_ACCMODE
+        is_blind = access == os.O_WRONLY or call.flags & _BLIND
+        may_read = call.purpose in (EXECUTE, LINK) or (call.purpose == OPEN and not is_blind)
+        return may_read and self._refuses(self.watched.pid, self._name(path), access == os.O_RDWR)
 
     def _before_move(self, path: str) -> str:
         """Return the path that a file had before its worker moved its folder, if it has done so.

@@ -359,6 +359,12 @@ class Execution:
             # Whoever has stopped the script goes on to end the job or the leadership. At a
             # shutdown, the system has signalled the script, and the peer is about to exit.
             await trio.sleep_forever()
+        if driver.missed:
+            return Outcome(FAILED, 1, driver.missed)
+        if driver.has_lost_events:
+            why = f"{self._services.name} has lost track of the files that the script opened"
+            await self._start_again(Cause.KILLED, f"{why}; it is being restarted automatically")
+            return Outcome(FAILED, 1, f"{why}: raise its fs.inotify.max_queued_events")
         if how := killed(driver, self._services.name):
             why = f"the script's process was ended by SIGKILL {how}"
             await self._start_again(

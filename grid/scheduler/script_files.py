@@ -77,6 +77,9 @@ class ScriptFiles:
         place = script.tenancy.place
         script.driver.kill("ended")
         await script.driver.exited.wait()
+        # Its files may rest on the zeros of a placeholder.
+        if script.driver.missed or script.driver.has_lost_events:
+            return self.kept
         # Storing moves the files, so it can't be repeated. A second call gets the first's result.
         kept = self.kept = await script.store_once(
             partial(

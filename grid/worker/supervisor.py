@@ -68,7 +68,7 @@ ASKED_MAX = 16
 """The most `wire.Need` requests of a worker that are kept, to be repeated to a new leader. Each
 asks for the use of one optional protocol feature.
 """
-ON_PURPOSE = frozenset({"dropped", "idle"})
+ON_PURPOSE = frozenset({"dropped", "idle", "unwatched"})
 """If a worker is killed for one of these reasons (`Child.why`), its task is not to blame.
 
 The reason "dropped" is also given when this peer interrupts a task that is still wanted. Only

@@ -389,6 +389,8 @@ class WorkerHandle:
             return wire.Failed(
                 bundle.number, index, wire.TIMEOUT, "", message, stack, 0, final=False
             )
+        if missed := self.child.missed:
+            return wire.Failed(bundle.number, index, wire.UNSENT, "", missed, "", 0, final=False)
         status = self.child.status
         why = self.child.why
         how = why or (

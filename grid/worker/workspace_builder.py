@@ -460,6 +460,7 @@ class _Builder:
             grace_s=grace_of(spec),
             is_shell=Trait.SHELLS in spec.needs,
             tmpdir=self._tmpdir,
+            is_strict=spec.options.network or any(share.is_writable for share in services.shares),
             machine_tmpdir="" if self._sandbox_spec else os.path.dirname(self._tmpdir),
         )
 
@@ -793,6 +794,10 @@ def _apply_layout(code: Path, layout: bytes) -> None:
     """Apply an `Inherited.layout` to `code`. Raises ValueError, RefusedError or OSError."""
     removed, folders = json.loads(layout)
     for name in removed:
-        trees.remove(below(code, name))
+        if not os.path.lexists(path := below(code, name)):
+            # The user's unsent file of that name must not appear either.
+            mark = below(code, f"{patterns.MARKS}/{name}/{patterns.REMOVAL_MARK}")
+            mark.mkdir(parents=True, exist_ok=True)
+        trees.remove(path)
     for name in folders:
         below(code, name).mkdir(parents=True, exist_ok=True)

@@ -22,6 +22,9 @@ from grid.api.errors import GridError, with_cause
 from grid.ipc import wire
 from grid.platform.signals import open_raw
 
+before_asking: Callable[[], None] = lambda: None  # noqa: E731
+"""This is called before each request, which may hand the peer something to keep."""
+
 
 class Requests:
     """The pending requests of one session. Any thread may make a request.
@@ -56,6 +59,7 @@ class Requests:
 
         Raises GridError if the reply reports an error, or if the session fails.
         """
+        before_asking()
         with self._changed:
             self._count += 1
             number = self._count

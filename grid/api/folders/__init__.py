@@ -31,9 +31,11 @@ These modules deal with files that are written outside the job's folder:
 - `tmp_hooks.py` records which task has created or removed each of those files.
 - `tmpdir_results.py` returns the files in `$TMPDIR` whose paths the job has printed.
 
-These modules explain why a job can't see a file:
+These modules deal with the user's files that were not sent, and with what a job can't see:
 
-- `unsent_hooks.py` and `unsent_messages.py` cover files that were not sent with the job.
+- `placeholders.py` puts stand-ins for those files on the disk, and has them watched.
+- `placeholder_hooks.py` handles Python's opens of those, and `listing_order.py` its listings.
+- `unsent_hooks.py` and `unsent_messages.py` cover the files that have no placeholder.
 - `unsent_list.py` knows the names of those files, and `unsent_stand_ins.py` answers for them.
 - `unsent_callers.py` decides whether the job, a library or an import has asked for one.
 - `sandbox_hooks.py` and `sandbox_messages.py` cover paths and hosts that the sandbox blocks.

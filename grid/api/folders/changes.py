@@ -31,7 +31,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.channel import requests
 from grid.api.errors import GridError
-from grid.api.folders import large_files, sqlite_wal
+from grid.api.folders import large_files, placeholders, sqlite_wal
 from grid.platform import stubs
 from grid.platform.files import open_files
 from grid.platform.signals import open_raw
@@ -203,7 +203,7 @@ file's size and mtime. Other processes ignore the ctime, because the grid's own 
 def state_of(path: str) -> State | None:
     """Return the state of the file, link or folder at `path`, or None if there is none.
 
-    Special files, and SQLite's auxiliary files that hold no data, are treated as absent.
+    Special files, placeholders, and SQLite's auxiliary files that hold no data count as absent.
     """
     try:
         status = lstat(path)
@@ -212,7 +212,7 @@ def state_of(path: str) -> State | None:
     if stat.S_ISDIR(status.st_mode):
         return State(status.st_mode)
     is_file = stat.S_ISREG(status.st_mode) and not sqlite_wal.holds_no_data(path, status.st_size)
-    if is_file or stat.S_ISLNK(status.st_mode):
+    if (is_file and not placeholders.is_hidden(path, status)) or stat.S_ISLNK(status.st_mode):
         touched_ns = status.st_ctime_ns if compares_ctime and status.st_nlink == 1 else 0
         content = large_files.content_of(path) if compares_ctime else None
         return State(
@@ -431,6 +431,7 @@ def is_behind_link(root: str, name: str) -> bool:
 def make(root: str, change: Change | FileChange) -> None:
     """Apply one change to the folder `root`. Raises GridError or OSError."""
     path = path_of(root, change.name)
+    placeholders.discard(path)
     if change.kind == REMOVED:
         # A SQLite log that a connection may have open is truncated instead of removed. `empty` does
         # that, and returns False for any other file.

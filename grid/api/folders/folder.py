@@ -58,6 +58,7 @@ from grid.api.folders import (
     observer,
     opens,
     outside_writes,
+    placeholders,
     sqlite_wal,
     touches,
     unsent_hooks,
@@ -168,6 +169,16 @@ class Folder:
         self._unfinished: tuple[str, str, Collection[str]] | None = None
         """The working folder, the folder for its files, and the logs (see `mark_unfinished`)."""
 
+    def follow_placeholders(self) -> None:
+        """Begin to work with the placeholders, which have just been either watched or removed."""
+        if placeholders.root and self.copy.is_worker:
+            # Mapping a file into memory causes no other event.
+            self.copy.watch.follow_opens()
+        elif not self.copy.quiet() or not self.copy.watch.active:
+            self.copy.forget_removed_folders()
+            self._start_states = dict(self.copy.first)
+            self._settle()
+
     # ---- tasks ----
 
     def touched(self) -> bool:
@@ -184,8 +195,9 @@ class Folder:
 
     def changed(self) -> Changed:
         """Return the state of each name that has changed since the last `take`. Undo nothing."""
-        self.copy.poll()
-        return self.copy.changed(self.copy.since_task, self._start_states)
+        with self.copy.without_placeholders():
+            self.copy.poll()
+            return self.copy.changed(self.copy.since_task, self._start_states)
 
     def base_state(self, name: str) -> State | None:
         """Return the state that a name had at the start of the task, or None if it was absent."""
@@ -267,6 +279,14 @@ class Folder:
         3. Files, by modification time.
         4. Folder permissions that deny access to the folder's owner.
         """
+        if not self.copy.has_used_unsent():
+            return self._take()
+        with placeholders.paused(end=placeholders.Action.RESET):
+            effects = self._take()
+        self._settle()
+        return effects
+
+    def _take(self) -> TaskEffects:
         copy = self.copy
         unfinished, self._unfinished = self._unfinished, None
         # 1. Find what has changed. Do it first, since our own accesses below cause events too.
@@ -279,6 +299,7 @@ class Folder:
         self._stored_states = {}
         # Complete `opens.seen`, whose keys are (kind of access, absolute path) for this task.
         opens.complete()
+        self._note_unsent_appends(events, changed)
         reads = self._collect_reads(events)
         damaged = self._damage_reports(events, changed)
         # `_evict_filled` needs the names that the task has used. Without inotify, `events` lacks
@@ -382,6 +403,18 @@ class Folder:
             [*removal_changes, *file_changes, *reversed(restrictive_modes), *damaged.values()],
             reads,
         )
+
+    def _note_unsent_appends(self, events: Events, changed: Changed) -> None:
+        """Record each append to a placeholder as one to a missing file, which it now looks like."""
+        for name in filter(placeholders.is_unsent_file, changed) if placeholders.root else ():
+            path = self.copy.path(name)
+            is_extended = unsent_list.is_extended(self.copy.root, name)
+            if is_extended and name in events:
+                # Only the fork server can have read the file.
+                events[name] &= ~(READ | watcher.READ_FIRST)
+            was_empty = opens.seen.get((open_log.APPENDED, path)) == placeholders.size_of(name) == 0
+            if (is_extended or was_empty) and name not in self._start_states:
+                opens.note_first_append(path)
 
     def _collect_reads(self, events: Events) -> list[Read]:
         """Warn of lookups of files that were not uploaded, and return the tasks' reads.
@@ -573,6 +606,9 @@ class Folder:
             self._apply_change(versions[-1])
         elif os.path.lexists(os.path.join(self.copy.base_snapshot, name)):
             self.copy.copy_submitted(name)
+        elif name in self.copy.first and self.copy.first[name].is_folder:
+            # The folder exists only for the placeholders in it.
+            changes.make(self.copy.root, Change(name, FOLDER, self.copy.first[name].mode))
         self._accept_state(name)
 
     def _apply_change(self, change: Change) -> None:
@@ -615,8 +651,12 @@ class Folder:
         Layers that are already applied stay in place, so the cost depends only on the difference.
         Raises GridError or OSError if a layer can't be fetched or applied.
         """
-        if layers == self._layers:
-            return
+        if layers != self._layers:
+            with placeholders.paused(end=placeholders.Action.RESET):
+                self._enter(layers)
+            self._settle()
+
+    def _enter(self, layers: Layers) -> None:
         copy = self.copy
         # 1. Account for what has happened since the last task.
         copy.poll()
@@ -662,7 +702,6 @@ class Folder:
         # Have the import system list `sys.path` now, so that those listings don't count as a
         # task's.
         touches.current.refresh_finders()
-        self._settle()
 
     def _changed_since(self, undone_changes: dict[str, Change], kept_count: int) -> Iterator[str]:
         """Yield the names that `enter` has changed.
@@ -883,7 +922,9 @@ def report_end(setup: wire.Setup, beside: str) -> None:
     """
     if current is None:
         return
-    current.copy.poll()
+    # A folder that a program has removed counts as listed, unless it has its mark.
+    with placeholders.paused():
+        current.copy.poll()
     opens.complete()
     review_lookups()
     unsent_hooks.remove_empty_folders()
@@ -942,8 +983,11 @@ def arrive(effects: TaskEffects, key: changes.Key) -> None:
     temporary.receive(effects)
     outside_writes.current.arrive(effects, key[0])
     if arrivals is not None and effects.files:
+        names = (change.name for change in effects.files)
+        is_concerned = placeholders.root and placeholders.concern(names)
         try:
-            arrivals.make(effects.files, key, keep_links=current is None)
+            with placeholders.paused() if is_concerned else contextlib.nullcontext():
+                arrivals.make(effects.files, key, keep_links=current is None)
         except GridError as error:
             # The script may never ask for this result, as is common with `apply_async`.
             outside_writes.current.fail_later(str(error))

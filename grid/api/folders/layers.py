@@ -288,6 +288,12 @@ class LayerBuilder:
             and copy.quiet()
         ):
             return []
+        with copy.without_placeholders(self._read_write_names):
+            return self._find_layer()
+
+    def _find_layer(self) -> list[Change]:
+        """Do the work of `_take_layer` for a folder that may have changed."""
+        copy = self._copy
         # 1. Find the changes. Files that are open for reading and writing are examined even without
         # an event. Those that are open only for writing are unfinished, and are left out.
         self.has_new_writer = False

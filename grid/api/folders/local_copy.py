@@ -36,14 +36,23 @@ Filling a stub and making a private copy both change a file's state, but must no
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pickle
 import stat
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from os import lstat  # This is the function without the grid's patches.
 from typing import Final, TypeAlias
 
-from grid.api.folders import changes, large_files, observer, opens, outside_writes, watcher
+from grid.api.folders import (
+    changes,
+    large_files,
+    observer,
+    opens,
+    outside_writes,
+    placeholders,
+    watcher,
+)
 from grid.api.folders.changes import Change, Changed, State, States
 from grid.api.folders.effects import Reading, TaskEffects
 from grid.api.folders.merging.arrivals import Arrivals
@@ -130,7 +139,15 @@ class LocalCopy:
                 with open(f"{cache_path}.partial", "wb") as partial:
                     pickle.dump(changes.scan(self.base_snapshot), partial)
                 os.rename(partial.name, cache_path)
-        return dict(pickle.loads(changes.read(cache_path)))
+        folders = ((name, changes.state_of(self.path(name))) for name in placeholders.folders())
+        states: States = pickle.loads(changes.read(cache_path))
+        return states | {name: state for name, state in folders if state}
+
+    def forget_removed_folders(self) -> None:
+        """Drop the folders from `first` that have gone with the placeholders in them."""
+        for name, state in [*self.first.items()]:
+            if state.is_folder and not exists(self.path(name)):
+                del self.first[name]
 
     def adapt(self, states: States) -> None:
         """Fall back on comparing ctimes, if inotify has run out of watches.
@@ -257,6 +274,23 @@ class LocalCopy:
         for name in renamed if renamed and not observer.has_run_programs() else ():
             opens.record(open_log.REPLACED, self.path(name))
 
+    def has_used_unsent(self, more_names: Iterable[str] = ()) -> bool:
+        """Return True if the pending events, or `more_names`, may concern an unsent file."""
+        if not placeholders.root:
+            return False
+        self.poll()
+        events = self.since_task if self.is_worker else self.since_call
+        # A listing of a folder counts among the opens.
+        opened = filter(placeholders.is_unsent_file, self.watch.opened_names)
+        closed = filter(placeholders.is_unsent_file, self.watch.closed_by_readers)
+        return placeholders.concern([*events, *opened, *closed, *more_names])
+
+    @contextlib.contextmanager
+    def without_placeholders(self, names: Iterable[str] = ()) -> Iterator[None]:
+        """Let the block collect the changed files, or write those with these `names`."""
+        with placeholders.paused() if self.has_used_unsent(names) else contextlib.nullcontext():
+            yield
+
     def arrived(self, count: int) -> None:
         """Record that task results have added `count` files to this copy. Drain the event queue
         before it fills.
@@ -280,6 +314,7 @@ class LocalCopy:
         by filling a stub, is not returned. `before` is updated in place to absorb it.
         """
         if watcher.RESCAN_ALL in events or _may_hide_link(events):
+            placeholders.check(placeholders.Action.CHECK_LINKS)
             large_files.reveal_edits()
             current_states = self._scan("")
             names: Iterable[str] = current_states.keys() | before.keys()
@@ -359,6 +394,7 @@ class LocalCopy:
         }
         if not name_by_inode:
             return found
+        placeholders.check(placeholders.Action.CHECK_LINKS)
         for name, known_state in (before | found).items():
             if (
                 known_state is None

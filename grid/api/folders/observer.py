@@ -137,8 +137,14 @@ harmless child from counting, the baseline is moved forward after that child has
 # ---- Python's calls ----
 
 
-def subscribe(action: Action, before: Handler | None = None, after: Handler | None = None) -> None:
-    """Call the handlers around each call that does `action`, in the order of subscription.
+def subscribe(
+    action: Action,
+    before: Handler | None = None,
+    after: Handler | None = None,
+    *,
+    is_first: bool = False,
+) -> None:
+    """Call the handlers around each call that does `action`, after earlier ones unless `is_first`.
 
     A handler may raise an error, which the call then raises. Functions are patched only once
     somebody subscribes, because a script that is run with `python job.py` needs few of them.
@@ -150,7 +156,7 @@ def subscribe(action: Action, before: Handler | None = None, after: Handler | No
             patches.observe(name, before=partial(_publish, action, name, *_handlers[action]))
     for handlers, handler in zip(_handlers[action], (before, after), strict=True):
         if handler is not None:
-            handlers.append(handler)
+            handlers.insert(0 if is_first else len(handlers), handler)
 
 
 def _publish(

@@ -37,7 +37,7 @@ from collections.abc import Callable, Iterable
 from io import FileIO
 from typing import Final, TypeAlias
 
-from grid.api.folders import large_files, observer
+from grid.api.folders import large_files, observer, placeholders
 from grid.api.folders.observer import Action, Event
 from grid.api.patches import exists
 from grid.ipc import wire
@@ -184,6 +184,9 @@ def watch(setup: wire.Setup) -> int:
     # A read must fill a stub too, so `widen` extends the filter to opens for reading. It needs a
     # connection to the fork server, which is closed if it will never be used. `AT_START` tells that
     # server that the user's code has not run, so no program can lack the wider filter.
+    # A strict process needs that filter as well, in order to fail the opens of placeholders.
+    if placeholders.root and setup.is_strict and not skips_filter:
+        open_filter.widen(open_filter.AT_START)
     if skips_filter or not setup.placeholders:
         open_filter.disconnect()
     elif setup.defers_inputs and not open_filter.widen(open_filter.AT_START):
@@ -309,6 +312,14 @@ def _add_flags(path: str, flags: int) -> None:
 def note_overwritten(path: str) -> None:
     """Record that the task began by writing the whole file at this absolute path, unobserved."""
     _add_flags(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+
+
+def note_first_append(path: str) -> None:
+    """Record that the task has created the file at this absolute path by appending to it."""
+    flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | WAS_EMPTY
+    opened[path] = flags, flags
+    seen[open_log.APPENDED, path] = ABSENT
+    seen.pop((open_log.KEPT, path), None)
 
 
 def note_missing(path: str) -> None:

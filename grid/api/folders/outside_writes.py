@@ -153,6 +153,11 @@ class Outside:
         """Make the job fail with this message when its script ends."""
         self._add(Notice(FAILURE + text))
 
+    def note_missed(self, text: str) -> None:
+        """Make the job fail because a task has read an unsent file. A command fails by itself."""
+        if self._setup is not None and self._setup.kind is not wire.JobKind.COMMANDS:
+            self.fail_later(text)
+
     def note(self, path: str) -> None:
         """Record that a task has opened the file at this absolute path for writing."""
         setup = self._setup

@@ -37,7 +37,7 @@ import weakref
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.channel import requests
-from grid.api.folders import changes, large_files, opens, outside_writes
+from grid.api.folders import changes, large_files, opens, outside_writes, placeholders
 from grid.api.folders.changes import (
     APPENDED,
     DEFERRED,
@@ -152,6 +152,7 @@ class SavedFiles:
                 )
         return ""
 
+    @placeholders.paused()
     def save(self) -> tuple[Snapshot, list[str]]:
         """Store the changed files. Return the snapshot and the hex hashes of the blobs it needs."""
         positions = {
@@ -237,6 +238,7 @@ class SavedFiles:
             folder_changes, positions, self._layer_builder.own, private, leftovers
         ), blobs
 
+    @placeholders.paused()
     def restore(self, snapshot: Snapshot) -> None:
         """Restore the files, and the positions of open text files, from `snapshot`."""
         root = self._copy.root

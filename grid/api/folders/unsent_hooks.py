@@ -1,7 +1,8 @@
 """Keeps a file that was not sent with a job from looking like a file that doesn't exist.
 
-A program may go on without a file, and finish with a wrong result. The job therefore carries the
-names of what stayed on the user's machine (`unsent_list.py`). If Python code asks for one of them,
+Most unsent files have placeholders (`placeholder_hooks.py`). This guard is for the others: those in
+the home folder, in closed folders and outside the project, and all on a machine that can't watch
+placeholders. The job carries their names (`unsent_list.py`). If Python code asks for one of them,
 whether it is the job's own or a library's, one rule applies: **it gets the answer that it would get
 at home if the name alone gives that answer, and otherwise the job fails**, even if the error is
 caught.
@@ -42,10 +43,14 @@ from itertools import takewhile
 from os import lstat  # This is the function without the grid's patches.
 from typing import Any, Final, NoReturn
 
+import msgspec
+
 from grid.api.folders import (
+    listing_order,
     observer,
     opens,
     outside_writes,
+    placeholder_hooks,
     real_paths,
     sandbox_messages,
     unsent_list,
@@ -57,7 +62,7 @@ from grid.api.folders.unsent_callers import Caller, caller_of
 from grid.api.folders.unsent_list import Kind, Mark, Names
 from grid.api.folders.unsent_stand_ins import Entry, Listing, Status
 from grid.api.patches import exists
-from grid.ipc import advice, patterns, wire
+from grid.ipc import advice, patterns, project_listing, wire
 from grid.platform import open_log
 
 _REMOVING_PROGRAMS: Final = {"rm", "rmdir", "unlink", "mv", "find"}
@@ -75,8 +80,10 @@ def guard(setup: wire.Setup) -> None:
     # `setup.code`. `setup.unsent` is the path of the list of unsent names, or "". The files that a
     # worker writes are later merged into the script's copy. That merge depends on the worker's
     # lookups, so it needs the hooks even if nothing is unsent.
-    if setup.base_snapshot and (setup.unsent or setup.role == "worker"):
+    if setup.base_snapshot and (unsent_list.has_names(setup) or setup.role == "worker"):
         _unsent = _Unsent(setup)
+    if setup.base_snapshot and not setup.in_place:
+        listing_order.keep(setup)
     # The driver is the script's process. It does the merging, and warns of a task that has read
     # what other tasks of its stage (its siblings) wrote, provided that results list their reads.
     if setup.base_snapshot and setup.role == "driver":
@@ -101,6 +108,7 @@ def guard_child(setup: wire.Setup, opens_log: str, unwatched: str, *, has_log: b
     That process reads `opens_log`. With `has_log`, it also gets this one's warnings and failures.
     """
     _Unsent(setup, opens_log, unwatched, is_child=not has_log)
+    listing_order.keep(setup)
 
 
 def review() -> None:
@@ -178,7 +186,9 @@ class _Unsent:
         observer.subscribe(Action.TEST, after=_located(self._after_test))
         observer.subscribe(Action.LIST, before=_located(self._before_listing))
         observer.subscribe(Action.MATCH, before=_located(self._before_matching))
-        if not setup.unsent:
+        if setup.has_placeholders:
+            placeholder_hooks.guard(setup, self._fail_at_placeholder)
+        if not (self.names.kinds or self.names.unlisted or self.names.has_hashes):
             return
         observer.subscribe(Action.PROBE, after=_located(self._after_test))
         observer.subscribe(Action.OPEN, before=self._before_open)
@@ -191,7 +201,7 @@ class _Unsent:
         observer.subscribe(Action.REMOVE_TREE, before=_located(self._before_rmtree))
         observer.subscribe(Action.START, before=self._before_program)
         # SQLite would create an empty database. Its module is loaded only if that can happen.
-        databases = (entry.endswith(_DATABASE_SUFFIXES) for entry in unsent_list.entries(setup))
+        databases = (path.endswith(_DATABASE_SUFFIXES) for path in self.names.kinds)
         if self.names.has_hashes or any(databases):
             with contextlib.suppress(ImportError):
                 observer.subscribe(Action.CONNECT, before=self._before_open)
@@ -207,7 +217,18 @@ class _Unsent:
         # No option for a folder sends a withheld file.
         path = path if self._is_withheld(path) else self.names.to_name(path)
         self._told.add(path)
-        text = unsent_messages.asked_for(path, self._setup, self._needed_with(path))
+        self._fail_with(unsent_messages.asked_for(path, self._setup, self._needed_with(path)))
+
+    def _fail_at_placeholder(self, name: str) -> NoReturn:
+        others = self._needed_with(self._all_names.to_name(f"{self._setup.code}/{name}"))
+        self._fail_with(unsent_messages.missed(name, self._setup, others))
+
+    @functools.cached_property
+    def _all_names(self) -> Names:
+        """The names including those of placeholders, which only a failure's remedy needs."""
+        return Names(msgspec.structs.replace(self._setup, has_placeholders=False))
+
+    def _fail_with(self, text: str) -> NoReturn:
         if os.getpid() != self._pid:
             os.makedirs(f"{self._setup.code}/{patterns.MARKS}", exist_ok=True)
             with FileIO(self._failure_file, "w") as file:
@@ -242,7 +263,8 @@ class _Unsent:
         folder = walked[-1] if walked else folder
         # A program may catch the error for each of thousands of files.
         if folder not in self._remedies:
-            self._remedies[folder] = unsent_messages.sendable(self.names.below(folder), self._setup)
+            paths = self._all_names.below(folder)
+            self._remedies[folder] = unsent_messages.sendable(paths, self._setup)
         return self._remedies[folder]
 
     def _create(self, folder: str) -> None:
@@ -388,7 +410,8 @@ class _Unsent:
     def _is_empty(self, path: str) -> bool:
         """Return True if the user's file has no content, as is usual for locks and flags."""
         name = os.path.relpath(path, self._setup.code)
-        return unsent_list.has(self._setup, patterns.EMPTY + name)
+        unsent = project_listing.read(self._setup.unsent).unsent(name)
+        return unsent.size == 0 if unsent else unsent_list.has(self._setup, patterns.EMPTY + name)
 
     def _prepare_parent(self, event: Event, path: str) -> None:
         """Make sure that a new file doesn't lack a folder which the user has."""
@@ -467,11 +490,17 @@ class _Unsent:
                 elif kind is Kind.FILE:
                     self.warn(path)
             elif action == open_log.LISTED and number != open_log.BY_PYTHON:
+                if self._setup.has_placeholders and self._is_closed(path):
+                    outside_writes.current.fail_later(unsent_messages.asked_for(path, self._setup))
                 missed = names.matching(f"{glob.escape(path)}/[!.]*")
                 if missed and path not in self._told and len(self._told) < TOLD_MAX:
                     self._told.add(path)
                     text = unsent_messages.not_listed(path, missed, self._setup)
                     outside_writes.current.warn(text)
+
+    def _is_closed(self, folder: str) -> bool:
+        """Return True for a folder of the project that has too many entries for placeholders."""
+        return folder in self.names.unlisted and self.names.is_unlisted(folder)
 
     def warn(self, path: str) -> None:
         path = self.names.to_name(path)

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import enum
 import functools
-import json
 import os
 import re
 from collections.abc import Collection, Iterator
@@ -22,12 +21,17 @@ from itertools import product, takewhile
 
 from grid.api.folders import outside_writes, real_paths
 from grid.api.patches import exists
-from grid.ipc import patterns, wire
+from grid.ipc import patterns, project_listing, wire
 
 
 def entries(setup: wire.Setup) -> list[str]:
-    """Return all entries of the job's list, which may be empty."""
-    return _read(setup.unsent) if setup.unsent else []
+    """Return the names that get no placeholder, and the further facts. There may be none."""
+    return project_listing.read(setup.unsent).entries
+
+
+def has_names(setup: wire.Setup) -> bool:
+    """Return True if the job knows of anything that the user has and did not send."""
+    return bool(entries(setup) or project_listing.read(setup.unsent).count)
 
 
 def marked(setup: wire.Setup, prefix: str) -> Collection[str]:
@@ -56,14 +60,8 @@ def is_absent(path: str, setup: wire.Setup) -> bool:
 
 @functools.cache
 def _marked(path: str, prefix: str) -> Collection[str]:
-    found = (entry for entry in _read(path) if entry.startswith(prefix))
+    found = (entry for entry in project_listing.read(path).entries if entry.startswith(prefix))
     return dict.fromkeys(entry.removeprefix(prefix) for entry in found)
-
-
-@functools.cache
-def _read(path: str) -> list[str]:
-    with open(path, encoding="ascii") as file:
-        return list(json.load(file))
 
 
 REVEALED_MAX = 10_000
@@ -88,14 +86,40 @@ class Mark(enum.StrEnum):
     """The job has appended to it, and so has only the end of the file."""
 
 
+def mark(root: str, name: str, kind: Mark) -> None:
+    """Mark a name in the copy `root` of the job's folder. Raises OSError."""
+    os.makedirs(f"{root}/{patterns.MARKS}/{name}/{kind}", exist_ok=True)
+
+
+def has_mark(root: str, name: str, kind: Mark) -> bool:
+    """Return True if a name in the copy `root`, or a folder above it, has such a mark."""
+    marks = f"{root}/{patterns.MARKS}"
+    return exists(marks) and any(
+        exists(f"{marks}/{each}/{kind}") for each in patterns.upwards(name)
+    )
+
+
+def is_extended(root: str, name: str) -> bool:
+    """Return True if the file of this name has only what the job has appended to the user's."""
+    return has_mark(root, name, Mark.EXTENDED) and not has_mark(root, name, Mark.REMOVED)
+
+
+def marked_names(root: str, kind: Mark) -> set[str]:
+    """Return the names that have such a mark themselves."""
+    marks = f"{root}/{patterns.MARKS}"
+    return {path[len(marks) + 1 :] for path, kinds, _ in os.walk(marks) if kind in kinds}
+
+
 class Names:
-    """The user's unsent files and folders, by the absolute paths that they would have here."""
+    """The user's unsent files and folders, by the absolute paths that they would have here.
+
+    Those that have placeholders are left out, since the disk answers for them.
+    """
 
     def __init__(self, setup: wire.Setup, unwatched: str = "") -> None:
         self._setup = setup
         self._unwatched = unwatched and f"(?<![^/]){unwatched}(?![^/])"
         """A regular expression for the names that a shell may have removed, or ""."""
-        self._marks = f"{setup.code}/{patterns.MARKS}"
         self.kinds: dict[str, Kind] = {}
         self.unlisted: dict[str, None] = {}
         """The folders that may hold more than `kinds` has."""
@@ -107,6 +131,10 @@ class Names:
         for entry in entries(setup):
             if not entry.startswith(patterns.LINKED):
                 self._add(entry)
+        if not setup.has_placeholders:
+            for name, unsent in project_listing.read(setup.unsent).unsent_below():
+                kind = Kind.FOLDER if unsent.is_folder else Kind.FILE
+                self._add_path(f"{setup.code}/{name}", kind)
         for entry in marked(setup, patterns.OUTSIDE):
             path = absolute(entry, setup)
             # A name above the job's folder may lead to one of this machine's own files.
@@ -121,10 +149,13 @@ class Names:
             self.searched.add(path.removesuffix(patterns.UNNAMED))
         if entry.endswith("/"):
             self.unlisted[path] = None
-            return
+        else:
+            self._add_path(path, Kind.UNKNOWN if entry.endswith(patterns.UNNAMED) else Kind.FILE)
+
+    def _add_path(self, path: str, kind: Kind) -> None:
         if path not in self.kinds and self.is_inside(path):
-            self._children.setdefault(os.path.dirname(path), []).append(path)
-        self.kinds.setdefault(path, Kind.UNKNOWN if entry.endswith(patterns.UNNAMED) else Kind.FILE)
+            self._children.setdefault(path.rpartition("/")[0], []).append(path)
+        self.kinds.setdefault(path, kind)
 
     def _add_hashed(self, path: str) -> None:
         """Add the hashed entries for `path` and the folders above it. `_reveal` does so once."""
@@ -222,14 +253,11 @@ class Names:
         unlisted = next(filter(self.unlisted.__contains__, below_workdir), path)
         return next(filter(self.kinds.__contains__, reversed(above)), unlisted)
 
-    def mark(self, path: str, mark: Mark) -> None:
-        os.makedirs(self._path_of(path, mark), exist_ok=True)
+    def mark(self, path: str, kind: Mark) -> None:
+        mark(self._setup.code, self._name_of(path), kind)
 
-    def has_mark(self, path: str, mark: Mark) -> bool:
-        return exists(self._marks) and any(
-            exists(self._path_of(each, mark)) for each in self.upwards(path)
-        )
+    def has_mark(self, path: str, kind: Mark) -> bool:
+        return has_mark(self._setup.code, self._name_of(path), kind)
 
-    def _path_of(self, path: str, mark: Mark) -> str:
-        name = patterns.manifest_name(path.removeprefix(f"{self._setup.code}/"))
-        return f"{self._marks}/{name}/{mark}"
+    def _name_of(self, path: str) -> str:
+        return patterns.manifest_name(path.removeprefix(f"{self._setup.code}/"))

@@ -15,13 +15,13 @@ import os
 import re
 import traceback
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import islice, takewhile
 
 from grid.api.errors import GridError
 from grid.api.folders import outside_writes, real_paths, sandbox_messages, unsent_list
 from grid.api.module_lookup import if_imported, top_package
 from grid.api.patches import exists
-from grid.ipc import advice, patterns, wire
+from grid.ipc import advice, patterns, project_listing, wire
 from grid.ipc.phrases import command, first_few
 
 CHAIN_MAX = 20
@@ -59,7 +59,8 @@ def _objection(path: str, setup: wire.Setup) -> str:
     name = os.path.relpath(absolute_path, root)
     withheld = unsent_list.marked(setup, patterns.WITHHELD)
     is_withheld = unsent_list.has(setup, patterns.WITHHELD + name)
-    if advice.is_secret_name(path) or (is_withheld and not exists(absolute_path)):
+    unsent = project_listing.read(setup.unsent).unsent(name)
+    if advice.is_secret_name(path) or (is_withheld and (unsent or not exists(absolute_path))):
         is_file = is_withheld and not unsent_list.has(setup, f"{name}/")
         return advice.for_secrets(path) if is_file else advice.FOR_SECRETS
     # `--file` leaves out a folder's dotfiles, unless the folder is hidden itself.
@@ -84,22 +85,41 @@ def sendable(paths: Iterable[str], setup: wire.Setup) -> list[str]:
     return [*islice((name for name in names if not _objection(name, setup)), OPTIONS_MAX)]
 
 
-def asked_for(path: str, setup: wire.Setup, others: Iterable[str] = ()) -> str:
+def asked_for(path: str, setup: wire.Setup, others: Iterable[str] = (), file: str = "") -> str:
     """Return the failure for an absolute path at which the user has files that the job lacks.
 
-    The remedies also cover the `others`, which are names from `sendable`.
+    The remedies also cover the `others`, which are names from `sendable`. `file` is the absolute
+    path of the placeholder at or below `path` that the job has opened, if there is one.
     """
     name = _as_typed(path, setup)
+    needed = os.path.relpath(file, setup.workdir) if file else name
+    if _objection(name, setup):
+        name = needed
     words = [command(each) for each in others if each != name and not _objection(name, setup)]
     if not name.startswith(("/", "~")):
-        fact = "some of which was" if exists(path) else "which was"
-        problem = f"the job needs {name}, {fact} not sent with it: {how_to_send(name, setup)}"
+        fact = "some of which was" if exists(path) and not file else "which was"
+        problem = f"the job needs {needed}, {fact} not sent with it: {how_to_send(name, setup)}"
         problem = " --file ".join([problem, *words])
     elif setup.sandbox is not None:
         problem = sandbox_messages.hidden_path_message(path, setup)
     else:
         problem = f"the job needs {name}, which is not on {setup.name}: use a relative path"
     return problem + " --without ".join([sandbox_messages.if_meant(name), *words])
+
+
+def missed(name: str, setup: wire.Setup, others: Iterable[str] = ()) -> str:
+    """Return the failure for the placeholder with this name in the job's folder.
+
+    Its remedy is the outermost folder around it of which nothing was sent.
+    """
+
+    def is_unsent(each: str) -> bool:
+        is_above = advice.contains(f"{setup.code}/{each}", setup.workdir)
+        walk = os.walk(f"{setup.base_snapshot}/{each}")
+        return not (is_above or any(files for _, _, files in walk))
+
+    *_, unit = name, *takewhile(is_unsent, patterns.upwards(name))
+    return asked_for(f"{setup.code}/{unit}", setup, others, f"{setup.code}/{name}")
 
 
 def _as_typed(path: str, setup: wire.Setup) -> str:
@@ -229,7 +249,7 @@ def _missing_file(error: OSError, setup: wire.Setup) -> str:
     """Return advice about a missing file or program, or "" if it is missing at home too."""
     # C code often gives no name. `grid.files` has its own advice.
     if not isinstance(error.filename, str):
-        is_open = setup.unsent and "no file matches" not in str(error)
+        is_open = _may_lack_files(setup) and "no file matches" not in str(error)
         return "if the file was not sent with the job, add --file PATH" if is_open else ""
     name = error.filename
     if _is_program(error, name):
@@ -253,6 +273,12 @@ def _missing_file(error: OSError, setup: wire.Setup) -> str:
         if unsent_list.Names(setup).lacked(path := real_paths.real(os.path.abspath(name))):
             return asked_for(path, setup)
     return ""
+
+
+def _may_lack_files(setup: wire.Setup) -> bool:
+    if setup.has_placeholders:
+        return bool(unsent_list.entries(setup))
+    return unsent_list.has_names(setup)
 
 
 def _missing_library(library: str, setup: wire.Setup) -> str:

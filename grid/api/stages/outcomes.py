@@ -34,7 +34,7 @@ from grid.api.call_types import Body
 from grid.api.channel import open_stages
 from grid.api.channel.requests import Requests
 from grid.api.errors import BY_KIND, GridError, RemoteTraceback, TaskError, with_cause
-from grid.api.folders import effects
+from grid.api.folders import effects, outside_writes
 from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.values import OUT_OF_BAND_BYTES
 from grid.api.refs import Ref
@@ -332,6 +332,8 @@ def _exception_of(failure: wire.Failure, body: Body) -> BaseException:
         text = failure.message
         if failure.kind == "raised":
             text = f"{failure.type_name}: {text}" if text else failure.type_name
+        if failure.kind == wire.UNSENT:
+            outside_writes.current.note_missed(text)
         error = with_cause(BY_KIND.get(failure.kind, TaskError)(text), failure.cause or Cause.ERROR)
     # The traceback's last line may name the task, as in "grid: in task 0:3, load('a.csv')".
     traceback, note = task_notes.split(failure.traceback)

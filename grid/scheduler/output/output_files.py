@@ -178,7 +178,12 @@ async def _keep(
     with suppress(OSError), trees.opened(top, MARKS) as marks:
         entries = await trio.to_thread.run_sync(list, trees.walk(marks))
         parts = (posixpath.split(name) for name, _ in entries)
-        cleared_names = [name for name, mark in parts if mark == REMOVAL_MARK]
+        cleared_names = [
+            name
+            for name, mark in parts
+            # The marks in the base snapshot are those of earlier steps.
+            if mark == REMOVAL_MARK and f"{MARKS}/{name}/{mark}" not in submitted_states
+        ]
     receipts = b""
     with suppress(OSError), open_below(top, RECEIPTS) as listed:
         receipts = listed.read(RECEIPTS_BYTES_MAX)

@@ -38,6 +38,7 @@ from dht.ticks import next_tick
 from grid.api.folders import changes
 from grid.ipc import umask
 from grid.ipc.patterns import MARKS, RECEIPTS, REMOVED_INPUTS
+from grid.platform import placeholders
 from grid.platform.notifications import COUNTING
 from grid.protocol import limits
 from grid.storage import trees
@@ -263,6 +264,8 @@ def _changed(
         if maybe_empty is not None and not name.startswith(f"{maybe_empty[0]}/"):
             yield maybe_empty
         maybe_empty = None
+        if placeholders.is_stamped(name, status):
+            continue
         # Report the mode that the program asked for before the umask took bits away, such as 0o666
         # for a file with 0o644. But if the script has changed the mode of an existing file, it
         # meant exactly that mode.

@@ -17,6 +17,7 @@ Starting a process:
 - `in_place.py` keeps a shared folder's files up to date for a job with `--in-place`.
 - `notebook.py` runs a notebook in the driver. Only such a job imports it, and has its packages.
 - `network_use.py` warns of a use of the network that a sandbox would block.
+- `placeholders/` lets the fork server stop a process that reads a file which was not sent.
 - `stacks.py` lets the peer ask where the process's threads are.
 - `program/` brings the guards and the stacks of a script into a Python program that is a command.
 

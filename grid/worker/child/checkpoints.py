@@ -38,7 +38,7 @@ import types
 from typing import IO, Any, NamedTuple
 
 from grid.api.errors import warn
-from grid.api.folders import changes, folder, opens, outside_writes, touches, watcher
+from grid.api.folders import changes, folder, opens, outside_writes, placeholders, touches, watcher
 from grid.api.folders.changes import (
     APPENDED,
     FOLDER,
@@ -242,6 +242,7 @@ class _LoopFiles:
                 return f"{name} would be emptied when the task resumes; open it before grid.resume"
         return ""
 
+    @placeholders.paused()
     def save(self) -> tuple[list[Any], list[Any], dict[str, int]]:
         """Return the three arguments for `restore`:
 
@@ -314,6 +315,7 @@ class _LoopFiles:
         time_ns = changes.explicit_mtime_ns(path, self._folder.copy.since_ns if self._folder else 0)
         return Change(name, WHOLE, state.mode, changes.read(path), time_ns=time_ns)
 
+    @placeholders.paused()
     def restore(self, inside: list[Any], outside: list[Any], positions: dict[str, int]) -> None:
         """Repeat the changes that `save` returned in an earlier attempt."""
         for change, flags, was_missing, was_read in inside:

@@ -21,6 +21,7 @@ starts in the time of a fork and shares the fork server's memory. The peer's sid
   A job with `--in-place` needs this, because it must stop when its folder lease expires.
 - The fork server also watches which files its children open (see `grid.platform.open_monitor`). A
   child is paused until the fork server has answered, so the fork server must never block for long.
+- It kills a child that has read the placeholder of a file that was not sent (`placeholders/`).
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import NoReturn
 
+from grid.api.folders import placeholders
 from grid.ipc import frames
 from grid.ipc.wire import RESERVED_BYTES
 from grid.platform import descriptors, files, open_filter, processes, shutdown
@@ -47,6 +49,7 @@ from grid.platform.open_monitor import OpenMonitor
 from grid.platform.termination import Termination
 from grid.worker.child import orders as control
 from grid.worker.child import stacks
+from grid.worker.child.placeholders.server import NAP_MS, PlaceholderServer
 
 API_MODULES = (
     "calls",
@@ -134,8 +137,12 @@ class ForkServerLoop:
         self._expires_s = math.inf
         """The time on `BOOT_CLOCK` at which all children are killed. `Expire` sets it."""
         self._poll = select.poll()
+        self._placeholders = PlaceholderServer(self._poll, self._kill_child)
         self._opens = OpenMonitor(
-            self._poll, self._children, lambda *fill: self._report(control.Fill(*fill))
+            self._poll,
+            self._children,
+            lambda *fill: self._report(control.Fill(*fill)),
+            self._placeholders.refuses,
         )
         """Answers the children that are paused while they open a file. If the file has yet to be
         downloaded, it sends the peer a `Fill`, and the child waits until `Filled` comes back.
@@ -160,8 +167,11 @@ class ForkServerLoop:
             if self._terminations:
                 self._advance_terminations()
             must_look = self._terminations or self._expires_s < math.inf
-            for fd, events in poll.poll(LOOK_MS if must_look else None):
-                if self._opens.handle(fd, events):
+            wait_ms = LOOK_MS if must_look else None
+            ready = poll.poll(NAP_MS if self._placeholders.napping else wait_ms)
+            self._placeholders.end_nap()
+            for fd, events in ready:
+                if self._opens.handle(fd, events) or self._placeholders.handle(fd):
                     continue
                 if fd == wake_read.fileno():
                     with contextlib.suppress(BlockingIOError):
@@ -232,15 +242,25 @@ class ForkServerLoop:
             self._terminated.discard(order.child)
             if self._unreported:
                 self._kill_descendants()
-            pid = self._pids.get(order.child)
-            # The child has not been reaped yet, so its process id can't have been reused.
-            if pid is not None:
-                _kill(pid, os.killpg)
-                # The child may not have created its process group yet.
-                _kill(pid)
+            if (pid := self._pids.get(order.child)) is not None:
+                self._kill_child(pid)
             return None
-        # The remaining order is `Fork`. The monitor's `fork` is `os.fork`, but also closes the
-        # descriptors through which it watches the other children.
+        return self._fork(order, fds)
+
+    def _kill_child(self, pid: int) -> None:
+        """Kill a child, whose descendants follow once it is reaped."""
+        # A child that has not been reaped keeps its process id from being reused.
+        if pid in self._children:
+            self._terminated.discard(self._children[pid])
+            _kill(pid, os.killpg)
+            # The child may not have created its process group yet.
+            _kill(pid)
+
+    def _fork(self, order: control.Fork, fds: list[int]) -> Callable[[], int] | None:
+        """Start a child. Return None in the server, and the main function in that child."""
+        ours, theirs = socket.socketpair()
+        # The monitor's `fork` is `os.fork`, but also closes the descriptors through which it
+        # watches the other children.
         try:
             pid = self._opens.fork()
         except OSError as error:
@@ -254,16 +274,19 @@ class ForkServerLoop:
             )
             pid = -1
         if pid == 0:
-            monitor_fds = {"opens": self._opens.connection}
+            ours.close()
+            monitor_fds = {"opens": self._opens.connection, "placeholders": theirs.detach()}
             return enter_child(
                 order, dict(zip(order.fds, fds, strict=True)) | monitor_fds, self.pid
             )
         for fd in fds:
             os.close(fd)
-        if pid > 0:
-            self._pids[order.child] = pid
-            self._children[pid] = order.child
-            self._report(control.Forked(order.child, pid))
+        with ours, theirs:
+            if pid > 0:
+                self._pids[order.child] = pid
+                self._children[pid] = order.child
+                self._placeholders.add(pid, ours)
+                self._report(control.Forked(order.child, pid))
         return None
 
     def _note_shutdown(self) -> None:
@@ -326,7 +349,8 @@ class ForkServerLoop:
                     self._unreported[ancestor] = exits[ancestor]
         for pid, report in exits.items():
             if pid not in self._unreported:
-                self._report(report)
+                verdict = self._placeholders.conclude(pid)
+                self._report(control.Exited(report.child, report.status, *verdict))
 
     def _kill_group(self, pid: int) -> None:
         # Adopted orphans are skipped, because only a forked child is known to lead its own process
@@ -367,6 +391,7 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
         descriptors.set_limit(order.open_files_max)
     # Through this socket, the child asks the fork server to watch the files that it opens.
     open_filter.connect(child_fds["opens"])
+    placeholders.connect(child_fds["placeholders"])
     # `bootstrap.py` has disabled garbage collection in the fork server.
     gc.enable()
     if order.role == "driver":
@@ -390,7 +415,8 @@ def _arrange_descriptors(fds: dict[str, int]) -> dict[str, int]:
     null = os.open(os.devnull, os.O_RDWR)
     # Copy them to high numbers first, so that none is overwritten before it has been moved.
     first_free = 16 + max([null, *fds.values()])
-    kept_names = [name for name in ("channel", "progress", "opens", "stack") if name in fds]
+    names = "channel", "progress", "opens", "stack", "placeholders"
+    kept_names = [name for name in names if name in fds]
     old_fds = [
         fds.get("stdin", null),
         fds.get("stdout", null),

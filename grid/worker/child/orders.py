@@ -96,6 +96,10 @@ class Exited(wire.Message, tag=22, frozen=True):
 
     child: int
     status: int
+    missed: str = ""
+    """The message about an unsent file whose placeholder the child has read, if it has."""
+    has_lost_events: bool = False
+    """True if that can't be told, so that the child's work must be repeated by a strict one."""
 
 
 class Found(wire.Message, tag=23, frozen=True):

@@ -26,10 +26,14 @@ import sys
 import time
 import types
 
+import msgspec
+
+from grid.api.channel import requests
 from grid.api.folders import (
     folder,
     opens,
     outside_writes,
+    placeholders,
     real_paths,
     tmpdir_results,
     unsent_hooks,
@@ -41,7 +45,7 @@ from grid.api.settings import locales, pinned, process, withheld
 from grid.api.settings.import_hook import OWN_BUILTINS
 from grid.ipc import masking, umask, wire
 from grid.ipc.channel import Channel
-from grid.platform import open_log, proxies, signals
+from grid.platform import open_filter, open_log, proxies, signals
 from grid.worker.child import import_path, network_use
 from grid.worker.child.program import children
 
@@ -91,13 +95,14 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     # may pause an `open` while a large file is downloaded. The grid's own modules get an `open`
     # that no signal can interrupt meanwhile. `room_bytes` limits how much input may be copied.
     OWN_BUILTINS["open"] = signals.undisturbed(OWN_BUILTINS["open"])
+    placeholders.lay_out(setup)
     room_bytes = opens.watch(setup)
     if setup.base_snapshot:
         if setup.role == "worker":
             # inotify reports the files that a task changes, but only so many workers may use it.
             watcher.claim_instance(os.path.dirname(setup.code), setup.watchers_max)
         folder.begin(setup.code, setup.base_snapshot, setup.role == "worker", room_bytes)
-        # These folders differ between machines, so pickles refer to them by placeholders.
+        # These folders differ between machines, so pickles refer to them by tokens.
         paths.set_code(setup.code)
         paths.set_models(setup.models)
     # So does the folder of packages, if the peer has built it, which the argument "site=" shows
@@ -106,6 +111,8 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     is_built = any(argument.startswith("site=") for argument in sys.orig_argv)
     if is_built and (setup.base_snapshot or setup.in_place):
         paths.set_packages(sys.prefix)
+
+    setup = _watch_placeholders(setup)
 
     # 3. Give the script its working folder, `sys.path`, `sys.argv` and an empty `__main__`.
     if setup.workdir:
@@ -154,3 +161,13 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
         network_use.watch(setup, setup.foreign_ports)
     channel.send(wire.Ready(os.getpid(), platform.python_version()))
     return channel, setup
+
+
+def _watch_placeholders(setup: wire.Setup) -> wire.Setup:
+    """Have this process's placeholders watched or removed, and return a setup that says which."""
+    can_be_watched = not setup.is_strict or open_filter.pauses(os.O_RDONLY)
+    placeholders.watch(setup, has_log=opens.sees_programs, can_be_watched=can_be_watched)
+    if folder.current is not None:
+        folder.current.follow_placeholders()
+    requests.before_asking = placeholders.check
+    return msgspec.structs.replace(setup, has_placeholders=bool(placeholders.root))

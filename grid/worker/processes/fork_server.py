@@ -102,7 +102,7 @@ class ForkServer:
         """The number of the latest child."""
         self._pending_forks: dict[int, tuple[trio.Event, list[orders.Forked]]] = {}
         """The unanswered forks, by child number: an event, and a list that receives the answer."""
-        self._on_exit: dict[int, Callable[[int | None], None]] = {}
+        self._on_exit: dict[int, Callable[[orders.Exited | None], None]] = {}
         """The callback of each child, by child number, until its exit has been reported."""
         self._process_groups: dict[int, int] = {}
         """The process group of each running child, by child number. It is unused with a sandbox."""
@@ -215,12 +215,12 @@ class ForkServer:
         role: str,
         fds: dict[str, int],
         memory_bytes_max: int,
-        on_exit: Callable[[int | None], None],
+        on_exit: Callable[[orders.Exited | None], None],
     ) -> tuple[int, int]:
         """Fork a child, and return (child number, process id). `kill` takes the child number.
 
         The child gets copies of `fds`, which the caller must still close. When the child exits,
-        `on_exit` is called once with its status, or with None if that is unknown. All its
+        `on_exit` is called once with the report, or with None if there is none. All its
         descendants are dead by then. Raises WorkerStartError.
         """
         self._last_child_number += 1
@@ -387,7 +387,7 @@ class ForkServer:
             on_exit = self._on_exit.pop(report.child, None)
             if on_exit is not None:
                 # The server is not trusted, so an impossible status counts as unknown.
-                on_exit(report.status if -signal.NSIG < report.status <= 0xFF else None)
+                on_exit(report if -signal.NSIG < report.status <= 0xFF else None)
 
     def _forget_children(self) -> None:
         # A fork server that exits normally kills its children first, but one that a signal has

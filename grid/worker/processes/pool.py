@@ -25,6 +25,7 @@ import shutil
 import signal
 import socket
 import time
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -59,7 +60,7 @@ from grid.worker.processes.shell_server import ShellServer
 from grid.worker.processes.spares import Kind, SpareKinds, Spares, without_sandbox
 from grid.worker.processes.stacks import StackFile
 from grid.worker.processes.watch import POLL_S, LimitError, Watch, next_poll, shrink
-from grid.worker.sandbox import overlay, visible
+from grid.worker.sandbox import overlay, placeholder_folders, visible
 from grid.worker.sharing import memory
 
 __all__ = ["Child", "ChildGone", "JobProcesses", "WorkerPool", "WorkerStartError"]
@@ -83,6 +84,9 @@ FORKS_MAX: Final = 4
 """The number of a job's forks that may be under way. Each has descriptors in transit, and the
 kernel counts those of all of a user's processes against the sender's limit on open files.
 """
+MISSED_CHARS_MAX: Final = 4096
+"""A child's message about an unsent file is cut to this length, because it isn't trusted."""
+STRICT_JOBS_MAX: Final = 256
 GUEST_LOOK_S: Final = 0.25
 """The interval at which a shell beside a task checks whether that task has ended."""
 
@@ -107,6 +111,8 @@ class WorkerPool:
             trio.to_thread.run_sync, abandon_on_cancel=True, limiter=trio.CapacityLimiter(4)
         )
         self._jobs: set[JobProcesses] = set()
+        self.strict_jobs: deque[str] = deque(maxlen=STRICT_JOBS_MAX)
+        """The jobs that have lost events here (see `grid.worker.child.placeholders`)."""
         self._nursery: trio.Nursery | None = None
         self._parts: Supervisor
         """Runs the pool's background tasks. `run` creates it."""
@@ -353,6 +359,7 @@ class JobProcesses:
         """The job's normal fork server (key False), and its GPU server (key True) if it has one."""
         self._server_lock = trio.Lock()
         self._guest_lock = trio.Lock()
+        self._shared_placeholders = placeholder_folders.SharedPlaceholders()
         self._forks = trio.CapacityLimiter(FORKS_MAX)
         self._worker_starts = trio.CapacityLimiter(capacity.cpus())
         """If more workers than cores started at once, all would be ready only with the last."""
@@ -574,7 +581,12 @@ class JobProcesses:
         """
         # Choose the GPUs, the fork server and the child's folder. Without a sandbox, the normal
         # fork server can reach the GPUs too.
-        setup = msgspec.structs.replace(setup, pinned=self._gpu_variables(devices, gpu))
+        setup = msgspec.structs.replace(
+            setup,
+            role=role,
+            pinned=self._gpu_variables(devices, gpu),
+            is_strict=setup.is_strict or self.job in self._pool.strict_jobs,
+        )
         server = await self._ready_server(gpu and self._sandbox_spec is not None)
         self._started_children += 1
         setup = with_root(setup, f"{role}-{self._started_children}")
@@ -601,9 +613,11 @@ class JobProcesses:
                     f"the limit of {descriptors.limit()} open files allows no further {role}: "
                     f"{descriptors.ADVICE}"
                 )
+            if role != "shell" and self._watch is not None:
+                await placeholder_folders.add_oversized(setup, self._watch.file_bytes_max)
             # Where possible, a worker's folder is an overlay on the job's files, and not a copy.
             if role == "worker":
-                await overlay.mount(server.pid, setup)
+                await overlay.mount(server.pid, setup, self._shared_placeholders)
             if role != "shell":
                 child.stack_file = StackFile(setup, self.setup.code)
                 child_fds["stack"] = child.stack_file.fd
@@ -678,9 +692,17 @@ class JobProcesses:
             + (replaced_note() or f". {RETRY_HINT}")
         )
 
-    def _on_exit(self, child: Child, status: int | None) -> None:
+    def _on_exit(self, child: Child, report: orders.Exited | None) -> None:
         with contextlib.suppress(ValueError):
             self.children.remove(child)
+        status = report.status if report else None
+        if report and report.missed:
+            child.missed = report.missed[:MISSED_CHARS_MAX]
+            child.why = child.why or "unsent"
+        elif report and report.has_lost_events:
+            child.has_lost_events = True
+            child.why = child.why or "unwatched"
+            self._pool.strict_jobs.append(self.job)
         # `why` is empty unless the peer has killed the child. Any other SIGKILL may come from the
         # memory limit of the job's cgroup, and `take_oom_kill` tells whether it does.
         is_unexplained = child.role == "worker" and status == -signal.SIGKILL and not child.why

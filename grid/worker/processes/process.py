@@ -59,6 +59,10 @@ class Child(ChildChannel):
         """
         self.cause = Cause.ERROR
         """The cause that was passed to `kill` together with `why`."""
+        self.missed = ""
+        """The message about an unsent file that the process has read, once it has exited."""
+        self.has_lost_events = False
+        """True if that can't be told. Nothing that the process has left may then be used."""
         self.root = ""
         """The path of the process's private copy of the job's files, or "" if it has none."""
         self.machine = ""

@@ -517,10 +517,7 @@ class Watch:
             # would count all of the user's processes against the limit, and not only the job's. We
             # therefore set no limits on `roots`.
             if pid not in roots:
-                # The limit on file size also applies to memfds, which are files in memory. A job
-                # may use all of its memory for one memfd, so the limit on file size must be at
-                # least the memory limit.
-                kernel.restrict(pid, max(self._disk_max, self._memory_max), self._threads_max + 16)
+                kernel.restrict(pid, self.file_bytes_max, self._threads_max + 16)
         if self._cgroup is not None:
             self._cgroup.add(pids)
 
@@ -540,6 +537,11 @@ class Watch:
                     raise self._error(
                         f"took other cores than the {len(cores)} that it may use", "--cores N"
                     )
+
+    @property
+    def file_bytes_max(self) -> int:
+        """The limit on a file's size. It applies to memfds too, which may take all the memory."""
+        return max(self._disk_max, self._memory_max)
 
     def _check_free_disk(self, threads: usage.Threads) -> None:
         """Raise NoSpaceError if the job keeps writing while the disk is nearly full."""

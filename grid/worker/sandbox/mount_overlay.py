@@ -1,6 +1,6 @@
 """A script that mounts an overlay on one worker's folder, inside a running sandbox.
 
-    python -I -S mount_overlay.py INIT SNAPSHOT ROOT STAGING
+    python -I -S mount_overlay.py INIT ROOT STAGING LOWER...
 
 INIT is the sandbox's first process. The folder ROOT is both the upper layer and the mount point, so
 the peer finds the worker's own files there. Removing it outside the sandbox ends the mount. STAGING
@@ -20,21 +20,24 @@ else:
     import mount_guard as guard
 
 
-def mount(init: str, snapshot: str, root: str, staging: str) -> None:
+def mount(init: str, root: str, staging: str, *layers: str) -> None:
     """Create the two folders and mount the overlay, unless the job needs copies. Raises OSError."""
     # This is `overlays.refused_path`.
     if os.path.exists(f"{os.path.dirname(root)}/.overlay-refused"):
         return
-    os.mkdir(root)
+    # The peer may have put placeholders into the folder.
+    if not os.path.lexists(root):
+        os.mkdir(root)
     os.mkdir(staging)
     descriptors = os.open("/proc/self/fd", os.O_PATH)  # type: ignore[attr-defined, unused-ignore]
     inside = os.open(f"/proc/{init}/ns/mnt", os.O_RDONLY)
     guard.checked(guard.libc.setns(guard.libc.ioctl(inside, guard.NS_GET_USERNS), 0))
     guard.checked(guard.libc.setns(inside, 0))
     # The job could put links in the folders' places, so the kernel is given their descriptors.
-    lower, upper, work = (
-        os.open(path, os.O_DIRECTORY | os.O_NOFOLLOW) for path in (snapshot, root, staging)
+    upper, work, *lowers = (
+        os.open(path, os.O_DIRECTORY | os.O_NOFOLLOW) for path in (root, staging, *layers)
     )
+    lower = ":".join(map(str, lowers))
     os.chdir(descriptors)
     # Without extended attributes, the kernel would mount an overlay that works only in part.
     os.setxattr(work, "user.probe", b"")  # type: ignore[attr-defined, unused-ignore]

@@ -18,13 +18,14 @@ from grid.ipc import wire
 from grid.platform import open_log, processes
 from grid.storage import trees
 from grid.worker.sandbox import usage
+from grid.worker.sandbox.placeholder_folders import SharedPlaceholders
 
 COPIED_BYTES_MAX: Final = 512 << 10
 """A snapshot that takes at most this much disk space is copied, which is as fast as a mount."""
 SCRIPT: Final = Path(__file__).with_name("mount_overlay.py")
 
 
-async def mount(bwrap: int, setup: wire.Setup) -> None:
+async def mount(bwrap: int, setup: wire.Setup, shared: SharedPlaceholders) -> None:
     """Try to mount the folder of a worker that is about to start below the process `bwrap`."""
     # An overlay acts like a plain folder only if the fork server intercepts the worker's renames,
     # links and writes. That needs support for stubs (`placeholders`), and is switched off once a
@@ -33,10 +34,11 @@ async def mount(bwrap: int, setup: wire.Setup) -> None:
         return
     with suppress(OSError, trees.TooDeepError):
         size, _ = usage.disk(Path(setup.base_snapshot), {}, COPIED_BYTES_MAX, ())
+        placeholders = await shared.folders(setup)
         # bubblewrap's child is the sandbox's first process. `setup.code` is the worker's folder.
-        if size > COPIED_BYTES_MAX and (inner := processes.children(bwrap)):
+        if (size > COPIED_BYTES_MAX or placeholders) and (inner := processes.children(bwrap)):
             command = [sys.executable, "-I", "-S", str(SCRIPT), str(inner[0])]
-            command += setup.base_snapshot, setup.code, f"{setup.code}.staging"
+            command += setup.code, f"{setup.code}.staging", setup.base_snapshot, *placeholders
             await trio.run_process(command, capture_stderr=True, check=False)
 
 

@@ -23,7 +23,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
-from grid.platform import mount_table
+from grid.platform import mount_table, placeholders
 from grid.platform.memory import anonymous_file
 from grid.platform.resources import living, proportional_bytes
 from grid.storage import trees
@@ -255,7 +255,8 @@ def disk(folder: Path, threads: Threads, bytes_max: int, skipped: tuple[str, ...
         handles = _handles(threads, {os.fstat(top).st_dev, *_overlays(folder, threads)})
         size = handles.file_bytes + handles.mapped_bytes
         for name, status in trees.walk(top):
-            if not name.startswith(skipped):
+            is_placeholder = not status.st_blocks and status.st_atime < placeholders.STAMPS_S
+            if not (is_placeholder or name.startswith(skipped)):
                 link_count = 1 if stat.S_ISDIR(status.st_mode) else max(1, status.st_nlink)
                 size += max(FILE_BYTES_MIN, status.st_blocks * 512) // link_count
             if size > bytes_max:

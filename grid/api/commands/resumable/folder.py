@@ -33,9 +33,10 @@ from typing import Final, NamedTuple, TypeAlias
 from grid.api.commands.resumable import listing
 from grid.api.commands.resumable.listing import TICK_S, Detail, Item
 from grid.api.commands.resumable.pieces import Pieces
-from grid.api.folders import changes
+from grid.api.folders import changes, placeholders
 from grid.ipc.progress import Entry, ProgramSnapshot, blobs_of
 from grid.platform import holding
+from grid.platform.placeholders import is_stamped
 
 FREE_ROUNDS: Final = 10
 """This many rounds are tried before the program is held."""
@@ -71,7 +72,7 @@ Changes: TypeAlias = dict[str, State | None]
 
 
 def scan(root: str) -> dict[str, State]:
-    """Return the states of all files, links and folders below `root`, by name."""
+    """Return the states of all files, links and folders below `root`, except placeholders."""
     states = {}
     folders = [""]
     while folders:
@@ -84,6 +85,8 @@ def scan(root: str) -> dict[str, State]:
                     if is_folder and each.name != changes.CACHE_FOLDER:
                         folders.append(f"{folder}{each.name}/")
                     elif not (stat.S_ISREG(mode) or stat.S_ISLNK(mode)):
+                        continue
+                    if is_stamped(folder + each.name, status):
                         continue
                     ctime_ns = status.st_ctime_ns if is_folder or status.st_nlink == 1 else 0
                     states[folder + each.name] = State(
@@ -131,6 +134,7 @@ class ProgramFolder:
             name: state for name, state in states.items() if state != self._submitted.get(name)
         }
 
+    @placeholders.paused()
     def copy(self, is_quiet: Callable[[Changes], bool], tries: int) -> bool:
         """Copy the folder at one instant, and return True if `is_quiet` has accepted that one.
 
@@ -296,6 +300,7 @@ class ProgramFolder:
             return intact.worked_s
         return None
 
+    @placeholders.paused()
     def restore(self, snapshot: ProgramSnapshot, *, keeps_edits: bool = False) -> list[str]:
         """Apply a snapshot's changes to the submitted files.
 

@@ -51,7 +51,7 @@ from collections.abc import Callable, Container, Sequence
 from typing import Final, NamedTuple
 
 from grid.api.errors import GridError, tell
-from grid.api.folders import changes, opens
+from grid.api.folders import changes, opens, placeholders
 from grid.api.folders.changes import APPENDED, EDIT, WHOLE, Basis, Changed, FileChange, Key
 from grid.api.folders.merging import kinds
 from grid.api.folders.merging.siblings import Siblings
@@ -147,6 +147,7 @@ class Arrivals:
             )
         name = change.name.removeprefix(self.below)
         path = changes.path_of(self.root, name)
+        placeholders.discard(path)
         is_present = exists(path)
         if change.is_stored:
             # The bytes are needed to append to or edit an existing file, or to compare with it.

@@ -50,13 +50,13 @@ def guarded(env: Mapping[Any, Any], setup: wire.Setup, *arguments: str | int) ->
 
 
 def guard(setup: wire.Setup, *orders: str) -> None:
-    """Guard the interpreters that this process starts from now on, if the job has unsent files.
+    """Guard the interpreters that this process starts from now on, in a submitted job.
 
-    The guard for those files must be installed already, because it loads `subprocess`. The `orders`
-    are the further arguments of `hooks.install`.
+    The `orders` are the further arguments of `hooks.install`.
     """
     if not (setup.base_snapshot and setup.unsent):
         return
+    __import__("subprocess")
 
     def guarding_fork_exec(fork_exec: Callable[..., int]) -> Callable[..., int]:
         def start(argv: Any, programs: Sequence[bytes], *others: Any) -> int:

@@ -1,0 +1,110 @@
+"""The format in which a job carries what it knows of the files that stayed on the user's machine.
+
+`grid.packing.unsent` writes it, and the job's processes read it. It is a JSON object with two keys:
+
+- "folders" has the entries of each folder of the project, in the order in which the user's disk
+  lists them. An entry that was not sent has its mode, size and time, from which a *placeholder* is
+  made (see `grid.platform.placeholders`). Each folder is a JSON text of its own, so that a process
+  decodes only the folders that it uses.
+- "entries" has the names that get no placeholder, and further facts (see `grid.packing.unsent`).
+
+A *name* is a path relative to the root of the job's folder, which itself has the name "".
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import posixpath
+import stat
+from collections.abc import Iterable, Iterator, Mapping
+from io import FileIO
+from typing import NamedTuple
+
+
+class Unsent(NamedTuple):
+    """A file or folder that the user has, and that was not sent."""
+
+    mode: int
+    size: int = 0
+    time_ns: int = 0
+
+    @property
+    def is_folder(self) -> bool:
+        return stat.S_ISDIR(self.mode)
+
+
+def encode(entries: Iterable[str], folders: Mapping[str, Mapping[str, Unsent | None]]) -> bytes:
+    """Return a listing. In `folders`, None stands for an entry that has no placeholder."""
+    files = [each for folder in folders.values() for each in folder.values() if each]
+    document = {
+        "entries": [*entries],
+        "folders": {name: json.dumps(folder) for name, folder in folders.items()},
+        "with_unsent": [name for name, folder in folders.items() if any(folder.values())],
+        "count": len(files),
+        "largest": max((each.size for each in files), default=0),
+    }
+    return json.dumps(document).encode()
+
+
+class Listing:
+    """A decoded listing."""
+
+    def __init__(self, data: bytes = b"[]") -> None:
+        document = json.loads(data)
+        # Releases before 0.16.0 have stored only the entries.
+        if isinstance(document, list):
+            document = {"entries": document}
+        self.entries: list[str] = document["entries"]
+        self.with_unsent: list[str] = document.get("with_unsent", [])
+        """The folders in which an entry is unsent."""
+        self.count: int = document.get("count", 0)
+        """The number of unsent files and folders."""
+        self.largest_bytes: int = document.get("largest", 0)
+        self._texts: dict[str, str] = document.get("folders", {})
+        self._folders: dict[str, dict[str, list[int] | None]] = {}
+
+    def folder(self, name: str) -> Mapping[str, list[int] | None]:
+        """Return a folder's entries in their order at home, each with the fields of `Unsent`."""
+        if name not in self._folders and name in self._texts:
+            self._folders[name] = json.loads(self._texts[name])
+        return self._folders.get(name, {})
+
+    def unsent(self, name: str) -> Unsent | None:
+        """Return the unsent file or folder of this name, or None if there is none."""
+        folder, _, base = name.rpartition("/")
+        fields = self.folder(folder).get(base)
+        return Unsent(*fields) if fields else None
+
+    def unsent_in(self, folders: Iterable[str]) -> Iterator[tuple[str, Unsent]]:
+        """Yield the unsent files and folders that lie directly in these folders, by name."""
+        for folder in folders:
+            prefix = folder and f"{folder}/"
+            for base, fields in self.folder(folder).items():
+                if fields:
+                    yield prefix + base, Unsent(*fields)
+
+    def unsent_below(self, top: str = "") -> Iterator[tuple[str, Unsent]]:
+        """Yield the unsent files and folders below the folder `top`, at any depth."""
+        prefix = top and f"{top}/"
+        return self.unsent_in(each for each in self.with_unsent if f"{each}/".startswith(prefix))
+
+    @functools.cached_property
+    def holders(self) -> set[str]:
+        """The folders that have an unsent entry at any depth."""
+        names: set[str] = set()
+        for start in self.with_unsent:
+            name = start
+            while name not in names:
+                names.add(name)
+                name = posixpath.dirname(name)
+        return names
+
+
+@functools.lru_cache(maxsize=1)
+def read(path: str) -> Listing:
+    """Return the listing in the file at `path`, or an empty one for "". Raises OSError."""
+    if not path:
+        return Listing()
+    with FileIO(path) as file:
+        return Listing(file.readall())
