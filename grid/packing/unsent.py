@@ -435,8 +435,8 @@ class Scan:
     def _scan_absent(self, folder: str) -> None:
         """List all entries of a folder that the job doesn't have, or close it."""
         room = self._room(folder)
-        entries, order = self._entries(folder, room + 1)
-        if len(entries) > room:
+        entries, order = self._entries(folder, room + 1) if room else ([], [])
+        if len(entries) > room or not room:
             self._listed.append(("", folder, "/"))
             return
         self._add(folder, entries, order, "")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import sqlite3
@@ -15,6 +14,7 @@ import pytest
 
 from cli.submitting import slurm_scripts
 from cli.submitting.submit_options import SubmitFlags
+from grid.ipc import project_listing
 from grid.packing import credentials, tarball, unsent
 from grid.packing.commands.pack import pack_command
 from grid.packing.pack import Submission
@@ -32,9 +32,14 @@ def fill(desk: Path, *names: str) -> None:
         write(desk, name, "x")
 
 
+def listing_of(submission: Submission) -> project_listing.Listing:
+    return project_listing.Listing(Path(submission.unsent).read_bytes())
+
+
 def names(submission: Submission) -> set[str]:
-    """Return the list, without the working folder's name at the start of its paths."""
-    listed = json.loads(Path(submission.unsent).read_text()) if submission.unsent else []
+    """Return all names and entries, without the working folder's name at their start."""
+    listing = listing_of(submission)
+    listed = [*listing.entries, *(name for name, _ in listing.unsent_below())]
     assert len(listed) == len(set(listed))
     return {name.replace(f"{submission.cwd}/", "", 1) for name in listed}
 
@@ -66,6 +71,25 @@ def test_no_names_if_all_is_sent_and_empty_folders_exist(desk: Path) -> None:
     with tarfile.open(command.code) as tar:
         assert tar.getmember("desk/out/plots").isdir()
     assert all(name.startswith(".///absent/") for name in names(script) | names(command))
+
+
+def test_a_placeholder_has_the_size_mode_and_time_of_its_file(desk: Path) -> None:
+    write(desk, "data/a", "12345")
+    (desk / "data/a").chmod(0o751)
+    os.utime(desk / "data/a", ns=(0, 123_456_789_000))
+    listing = listing_of(packed(desk, ""))
+    assert listing.unsent("desk/data/a") == (0o100751, 5, 123_456_789_000)
+
+
+def test_the_order_names_only_what_the_job_knows_of(desk: Path) -> None:
+    fill(desk, *"abcdefgh", ".git/config", "meant")
+    order = [*listing_of(packed(desk, "open('c')", without=["meant"])).folder("desk")]
+    assert order == [name for name in os.listdir(desk) if name not in (".git", "meant")]
+
+
+def test_a_list_that_an_earlier_release_has_stored_opens() -> None:
+    listing = project_listing.Listing(b'["desk/a.csv", "desk/data/"]')
+    assert (listing.entries, listing.count) == (["desk/a.csv", "desk/data/"], 0)
 
 
 def test_own_files_of_commands_count_as_sent(desk: Path) -> None:
@@ -130,7 +154,7 @@ def test_log_of_a_database_counts_as_sent(desk: Path) -> None:
 
 
 def test_folders_beyond_the_bound_are_marked(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unsent, "NAMES_MAX", 3)
+    monkeypatch.setattr(unsent, "PLACEHOLDERS_MAX", 3)
     fill(desk, "a/1", "b", "c", "d", "part/1", "part/2", *(f"whole/{n}" for n in range(9)))
     found = names(packed(desk, "", files=["part/1", "whole"]))
     assert found == {"a", "a/", "b", "c", "", "part/"}
@@ -138,7 +162,7 @@ def test_folders_beyond_the_bound_are_marked(desk: Path, monkeypatch: pytest.Mon
 
 def test_many_large_folders_are_not_all_read(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(credentials, "NAMES_SEARCHED_MAX", 0)
-    monkeypatch.setattr(unsent, "NAMES_MAX", 10)
+    monkeypatch.setattr(unsent, "PLACEHOLDERS_MAX", 13)
     monkeypatch.setattr(unsent, "ENTRIES_MAX", 15)
     fill(desk, *(f"{folder}/{n}" for folder in "abc" for n in range(11)))
     scanned, scandir = [], os.scandir

@@ -178,8 +178,8 @@ def program_note(program: str, errors: str, setup: wire.Setup) -> str:
     """Return a message if a failed program's name or errors point to running in a job, or ""."""
     if not setup.in_place and re.search(_NO_REPOSITORY, f"{program} {errors}"):
         return (
-            "the job's copy of your folder has no .git: pass what the job needs from Git as a "
-            "variable, as in grid submit --env COMMIT=$(git rev-parse HEAD)"
+            "the job has no .git, and knows only its commit, branch, tag and changed files: pass "
+            "anything else as a variable, as in grid submit --env DATE=$(git log -1 --format=%cs)"
         )
     is_known = re.fullmatch(_FORBIDDEN_PROGRAMS, os.path.basename(program))
     if setup.sandbox is None or not (is_known or re.search(_FORBIDDEN, errors)):

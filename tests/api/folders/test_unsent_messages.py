@@ -142,4 +142,4 @@ def test_unedited_program_is_not_told_to_use_setup(monkeypatch: pytest.MonkeyPat
 def test_git_is_said_to_lack_its_repository(sandbox, command, status, errors, is_told) -> None:
     error = subprocess.CalledProcessError(status, command, stderr=errors)
     unsent_messages.explain(error, msgspec.structs.replace(SETUP, sandbox=sandbox))
-    assert ("--env COMMIT=" in "".join(getattr(error, "__notes__", ()))) == is_told
+    assert ("--env DATE=" in "".join(getattr(error, "__notes__", ()))) == is_told
