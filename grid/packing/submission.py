@@ -93,6 +93,8 @@ class Submission:
     versions: Versions = field(default_factory=dict)
     """The versions of the user's files that are sent. The peer gets no field from here on."""
     unsent_stamps: Versions = field(default_factory=dict)
+    closed: list[str] = field(default_factory=list)
+    """The folders whose unsent files have no stamps (see `Scan.closed`)."""
     project: list[str] = field(default_factory=list)
     """The files that are sent only because of `--as-is`."""
 

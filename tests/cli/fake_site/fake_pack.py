@@ -23,6 +23,7 @@ class Submission:
     env: dict[str, str] = field(default_factory=dict)
     versions: dict[str, Any] = field(default_factory=dict)
     unsent_stamps: dict[str, Any] = field(default_factory=dict)
+    closed: list[str] = field(default_factory=list)
     project: list[str] = field(default_factory=list)
     needs: tuple[str, ...] = ()
     models: tuple[str, ...] = ()
