@@ -11,6 +11,7 @@ import os
 import re
 import sys
 import warnings
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -118,8 +119,16 @@ def read(path: Path, text: str) -> Header:
             f"the header of {path} is not TOML: {error}",
             "correct the lines between '# /// script' and '# ///'",
         ) from None
-    header.tool.grid = dict(_option(path, name, value) for name, value in header.options.items())
+    header.tool.grid = parsed(f"the header of {path}", header.options)
     return header
+
+
+def parsed(place: str, table: Mapping[str, Any], *, may_inherit: bool = True) -> dict[str, Any]:
+    """Return the options of the table `[tool.grid]` in `place`. Raises PackError.
+
+    With `may_inherit`, a variable that has no value there gets the user's.
+    """
+    return dict(_option(place, name, value, may_inherit) for name, value in table.items())
 
 
 def options_of(script: str) -> dict[str, Any]:
@@ -165,14 +174,14 @@ def seeds_generator(text: str) -> bool:
     return any(f".{imported.get(name, name)}".endswith(".random.seed") for name in names)
 
 
-def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
+def _option(place: str, name: str, value: Any, may_inherit: bool) -> tuple[str, Any]:
     """Validate an option, and return its canonical name and parsed value. Raises PackError."""
     key = name.replace("_", "-")
     key = ALIASES.get(key, key)
     if key not in OPTIONS:
         valid_names = ", ".join(sorted(OPTIONS))
         raise PackError(
-            f"in the header of {path}, [tool.grid] has no option {name!r}",
+            f"in {place}, [tool.grid] has no option {name!r}",
             f"the valid options are {valid_names}",
         )
     try:
@@ -194,17 +203,19 @@ def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
         if key == "gpu-memory" and (problem := too_little_memory(value, "it")):
             raise ValueError(problem)
         if key == "env" and isinstance(value, list):
-            value = dict(map(_variable, value))
+            value = dict(_variable(word, may_inherit) for word in value)
         return key, value
     except ValueError as error:
         raise PackError(
-            f"in the header of {path}, {name}: {error}", "correct that value under [tool.grid]"
+            f"in {place}, {name}: {error}", "correct that value under [tool.grid]"
         ) from None
 
 
-def _variable(word: str) -> tuple[str, str]:
+def _variable(word: str, may_inherit: bool) -> tuple[str, str]:
     """Parse "NAME=VALUE", or look up a bare "NAME" in this process's environment."""
     name, equals, text = word.partition("=")
+    if not equals and not may_inherit:
+        raise ValueError(f"only --env or a header can send your {name}; write '{name}=VALUE'")
     if not equals and name not in os.environ:
         raise ValueError(f"the environment variable {name} is not set here; write '{name}=VALUE'")
     return name, text if equals else os.environ[name]

@@ -9,7 +9,9 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `notebook.py` packs a connected process, and `commands/` packs a batch job.
 - `in_place/` packs a job that works in a folder which the machines share.
 - `submission.py` defines the result, and `checks.py` warns of what the job will not get.
+- `prepared.py` defines a job whose packages are known, but not yet its files.
 - `job_options.py` combines the options of the command line, the header and the project.
+- `project_settings.py` reads the project's, and keeps them from reaching beyond it.
 - `variables.py` refuses a job that would lack an environment variable which it reads, and
   `environ_uses.py` finds those reads in Python code.
 - `stdin.py` decides whether a Python job reads its stdin.
@@ -39,7 +41,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `without.py` interprets the absences that the user has declared as meant.
 - `unsent.py` lists the names of the files that stay on the user's machine.
 - `shared_links.py` keeps the links that lead into folders which members share.
-- `sent_line.py` tells the user what is sent, and which of the other files the job may need.
+- `sent_line.py` tells the user what is sent, and `dry_run.py` lists each file with its reason.
 - `implied.py` adds the packages that `grid.sql` needs.
 - `project.py` finds the script's project and the user's environments.
 - `packages/` chooses the job's packages, and packs those that other machines can't download.

@@ -25,7 +25,7 @@ from grid.ipc.phrases import command
 from grid.ipc.secrets import URL_LOGIN
 from grid.packing import tarball
 from grid.packing.repositories import Encryption
-from grid.packing.terms import FileSpec, OrderedSet
+from grid.packing.terms import ConfinedSpec, FileSpec, OrderedSet
 
 SECRET_TEXTS: Final = (
     # Code that handles keys has this heading too, but with no key after it.
@@ -87,7 +87,11 @@ class Gate:
         self.withheld: OrderedSet = {}
         """The files that have been held back so far."""
         self._real_folder = functools.cache(os.path.realpath)
-        self._named = {self._place(str(base / os.path.expanduser(spec))) for spec, base in specs}
+        self._named = {
+            self._place(str(base / os.path.expanduser(spec)))
+            for spec, base in specs
+            if not isinstance(spec, ConfinedSpec)
+        }
         self._is_secret = functools.cache(is_secret)
         self._is_encrypted = Encryption(folder).covers
 

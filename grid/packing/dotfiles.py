@@ -1,8 +1,8 @@
-"""Decides which of a project's dotfiles a job with `--as-is` gets, and names the others.
+"""Decides which of a project's dotfiles a job with `--as-is` gets, and which it withholds.
 
 Many tools read their settings from a dotfile, and silently use their defaults without it. Dotfiles
 are also where people keep passwords, and all members of the grid can read what is sent. Each
-dotfile is therefore in one of four groups:
+dotfile is therefore in one of three groups:
 
 - It is *sent* if Git tracks it, it is among the well-known `SETTINGS`, it has no Git filter, and
   nothing shows that it holds a credential. A filter is how git-crypt and its like encrypt a file in
@@ -10,8 +10,7 @@ dotfile is therefore in one of four groups:
 - It is *withheld* if it may hold secrets. The user is told, but not encouraged to send it. This
   group includes a file that Git ignores, unless it is well known, since secrets are kept out of
   Git so.
-- It is passed over in silence if it is among the `UNREAD`.
-- Any other is *suggested*, with the `--file` option that sends it.
+- Any other stays here in silence. A job that opens it fails, and the user is asked then.
 """
 
 from __future__ import annotations
@@ -68,7 +67,6 @@ def choose(dotfiles: Mapping[Path, InGit], room: int) -> tuple[list[str], list[s
     The sent ones fit into `room` bytes.
     """
     sent: list[str] = []
-    suggested: list[str] = []
     withheld: list[str] = []
     # The line below names these files, so the job's own gate must not record them too.
     gate = Gate()
@@ -83,13 +81,7 @@ def choose(dotfiles: Mapping[Path, InGit], room: int) -> tuple[list[str], list[s
         elif in_git is InGit.TRACKED and is_well_known and not path.is_symlink() and size <= room:
             sent.append(str(path))
             room -= size
-        else:
-            suggested.append(str(path))
-    parts = [as_secrets(withheld)] if withheld else []
-    if suggested:
-        options = file_options(suggested)
-        parts.append(f"some dotfiles are not sent. If they hold no secrets, add {options}")
-    return sent, withheld, "; ".join(parts)
+    return sent, withheld, as_secrets(withheld) if withheld else ""
 
 
 def as_secrets(paths: list[str]) -> str:

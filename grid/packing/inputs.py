@@ -18,7 +18,7 @@ from grid.ipc import patterns
 from grid.ipc.errors import PackError
 from grid.packing import libraries, tarball, typed_paths
 from grid.packing.credentials import Gate
-from grid.packing.terms import FileSpec, InputPaths, Notes, ReadersNote, Sizes
+from grid.packing.terms import ConfinedSpec, FileSpec, InputPaths, Notes, ReadersNote, Sizes
 
 CODE = frozenset({".py", ".pyi", ".so", ".pyd"})
 """The suffixes of code files. Every other file in a local package counts as data."""
@@ -51,7 +51,12 @@ def find(
     for spec, base in specs:
         if spec.startswith(MODEL_SCHEME):
             continue
-        for path in filter(gate.admits, expand(spec, base, notes, walk)):
+        for path in expand(spec, base, notes, walk):
+            if isinstance(spec, ConfinedSpec) and not spec.holds(path):
+                _skip_reporter(notes, "")(os.path.relpath(path), "it leads out of the project")
+                continue
+            if not gate.admits(path):
+                continue
             path_by_name[patterns.manifest_name(_plain_name(path, spec, script_folder))] = path
             if len(path_by_name) > FILES_MAX:
                 raise PackError(
@@ -68,7 +73,8 @@ def check(specs: Iterable[FileSpec], walk: Walk) -> None:
     """
     for spec, base in specs:
         folder, pattern = patterns.split(spec)
-        if pattern and (holds_home(base) or holds_home(base / folder)):
+        is_in_home = pattern and (holds_home(base) or holds_home(base / folder))
+        if is_in_home or isinstance(spec, ConfinedSpec):
             continue
         if not spec.startswith(MODEL_SCHEME) and not any(expand(spec, base, [], walk)):
             raise PackError(

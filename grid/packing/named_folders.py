@@ -62,11 +62,10 @@ class NamedFolders:
     def notes(self, collector: FileCollector, scan: unsent.Scan) -> Notes:
         """Name what this walk and the gate have withheld, unless it is sent after all.
 
-        No other note then names it. Call this before `scan.write`, which marks the secrets.
+        Call this before `scan.write`, which marks the secrets.
         """
         secrets = [*filter(scan.lacks, collector.gate.withheld)]
         collector.withheld += secrets
-        collector.explained.update(self._withheld, secrets)
         paths = [path for path in self._withheld if unsent.is_private(path) or scan.lacks(path)]
         names = first_few([*map(os.path.relpath, paths)], dotfiles.NAMES_MAX)
         reason = "they may hold secrets, belong to tools, or are ignored by Git"

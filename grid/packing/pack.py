@@ -33,9 +33,8 @@ from __future__ import annotations
 import ast
 import dataclasses
 import os
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable
 from pathlib import Path
-from typing import NamedTuple
 
 from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
@@ -46,6 +45,7 @@ from grid.packing import (
     checks,
     credentials,
     databases,
+    dry_run,
     implied,
     imports,
     inputs,
@@ -64,10 +64,11 @@ from grid.packing.named_folders import NamedFolders
 from grid.packing.own_code.runnable import Runnable
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
+from grid.packing.prepared import Prepared
 from grid.packing.shared_links import SharedLinks
 from grid.packing.staging import NOBODY, Recipient, stage
 from grid.packing.submission import TARBALL, Submission, assemble
-from grid.packing.terms import FileSpec, InputPaths, JobOptions, Notes, Sizes
+from grid.packing.terms import FileSpec, InputPaths, JobOptions, Notes, Sizes, UnsentError
 from grid.packing.without import Without
 
 __all__ = ["PackError", "Submission", "pack"]
@@ -140,8 +141,8 @@ def pack(
         [*map(str, tarball_contents.files), *pack_files, *input_files.values()], staging
     )
     pack_files |= database_copies.into_tarball(tarball_contents)
-    # 4. List the files that stay behind. The job uses the list to notice that it misses one, and
-    # the user gets a summary. The WALs of step 3 (`superseded`) count as sent.
+    # 4. List the files that stay behind. The job uses the list to notice that it misses one.
+    # The WALs of step 3 (`superseded`) count as sent.
     # `collector.bases` are the working folder, the script's, and those of the user's other code.
     links = SharedLinks(collector, submission, recipient.members)
     scan = unsent.Scan(
@@ -156,7 +157,12 @@ def pack(
     notes += prepared.folders.notes(collector, scan)
     submission.unsent = scan.write(staging, collector, specs)
     submission.unsent_stamps = versions.stamps(scan.missing)
-    notes += sent_line.describe(sent_descriptions, scan, collector, submission)
+    submission.closed = scan.closed
+    stdin = submission.options.get("stdin", "")
+    if "dry-run" in options:
+        notes += dry_run.listing(prepared, scan.sent, (), stdin)
+    else:
+        notes += sent_line.describe(sent_descriptions, options, stdin)
     # 5. Complete and write the tarball. It gets files that recreate the user's import path. URLs in
     # the script's header are blanked, because all members could read a password in them.
     job_path.add(tarball_contents, collector, prepared.found, staging)
@@ -180,29 +186,6 @@ def pack(
         )
         add_inputs(submission, files, staging, recipient)
     return submission
-
-
-class Prepared(NamedTuple):
-    """A job whose imports and packages are known, but whose files have not been chosen."""
-
-    text: str
-    """The source of the Python script, or "" if there is none."""
-    collector: FileCollector
-    found: imports.Imports
-    """The local and third-party modules that the script imports."""
-    code: list[Path]
-    """The script and its local modules."""
-    specs: list[FileSpec]
-    """The input files of the command line and of the header, as `inputs.find` takes them."""
-    submission: Submission
-    """The submission so far. In a Python job, its `script` is still an absolute path."""
-    has_conda: bool
-    """True if the job's packages include a conda environment."""
-    folders: NamedFolders
-    launcher: Path | None = None
-    """If the job runs an installed Python tool, this is its script, such as .venv/bin/pylint."""
-    own_files: Mapping[Path, Path] = {}
-    """The files of a shell's editable packages (see `editable.py`)."""
 
 
 def prepare(
@@ -253,7 +236,7 @@ def prepare(
     folders = NamedFolders(merged_options)
     inputs.check(specs, folders.walk)
     # A file of requirements may be conda's, which can give variables too.
-    if sends_files and not (options.get("requirements") or header.options.get("requirements")):
+    if sends_files and not merged_options.get("requirements"):
         named = (
             inputs.find(specs, script_path.parent, [], collector.gate).values()
             if collector.hidden
@@ -444,11 +427,7 @@ def _divide_files(
         # fails, but a listing would just be empty, and the script would silently give a wrong
         # result.
         if group.is_listed and not collector.is_meant_to_lack(group.path):
-            raise PackError(
-                f"the script lists the files in {auto_files.listed([group])}, "
-                "which is too large to send automatically",
-                how_to_send([group]),
-            )
+            raise too_large_error("the script lists the files in", group)
     # Data files of local packages that found no room count as omitted too.
     handled_paths = {*priority_files, *pack_files, *(each.path for each in omitted)}
     for path in sorted({path for path in source_files if str(path) not in handled_paths}):
@@ -474,6 +453,16 @@ def _divide_files(
         "after" in submission.options,
     )
     return tarball_contents, pack_files, oversized
+
+
+def too_large_error(beginning: str, group: Group) -> UnsentError:
+    """Return the error for a job that surely needs a group which doesn't fit."""
+    path = os.path.abspath(group.label)
+    return UnsentError(
+        f"{beginning} {auto_files.listed([group])}, which is too large to send automatically",
+        how_to_send([group]),
+        {path: path},
+    )
 
 
 def how_to_send(groups: Iterable[Group], beginning: str = "") -> str:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeAlias
+
+from grid.ipc.advice import contains
+from grid.ipc.errors import PackError
 
 FileSpec: TypeAlias = tuple[str, Path]
 """A path, folder or pattern of `--file`, and the folder that it is relative to."""
@@ -50,6 +54,37 @@ class RoutineNote(str):
     """A note that asks nothing of the user. A new shell leaves it out of its opening lines."""
 
     __slots__ = ()
+
+
+class ConfinedSpec(str):
+    """A value of `--file` that the user has not typed, such as one from the project's settings.
+
+    It sends no credential, and nothing that lies outside certain folders once links are resolved.
+    It may match no file.
+    """
+
+    reason: str
+    """The origin of the value, as `--dry-run` shows it."""
+    _folders: list[str]
+
+    def __new__(cls, spec: str, reason: str, *folders: str | Path) -> ConfinedSpec:
+        self = super().__new__(cls, spec)
+        self.reason, self._folders = reason, [*map(os.path.realpath, folders)]
+        return self
+
+    def holds(self, path: str | Path) -> bool:
+        """Return whether a path leads into one of the folders, and not into `.git`."""
+        real = os.path.realpath(path)
+        return "/.git/" not in f"{real}/" and any(contains(each, real) for each in self._folders)
+
+
+class UnsentError(PackError):
+    """A job can't start until the user sends certain paths, or agrees to do without them."""
+
+    def __init__(self, message: str, hint: str, paths: Mapping[str, str]) -> None:
+        super().__init__(message, hint)
+        self.paths = paths
+        """Maps each absolute path or pattern to the value of `--without` that settles it."""
 
 
 @dataclass

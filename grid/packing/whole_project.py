@@ -61,7 +61,6 @@ def choose(
         for path, in_git in project.dotfiles(sent).items()
         if not collector.is_meant_to_lack(str(path))
     }
-    collector.explained.update(map(str, found))
     settings, collector.withheld, dotfiles_line = dotfiles.choose(found, room)
     chosen = tarball.sizes_of(settings)
     room -= sum(chosen.values())

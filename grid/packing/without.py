@@ -9,11 +9,16 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import Final
 
 from grid.ipc import patterns
-from grid.ipc.errors import PackError
-from grid.packing import project, typed_paths
+from grid.packing import typed_paths
 from grid.packing.terms import JobOptions
+
+REST: Final = "..."
+"""`--without FOLDER/...` accepts that programs other than Python find the unsent files of a closed
+folder absent (see `commands/closed_folders.py`). No file has that name, so it withholds nothing.
+"""
 
 
 class Without:
@@ -43,23 +48,11 @@ class Without:
         return name in self._words or f"{name}=" in self._words
 
 
-def in_settings(of_header: list[str], script_folder: Path) -> list[str]:
-    """Return the words of a script's header and of its project's `pyproject.toml`.
+def from_settings(words: list[str], folder: Path) -> list[str]:
+    """Return the values for the words of a script's header or a `pyproject.toml` in `folder`.
 
-    Each word may be a variable's name, or else a path from its file's folder. It is therefore
-    returned twice, as "NAME=" and as an absolute path. Raises PackError if the project's table
-    `[tool.grid]` is invalid.
+    Each word may be a variable's name, or else a path from that folder. It is therefore returned
+    twice, as "NAME=" and as an absolute path.
     """
-    words = [(word, script_folder) for word in of_header]
-    nearest = project.find(script_folder / project.PYPROJECT)
-    for each in nearest.outwards if nearest else ():
-        match each.pyproject:
-            case {"tool": {"grid": {"without": [*listed], **others}}} if not others:
-                words += [(str(word), each.root) for word in listed]
-            case {"tool": {"grid": _}}:
-                raise PackError(
-                    f"[tool.grid] in {each.pyproject_path} may hold only the list 'without'",
-                    'write it as in without = ["data"], and move other options to the script',
-                )
-    paths = [str(root / os.path.expanduser(word)) for word, root in words]
-    return [*(f"{word}=" for word, _ in words), *paths]
+    paths = [str(folder / os.path.expanduser(word)) for word in words]
+    return [*(f"{word}=" for word in words), *paths]

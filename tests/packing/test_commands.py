@@ -240,4 +240,4 @@ def test_dotfiles_and_absolute_paths_are_not_sent():
     other = os.path.abspath("../other/a.txt")
     calls, shared, notes = packed(Command(read("cat").program, [(".secret",), (other,)]))
     assert ([call.files for call in calls], shared) == ([{}, {}], set())
-    assert notes == ["not sent, as they may hold secrets: .secret. Pass values with --env NAME"]
+    assert notes == []

@@ -21,22 +21,19 @@ def test_tracked_settings_go_from_anywhere_in_the_repository(desk):
     assert line(desk) == ""
 
 
-def test_unknown_untracked_and_linked_ones_are_suggested(desk):
+def test_unknown_untracked_and_linked_ones_stay(desk):
     track(desk, ".padrc", ".config/tool.toml", "data")
     write(desk, ".git/info/exclude", ".pylintrc")
     fill(desk, ".flake8", ".pylintrc", ".DS_Store", ".mypy_cache/a")
     (desk / ".isort.cfg").symlink_to("data")
     track(desk, ".isort.cfg")
     assert sent(desk) == {"data"}
-    names = ".flake8", ".isort.cfg", ".padrc", ".pylintrc", ".config/tool.toml"
-    options = " ".join(f"--file {name}" for name in names)
-    assert line(desk) == f"some dotfiles are not sent. If they hold no secrets, add {options}"
+    assert line(desk) == ""
 
 
-def test_outside_a_repository_all_are_only_suggested(desk):
+def test_outside_a_repository_all_stay(desk):
     fill(desk, ".flake8", "sub/.toolrc")
     assert sent(desk) == set()
-    assert line(desk).endswith("add --file .flake8 --file sub/.toolrc")
 
 
 @pytest.mark.parametrize(
@@ -70,9 +67,3 @@ def test_filtered_and_ignored_ones_may_hold_secrets(desk):
     assert sent(desk) == {".flake8"}
     assert line(desk).endswith("may hold secrets: .isort.cfg, .labrc, .mine")
     assert "--file" not in line(desk, "open('.labrc')")
-
-
-def test_one_that_the_user_sends_or_the_script_mentions_is_named_at_most_once(desk):
-    track(desk, ".padrc")
-    assert line(desk, "open('.padrc')").count(".padrc") == 1
-    assert "--file" not in " ".join(packed(desk, "", as_is=True, files=[".padrc"]).notes)

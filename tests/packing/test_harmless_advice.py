@@ -4,10 +4,9 @@ import pytest
 
 from grid.ipc.patterns import OUTSIDE, WITHHELD
 from grid.packing import downloads, tarball
-from tests.packing.test_commands import read
 from tests.packing.test_pack import desk, packed, write
-from tests.packing.test_sent_line import offered
-from tests.packing.test_unsent import fill, names, of_command
+from tests.packing.test_sent_line import of_shell, offered
+from tests.packing.test_unsent import fill, names
 
 pytestmark = pytest.mark.slow
 
@@ -16,19 +15,11 @@ __all__ = ["desk"]
 KEY = "-----BEGIN PRIVATE KEY-----"
 
 
-@pytest.mark.parametrize("name", [".netrc", ".labrc", ".aws/config"])
-def test_mentioned_secret_is_named_with_another_remedy(desk, name):
-    write(desk, name, "password = hunter2")
-    (note,) = packed(desk, f"open({name!r})").notes
-    assert (name in note, "--env" in note, "--file" in note) == (True, True, False)
-
-
 def test_folder_with_a_key_is_not_offered(desk):
     fill(desk, "deploy/hosts.txt")
     write(desk, "deploy/server.pem", KEY)
-    submission = packed(desk, "")
-    assert offered(submission) == ["deploy/hosts.txt"]
-    assert "secrets" not in submission.notes[0]
+    submission = of_shell()
+    assert offered(submission) == []
     assert f"{WITHHELD}deploy/server.pem" in names(submission)
 
 
@@ -42,7 +33,6 @@ def test_unrelated_files_in_the_home_are_not_named(desk, monkeypatch):
     monkeypatch.setenv("HOME", str(desk))
     fill(desk, ".bashrc", "Documents/a.odt", "project/.env", "a.bam", "a.bai")
     assert packed(desk, "").notes == []
-    assert offered(packed(desk, "open('a.bam')")) == ["a.bai"]
 
 
 def test_link_to_the_home_is_not_offered(desk, monkeypatch):
@@ -66,28 +56,11 @@ def test_large_folder_with_a_key_is_not_offered(desk, monkeypatch):
     assert "don't send data: data/id_rsa may hold secrets" in packed(desk, "print('data')").notes[0]
 
 
-def test_results_builds_and_other_scripts_are_offered_only_if_mentioned(desk, monkeypatch):
-    monkeypatch.setenv("XDG_CACHE_HOME", str(desk.parent / "cache"))
-    fill(desk, "results.csv", "run1/model.pt", "build/lib/a.txt", "dist/a.whl", "b.sbatch", "c.R")
-    fill(desk, "fit.py-3f9a12c4/a.csv", "peek/.grid-download-8f25b7e8b607cd29.json")
-    downloads.record(["results.csv", "run1/model.pt", "gone"])
-    assert of_command(read("true")).notes == []
-    assert offered(of_command(read("echo", "x/run1"))) == ["run1"]
-    assert packed(desk, "open('model.pt', 'w')").notes == []
-    write(desk, "results.csv", "edited")
-    assert offered(of_command(read("true"))) == ["results.csv"]
-
-
 def test_empty_folder_from_an_earlier_job_does_not_fail_the_next(desk, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(desk.parent / "cache"))
     (desk / "out").mkdir()
     downloads.record(["out"])
     assert "out" not in names(packed(desk, "", **{"as-is": True}))
-
-
-def test_folder_with_a_date_is_no_jobs_folder(desk):
-    fill(desk, "data-20240101/a.csv")
-    assert offered(packed(desk, "")) == ["data-20240101"]
 
 
 def test_program_learns_only_which_of_its_own_names_are_above(desk):

@@ -144,6 +144,3 @@ def test_project_says_what_all_its_jobs_are_meant_to_lack(monkeypatch):
     monkeypatch.chdir("sub")
     Path("../staging").mkdir()
     assert sent(read("ls", "site"))[0] == {"site/b.txt"}
-    write("../pyproject.toml", text="[tool.grid]\nretries = 2")
-    with pytest.raises(PackError, match="may hold only the list 'without'"):
-        sent(read("true"))

@@ -174,9 +174,7 @@ def test_folders_that_are_written_to_are_there(home: Path) -> None:
         assert archive.getnames() == ["desk", "desk/results", "desk/job.py"]
 
 
-def test_hidden_files_that_are_named_are_told(home: Path) -> None:
-    (note,) = packed(home, "import os\nos.path.exists('.secret.json')").notes
-    assert "may hold secrets: .secret.json" in note
+def test_job_that_loads_an_unsent_dotenv_is_refused(home: Path) -> None:
     text = "def load_dotenv(): pass\nload_dotenv()"
     assert told(packed(home, text)) == []
     write(home, ".env", "KEY=1")

@@ -1,4 +1,4 @@
-"""Tests the line that says what stays on the user's machine, and the dotfiles that are sent."""
+"""Tests the line that says what is sent and what a shell lacks, and the dotfiles that are sent."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from cli.submitting import slurm_scripts
 from cli.submitting.submit_options import SubmitFlags
 from grid.ipc.patterns import PACK_BYTES, RECOVERY_KEY
 from grid.packing import tarball
-from grid.packing.commands.sources import Source
 from grid.packing.pack import PackError, Submission
 from tests.packing.test_commands import read
 from tests.packing.test_pack import desk, manifest, members, packed, refused, write
@@ -42,55 +41,36 @@ def of_slurm(desk: Path, text: str) -> Submission:
     return of_command(command, **options)
 
 
-def test_one_line_says_what_is_sent_and_what_is_not(desk: Path) -> None:
-    fill(desk, "a.csv")
+def of_shell(**options: Any) -> Submission:
+    return of_command(read("true")._replace(is_shell=True), **options)
+
+
+def test_line_says_only_what_is_sent_unasked(desk: Path) -> None:
+    fill(desk, "a.csv", "a.idx", ".Rprofile")
     assert packed(desk, "open('a.csv')").notes == ["sent with the job: a.csv"]
     assert packed(desk, "", files=["a.csv"]).notes == []
-    fill(desk, "a.it's new")
-    rest = "not sent: a.it's new. If the job needs any, add --file 'a.it'\"'\"'s new'"
-    assert packed(desk, "open('a.csv')").notes == [f"sent with the job: a.csv; {rest}"]
-    assert packed(desk, "", files=["a.csv"]).notes == [rest]
+    assert of_command(read("true")).notes == []
 
 
-def test_keys_are_not_offered(desk: Path) -> None:
-    fill(desk, "server.csv", "server.txt")
+def test_shell_is_told_what_it_lacks_with_folders_first(desk: Path) -> None:
+    fill(desk, "a.it's new", "data/deep/a", ".Rprofile", ".gitignore", ".vscode/a", "../other")
     write(desk, "server.pem", "-----BEGIN PRIVATE KEY-----")
-    assert offered(packed(desk, "open('server.csv')")) == ["server.txt"]
+    assert offered(of_shell()) == ["data", ".Rprofile", "a.it's new"]
+    assert offered(of_shell(files=["data", "a.it's new"])) == [".Rprofile"]
 
 
-def test_list_of_items_is_not_offered(desk: Path) -> None:
-    fill(desk, "items.txt", "items.csv", "items.idx")
-    source = Source("--each-line", ["items.txt"])
-    found = source.read()
-    command = read("cat", "items.csv")._replace(items=found.rows, sources=[(source, found)])
-    assert offered(of_command(command)) == ["items.idx"]
-
-
-def test_companions_come_before_mentioned_files_and_dotfiles(desk: Path) -> None:
-    fill(desk, *(f"a{n}.png" for n in range(100)), *(f"b{n}/out" for n in range(100)))
-    fill(desk, "roads.shp", "roads.prj", ".Rprofile", "maps/1/a", "maps/2/a", "z.cfg")
-    write(desk, "map.R", 'list.files("maps")')
-    values = offered(of_command(read("Rscript", "map.R"), files=["roads.shp"]))
-    assert values[:4] == ["roads.prj", "maps", ".Rprofile", "a0.png"]
-
-
-def test_companions_of_items_are_offered_also_outside_the_folder(desk: Path) -> None:
-    fill(desk, "0.txt", "../in/a.bam", "../in/a.bai", "../in/b.bam", "../in/b.bam.bai", "../in/c")
-    values = offered(of_command(read("cat", "{}", each="../in/*.bam")))
-    assert values == ["../in/a.bai", "../in/b.bam.bai", "0.txt"]
-
-
-def test_only_the_first_of_many_companions_are_named(desk: Path) -> None:
-    fill(desk, *(f"in/{n}.bam{suffix}" for n in range(30) for suffix in ("", ".bai")))
-    (line,) = of_command(read("cat", "{}", each="*/*.bam")).notes
+def test_shell_is_told_only_the_first_of_many_names(desk: Path) -> None:
+    fill(desk, *(f"{n}.bam" for n in range(30)))
+    (line,) = of_shell().notes
     assert (line.count("--file"), line.endswith("and so on")) == (8, True)
 
 
-def test_options_send_what_they_name(desk: Path) -> None:
-    fill(desk, "a.csv", "a.b c", "a.new\nline", "a.d/deep/a")
-    values = offered(packed(desk, "open('a.csv')"))
-    assert values == ["a.b c", "a.d", "a.new?line"]
-    assert offered(packed(desk, "open('a.csv')", files=values[:2])) == values[2:]
+def test_shell_is_told_no_names_from_the_home_folder(
+    desk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(desk))
+    fill(desk, "Documents/a.odt")
+    assert of_shell().notes == []
 
 
 def test_tools_and_leftovers_are_neither_named_nor_listed(desk: Path) -> None:
@@ -123,12 +103,11 @@ def test_file_that_is_too_large_is_named_only_once(
     assert note.startswith("too large to send automatically: big.bin")
 
 
-def test_dotfile_that_stays_is_named(desk: Path) -> None:
+def test_dotfile_that_stays_behind_its_folder_is_named(desk: Path) -> None:
     fill(desk, "data/a", "data/.secret", ".Rprofile", ".aws/config", ".ssh/key")
     submission = packed(desk, "open('.aws/config')", files=["data", "*"])
     assert submission.notes.pop(0).endswith("ignored by Git: data/.secret")
-    assert offered(submission) == [".Rprofile"]
-    assert "may hold secrets: .aws/config" in submission.notes[0]
+    assert submission.notes == []
     assert sorted(members(submission)) == ["data/a", "job.py"]
     # The job learns that these folders exist, but not what they hold.
     assert {".ssh/", ".aws/"} <= names(submission)
@@ -158,19 +137,3 @@ def test_keys_are_not_sent_under_a_dotfiles_name(desk: Path) -> None:
         assert "secret key" in str(refused(desk, "", files=[name]))
     with pytest.raises(PackError, match="recovery key"):
         of_command(read("true"), files=[".key"])
-
-
-def test_readmes_licences_and_unused_scripts_are_not_offered(desk: Path) -> None:
-    fill(desk, "README.md", "docs/readme.en.txt", "LICENSE-MIT", "licence.txt", "LICENSES/a.txt")
-    fill(desk, "other.py", "tools/run.sh")
-    assert packed(desk, "").notes == []
-    assert of_command(read("make")).notes == []
-    fill(desk, "license_plates.csv")
-    assert offered(packed(desk, "")) == ["license_plates.csv"]
-
-
-def test_files_that_declare_packages_are_not_offered(desk: Path) -> None:
-    for name in "requirements.txt", "dev-requirements.in", "environment.yml", "poetry.lock":
-        write(desk, name, "")
-    assert packed(desk, "").notes == []
-    assert packed(desk, "open('requirements.txt')").notes == ["sent with the job: requirements.txt"]

@@ -40,7 +40,7 @@ def test_tracked_files_and_unignored_ones_below_the_working_folder_go(desk: Path
     expected = {"../data/a", "kept.log", "inner/b", "new"}
     assert sent(desk, "open('named.log')") == {*expected, "named.log"}
     assert expected < {*members(of_command(read("make"), **{"as-is": True}))}
-    line, readers, _ = packed(desk, "open('../data/a')", as_is=True).notes
+    line, readers = packed(desk, "open('../data/a')", as_is=True).notes
     assert line == "the project is sent (5 files, 21 B)"
     assert readers == "all members of the grid can read the project's files"
 
@@ -102,7 +102,7 @@ def test_a_repository_that_git_cannot_read_is_refused(desk: Path) -> None:
 def test_a_dry_run_lists_the_files_and_resolves_no_package(desk: Path) -> None:
     fill(desk, "data/a")
     notes = packed(desk, "import absent_package", as_is=True, dry_run=True).notes
-    assert notes[2:] == ["  data/a", "  job.py"]
+    assert notes[3:] == ["  data/a  (--as-is sends the project)", "  job.py  (the job's code)"]
 
 
 @pytest.mark.parametrize("name", ["git-crypt", "git-crypt-prod", "crypt", "sops", "git-agecrypt"])

@@ -27,7 +27,7 @@ from cli.history import ABSENT, History, Kind
 from grid.ipc import patterns
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import command, first_few
-from grid.packing import dotfiles, inputs, tarball, without
+from grid.packing import dotfiles, inputs, project_settings, tarball, without
 from grid.packing.auto_files import FILES_MAX, LOOKED_AT_MAX
 from grid.packing.credentials import Gate
 from grid.packing.named_folders import NamedFolders
@@ -141,7 +141,7 @@ class Mirror:
 
     def _select(self, is_wanted: Callable[[str], bool]) -> tuple[Sizes, Sizes]:
         """Return the sizes of the wanted files that the shell has asked for, and the project's."""
-        options = {"without": without.in_settings([], self.folder)}
+        options = project_settings.read(self.folder)
         named = sorted(filter(is_wanted, self._needed))
         walk = NamedFolders(options).walk
         for spec, root in self._roots.items():

@@ -16,6 +16,7 @@
 - `shells.py` finds the words of a command that a shell would run as code.
 - `shell_reads.py` finds the paths that a command and its shell code read.
 - `hidden_paths.py` refuses a command that would miss one of those.
+- `closed_folders.py` refuses one that could silently miss a file in the home or a huge folder.
 - `gnu_parallel.py` has advice for users who type the syntax of that program or of sbatch.
 - `slurm/` applies the `#SBATCH` lines of a script.
 """

@@ -39,7 +39,7 @@ from grid.worker.processes.conda import home
 from grid.worker.sandbox import visible
 
 if TYPE_CHECKING:
-    from grid.packing.pack import Prepared
+    from grid.packing.prepared import Prepared
 
 UNCOUNTED: Final = re.compile(
     r"(/var)?/(tmp)?\Z|/(dev|proc|sys|etc|run|var/run|boot|snap|opt/(cuda|rocm)[^/]*)(/|\Z)"

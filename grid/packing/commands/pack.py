@@ -51,6 +51,7 @@ from grid.packing import (
     checks,
     credentials,
     databases,
+    dry_run,
     editable,
     imports,
     inputs,
@@ -63,6 +64,7 @@ from grid.packing import (
 )
 from grid.packing.auto_files import FileCollector
 from grid.packing.commands import (
+    closed_folders,
     hidden_paths,
     placeholders,
     programs,
@@ -77,16 +79,17 @@ from grid.packing.commands.programs import Program, is_shell_script
 from grid.packing.job_options import with_header
 from grid.packing.named_folders import NamedFolders
 from grid.packing.pack import (
-    Prepared,
     add_inputs,
     add_libraries,
     add_project,
     gate_for,
     how_to_send,
+    too_large_error,
 )
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
+from grid.packing.prepared import Prepared
 from grid.packing.shared_links import SharedLinks
 from grid.packing.staging import NOBODY, Recipient
 from grid.packing.submission import (
@@ -155,9 +158,9 @@ def pack_command(
 ) -> Submission:
     """Write the files of a batch job to the folder `staging`, and return its submission.
 
-    `options` are the job's options, and must include its "name". `option_names` are the options of
-    `grid submit`, for a warning if the user has typed one after the program. `recipient` describes
-    the peer that will get the job. Raises PackError.
+    `options` are the job's options. `option_names` are the options of `grid submit`, for a warning
+    if the user has typed one after the program. `recipient` describes the peer that will get the
+    job. Raises PackError.
 
     1. Choose the packages, and find the shared files.
     2. Divide the shared files between the tarball and the packs.
@@ -188,6 +191,10 @@ def pack_command(
     )
     if not command.program.is_python:
         hidden_paths.check(calls, prepared, links, scan.lacks)
+    if refusal := closed_folders.refusal(command, scan, submission.options):
+        if "dry-run" not in options:
+            raise refusal
+        submission.notes.append(warning_note(f"{refusal.message}: {refusal.hint}"))
 
     input_paths = _pack_contents(files, plan_files, snapshot)
     submission.cwd = snapshot.name(prepared.collector.cwd)
@@ -337,16 +344,8 @@ def _write_tarball(
     submission.notes += prepared.folders.notes(collector, scan)
     submission.unsent = scan.write(staging, collector, prepared.specs)
     submission.unsent_stamps = stamps(scan.missing)
-    item_source_files = {*_list_paths(command)}
-    submission.notes += sent_line.describe(
-        files.labels,
-        scan,
-        collector,
-        submission,
-        item_source_files,
-        plan_files.get(plan.STDIN),
-        is_shell=command.is_shell,
-    )
+    submission.closed = scan.closed
+    submission.notes += _notes_on_files(command, prepared, files, scan, plan_files)
 
     add_script(snapshot, staging)
     for path, built in prepared.own_files.items():
@@ -362,6 +361,22 @@ def _write_tarball(
         snapshot.hide_header_urls(collector.script, staging)
     submission.versions = snapshot.write(staging / TARBALL) | database_copies.versions
     return snapshot, scan
+
+
+def _notes_on_files(
+    command: Command,
+    prepared: Prepared,
+    files: _SentFiles,
+    scan: unsent.Scan,
+    plan_files: InputPaths,
+) -> Notes:
+    """Return the notes that tell the user what is sent."""
+    options = prepared.submission.options
+    stdin = plan_files.get(plan.STDIN, "")
+    if "dry-run" in options:
+        return dry_run.listing(prepared, scan.sent, files.in_packs(), stdin)
+    notes = sent_line.describe(files.labels, options, stdin)
+    return notes + sent_line.for_shell(scan) if command.is_shell else notes
 
 
 def _pack_contents(
@@ -484,7 +499,8 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     """Take the steps of `pack_command` that a job with `--in-place` needs too. Raises PackError.
 
     A Python script brings its modules, and the packages, files and options in its header. Any other
-    program gets only the packages of `--with` and `-r`, or with `--as-is` those of the environment.
+    program gets only the packages of `--with`, `-r` and the project's `[tool.grid]`, or with
+    `--as-is` those of the environment.
     """
     program = command.program
     cwd = Path.cwd()
@@ -498,7 +514,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     if program.is_python:
         text, tree = imports.parse(script)
         header = script_header.read(script, text)
-    job_options, specs = with_header(header, options, script.parent)
+    job_options, specs = with_header(header, options, script.parent, is_shell=command.is_shell)
     collector.is_meant_to_lack = Without(job_options).covers
     collector.gate = gate_for(job_options, specs, staging)
     # The plan has the content of the files that list the items.
@@ -546,9 +562,8 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
 
     # The plan has the commands, so a batch job's `argv` is free to list the required programs.
     required_programs = _required_by(command)
-    submission = assemble(
-        str(job_options["name"]), SCRIPT, required_programs, job_options, shipment, staging
-    )
+    name = str(job_options.get("name") or command.name)
+    submission = assemble(name, SCRIPT, required_programs, job_options, shipment, staging)
     submission.notes += [*script_imports.notes, *_about_environment(program, shipment.lock)]
     # The words of an installed program, such as `env`, may set variables and start scripts.
     shell_code = [*shell_scripts_of(program), "" if program.file else shlex.join(program.words)]
@@ -695,11 +710,7 @@ def _split_by_size(
         # A folder that the command lists would silently look empty. That is an error, unless the
         # user has chosen the files with `--file`.
         elif group.is_listed and not explicit_files:
-            raise PackError(
-                f"the command names {auto_files.listed([group])}, "
-                "which is too large to send automatically",
-                how_to_send([group]),
-            )
+            raise too_large_error("the command names", group)
         # Any other group gets a warning. The exception is `in/*.fq` beside the template `in/{}.fq`,
         # whose files reach their commands as own files anyway. The collector widens such a pattern
         # to a group for the whole folder, labelled "in/". The pattern itself is then the `label` of

@@ -27,7 +27,8 @@ from grid.packing.commands import pack as commands
 from grid.packing.commands.command import Command
 from grid.packing.commands.programs import is_shell_script
 from grid.packing.own_code.runnable import Runnable
-from grid.packing.pack import Prepared, add_inputs, add_launcher, prepare
+from grid.packing.pack import add_inputs, add_launcher, prepare
+from grid.packing.prepared import Prepared
 from grid.packing.shared_links import SharedLinks
 from grid.packing.staging import Recipient
 from grid.packing.submission import TARBALL, Submission

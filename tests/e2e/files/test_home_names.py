@@ -43,7 +43,7 @@ def peer(one, tmp_path, monkeypatch):
         ("", "submit --as-is job.py"),
         ("", "submit --resumable job.py"),
         ("", "submit -- cat x"),
-        ("", "submit slurm.sh"),
+        ("", "submit --without ./... slurm.sh"),
         ("", "shell -- cat x"),
         ("", "connect"),
         ("..", "submit ann/job.py"),
@@ -188,6 +188,6 @@ def test_a_key_is_not_suggested_like_any_other_file(peer):
 
 
 def test_a_failed_program_is_told_the_file_that_it_has_named(peer):
-    done = peer("submit", "--", "sh", "-c", "cat $(printf not%s es)")
+    done = peer("submit", "--without", "./...", "--", "sh", "-c", "cat $(printf not%s es)")
     assert done.status != 0
     assert "add --file notes" in done.err

@@ -29,7 +29,7 @@ from grid.packing.commands.placeholders import paths_in, without_outputs
 from grid.packing.commands.programs import Program
 from grid.packing.credentials import Gate
 from grid.packing.path_literals import UNKNOWN
-from grid.packing.terms import OptionValues, OrderedSet, Words
+from grid.packing.terms import ConfinedSpec, OptionValues, OrderedSet, Words
 
 INDEX: Final = "\2"
 """Stands for the array's index in a word."""
@@ -102,7 +102,9 @@ def find(
     }
     summaries = []
     if file_sizes:
-        options["files"] = [*options.get("files", ()), *file_sizes]
+        reason = "the Slurm script or one of its lists names it"
+        specs = [ConfinedSpec(path, reason, os.curdir) for path in file_sizes]
+        options["files"] = [*options.get("files", ()), *specs]
         size = format_size(sum(file_sizes.values()))
         summaries.append(f"{first_few([*file_sizes], auto_files.SHOWN_MAX)} ({size})")
     return [*paths, *(path for path in listed_paths if path not in file_sizes)], summaries
