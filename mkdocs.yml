@@ -53,6 +53,7 @@ nav:
   - Running jobs:
       - use/jobs.md
       - use/files.md
+      - use/project.md
       - use/packages.md
       - use/watching.md
       - use/shells.md

@@ -71,6 +71,11 @@ class OutputStream:
         self._progress = Progress()
         self._prints = Prints("")
 
+    @property
+    def has_printed(self) -> bool:
+        """True if any of the job's stdout has been shown."""
+        return self._shown["stdout"].at > 0
+
     def run(self, stream: Stream, on_accepted: OnAccepted) -> Ending:
         """Show the events of a `submit` or `follow` request, and return the job's outcome.
 

@@ -123,6 +123,10 @@ class Originals(msgspec.Struct):
     """The files that a shell was sent for its command or its options, and not as its project."""
     levels: int = 0
     """The number of folders above `folder` that a shell has too."""
+    closed: list[str] = []
+    """The folders whose unsent files are missing from `unsent`."""
+    program: str = ""
+    """The script or command, as remembered answers know it (see `cli.submitting.answers`)."""
 
 
 class RecordError(OSError):

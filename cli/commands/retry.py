@@ -8,6 +8,9 @@ has failed too. `grid retry fit` then takes three steps:
 3. `_submit` starts a new job for each. The new `fit` reuses the old one's finished results, and
    the new `plot` depends on the new `fit`.
 
+A retry has the files of the old job. If that has failed for lack of a file, a user at a terminal is
+asked about it, and `_submit_anew` then repeats the job's `grid submit` line instead.
+
 A retry has the old job's name, and records that job's id in `reuses`. Attempts are matched by these
 ids, because two pipelines may use the same names.
 """
@@ -15,6 +18,7 @@ ids, because two pipelines may use the same names.
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 from collections import defaultdict
 from pathlib import Path
@@ -23,12 +27,13 @@ from cli.commands.results import logs, point_to_results
 from cli.commands.submit import Job, detached, download_files, say_how_to_fetch
 from cli.display.console import console, is_terminal
 from cli.display.text import short
-from cli.errors import DETACHED, Exit, UsageError, status_of_outcome
+from cli.errors import DETACHED, GRID_FAILED, Exit, UsageError, status_of_outcome
 from cli.options import ALL, LAST_JOBS, STATE
 from cli.parameters import Repeated, option
-from cli.selection import select
-from cli.submitting import folders, reruns
+from cli.selection import Selection, select
+from cli.submitting import folders, question, reruns
 from cli.submitting.dependencies import Wanted
+from cli.submitting.missed import Missed
 from cli.submitting.pipeline import Pipeline, check, label
 from cli.submitting.submit_options import environment
 from grid.ipc.answers.following import Ending
@@ -53,29 +58,91 @@ def retry(
 ) -> None:
     """Run the unfinished work of a failed or cancelled job, and then the jobs that depend on it.
 
-    The jobs run with the files that were sent with them, unless they work in place.
+    The jobs run with the files that were sent with them, unless they work in place. If a job has
+    lacked a file, you are asked about it at a terminal, and the job gets your current files.
     """
-    env_values = environment(env or []) or {}
-    # For each selected job, the ids of the new jobs that were submitted for it and its dependents.
-    retries: dict[str, list[str]] = defaultdict(list)
+    # A mistake in `--env` is reported before the grid is asked.
+    environment(env or [])
+    with select("retry", words, every, state) as selection:
+        retrier = _Retrier(selection, env or [], detach=detach, keep_finished=keep_finished)
+        selection.each(retrier.repair)
+        if not detach:
+            selection.each(retrier.follow)
+    raise Exit(selection.status)
 
-    # `repair` and `follow` use `selection`, `home`, `client` and `pipeline`, which the `with` block
-    # at the end sets before it calls them.
-    def repair(job_id: str) -> int:
+
+class _Retrier:
+    """Carries out one `grid retry`, whose options are the constructor's arguments."""
+
+    def __init__(
+        self, selection: Selection, env: list[str], *, detach: bool, keep_finished: bool
+    ) -> None:
+        self._selection, self._home, self._client = selection, selection.home, selection.client
+        self._env, self._detach, self._keep_finished = env, detach, keep_finished
+        self._values = environment(env) or {}
+        self._pipeline = Pipeline(selection.client, selection.jobs, warns=True)
+        self._retries: dict[str, list[str]] = defaultdict(list)
+        """For each selected job, the ids of the new jobs for it and for its dependents."""
+
+    def repair(self, job_id: str) -> int:
         """Resubmit one selected job and the dependents that have failed because of it."""
+        home, client, pipeline = self._home, self._client, self._pipeline
         # The job may have been retried already, as a dependent of another selected job.
         if job_id not in pipeline.due:
             return 0
         pipeline.due.remove(job_id)
         to_retry = pipeline.repairs(job_id)
-        # All jobs are checked before any is submitted, so that a missing variable or an edited file
-        # doesn't leave half a pipeline running.
-        variables = {
-            each.id: _check(home, client, each, has_later_jobs=each is not to_retry[-1])
-            for each in to_retry
-        }
+        missed = self._missed_by(to_retry[0].id)
+        if missed and not (missed.is_answered() or missed.ask()):
+            missed = None
+        variables = self._variables(to_retry, is_anew=bool(missed))
+        # A job that has `stages` has made calls, whose finished results the retry may reuse.
+        if to_retry[0].in_place and to_retry[0].stages and not self._keep_finished:
+            console.note(
+                "a file that you edited while the job was still running counts as unchanged: "
+                "if there is one, submit the job again"
+            )
+        status = 0
+        for old_job in to_retry:
+            if self._selection.is_many:
+                console.say(f"{self._selection.label(old_job.id)}:", "bold")
+            dependencies = pipeline.dependencies_of(old_job)
+            submission = {
+                "retry": old_job.id,
+                "env": {name: self._values[name] for name in variables[old_job.id]},
+                "after": plain(dependencies),
+                # For a retry, any non-empty list keeps the finished results of all functions.
+                "kept": ["*"] if self._keep_finished else [],
+            }
+            if missed and old_job is to_retry[0]:
+                new_id = self._submit_anew(missed, variables[old_job.id])
+            else:
+                new_id, own_status = _submit(home, client, old_job, submission, detach=self._detach)
+                status = status or own_status
+            self._retries[job_id].append(new_id)
+            # From here on, `dependencies_of` gives the new job in place of the old one.
+            pipeline.add(new_id)
+            pipeline.due.discard(old_job.id)
+            settings = [*map("=".join, self._values.items())]
+            reruns.inherit(home, new_id, old_job, dependencies, settings)
+        # Without `--detach`, `follow` supplies the exit status.
+        return status if self._detach else 0
+
+    def _variables(self, jobs: list[Description], *, is_anew: bool) -> dict[str, list[str]]:
+        """Check the jobs, and return the names of each one's variables. Raises UsageError.
+
+        All jobs are checked before any is submitted, so that a missing variable or an edited file
+        doesn't leave half a pipeline running. With `is_anew`, the first gets the edited files.
+        """
+        variables = {}
+        for job in jobs:
+            if is_anew and job is jobs[0]:
+                variables[job.id] = check(self._client, job).variables
+            else:
+                has_later = job is not jobs[-1]
+                variables[job.id] = _check(self._home, self._client, job, has_later_jobs=has_later)
         needed_names = {name for names in variables.values() for name in names}
-        if missing := sorted(needed_names - env_values.keys()):
+        if missing := sorted(needed_names - self._values.keys()):
             # A value that is taken from the environment stays out of the shell's history.
             words = (name if name in os.environ else f"{name}=VALUE" for name in missing)
             options = " ".join(command("--env", word) for word in words)
@@ -83,38 +150,33 @@ def retry(
                 "the values of the jobs' --env variables are not stored", f"add: {options}"
             )
         # Variables that none of the old jobs had go to the first job only.
-        variables[to_retry[0].id] += env_values.keys() - needed_names
-        # A job that has `stages` has made calls, whose finished results the retry may reuse.
-        if to_retry[0].in_place and to_retry[0].stages and not keep_finished:
-            console.note(
-                "a file that you edited while the job was still running counts as unchanged: "
-                "if there is one, submit the job again"
-            )
-        status = 0
-        for old_job in to_retry:
-            if selection.is_many:
-                console.say(f"{selection.label(old_job.id)}:", "bold")
-            dependencies = pipeline.dependencies_of(old_job)
-            submission = {
-                "retry": old_job.id,
-                "env": {name: env_values[name] for name in variables[old_job.id]},
-                "after": plain(dependencies),
-                # For a retry, any non-empty list keeps the finished results of all functions.
-                "kept": ["*"] if keep_finished else [],
-            }
-            new_id, submit_status = _submit(home, client, old_job, submission, detach=detach)
-            retries[job_id].append(new_id)
-            status = status or submit_status
-            # From here on, `dependencies_of` gives the new job in place of the old one.
-            pipeline.add(new_id)
-            pipeline.due.discard(old_job.id)
-            settings = [*map("=".join, env_values.items())]
-            reruns.inherit(home, new_id, old_job, dependencies, settings)
-        # Without `--detach`, `follow` supplies the exit status.
-        return status if detach else 0
+        variables[jobs[0].id] += self._values.keys() - needed_names
+        return variables
 
-    def follow(job_id: str) -> int:
-        for new_id in retries[job_id]:
+    def _missed_by(self, job_id: str) -> Missed | None:
+        """Return what a job has lacked, if the user can be asked and the job be submitted anew."""
+        may_ask = not self._detach and question.can_ask() and reruns.words_of(self._home, job_id)
+        return Missed.of(self._home, self._client, job_id) if may_ask else None
+
+    def _submit_anew(self, missed: Missed, variables: list[str]) -> str:
+        """Repeat a job's `grid submit` line in its folder, and return the new job's id."""
+        old_id = missed.job.id
+        env = [word for word in self._env if word.partition("=")[0] in variables]
+        kept = missed.kept(despite_edits=self._keep_finished)
+        line = [sys.executable, "-Xpeergrid", "-Pm", "cli"]
+        line += reruns.words_of(self._home, old_id, kept, env)
+        # Our stdout is for the job's output, and not for its id.
+        done = subprocess.run(line, cwd=missed.history.originals.folder, stdout=sys.stderr)
+        if done.returncode or not (new := reruns.newest_retry(self._client, old_id)):
+            raise Exit(done.returncode or GRID_FAILED)
+        if target := folders.target_of(self._home, old_id):
+            folders.remember_target(self._home, new.id, target)
+        return new.id
+
+    def follow(self, job_id: str) -> int:
+        """Show the new jobs for one selected job, and return the first status other than 0."""
+        home, client, selection = self._home, self._client, self._selection
+        for new_id in self._retries[job_id]:
             needs = client.ask(Description, "show", job=new_id).needs
             if Trait.SHELLS in needs:
                 from cli.commands.shell import keyboard, packages, ports
@@ -137,6 +199,17 @@ def retry(
                 )
             logs(new_id, follow=True, task=None, json=False)
             status = status_of_outcome(client.ask(Ending, "wait", job=new_id))
+            # A file or a pipe would get the output of both attempts.
+            may_restart = status and sys.stdout.isatty() and not selection.is_many
+            if may_restart and (missed := self._missed_by(new_id)) and missed.ask():
+                retry(
+                    [new_id],
+                    every=False,
+                    state=None,
+                    detach=False,
+                    env=self._env,
+                    keep_finished=False,
+                )
             # The jobs of a sweep would overwrite each other's files.
             is_here = folders.of_job(home, new_id) == os.getcwd() and not selection.is_many
             if is_here and (target := folders.target_of(home, new_id)):
@@ -146,14 +219,6 @@ def retry(
             if status:
                 return status
         return 0
-
-    with select("retry", words, every, state) as selection:
-        home, client = selection.home, selection.client
-        pipeline = Pipeline(client, selection.jobs, warns=True)
-        selection.each(repair)
-        if not detach:
-            selection.each(follow)
-    raise Exit(selection.status)
 
 
 def _check(home: Home, client: Client, job: Description, *, has_later_jobs: bool) -> list[str]:

@@ -17,6 +17,9 @@ There are four kinds of job, which the fields `module` and `command` of `Job` te
 The first three are *Python jobs*. A tool is a Python program in the `bin` folder of the user's
 environment. A command may have *items*, as from `--each` or `--array`, and then runs once for each.
 
+If a job needs a file that was not sent, a user at a terminal is asked about it, and the job is
+submitted again (see `cli.submitting.missed`).
+
 `cli.submitting.submit_options` declares the options, and `cli.submitting.command_jobs` has the
 parts that concern only programs and shell scripts.
 """
@@ -32,7 +35,7 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -50,8 +53,9 @@ from cli.options import connect, resolve_job
 from cli.parameters import options_of
 from cli.records import Submitted
 from cli.selection import ENDED
-from cli.submitting import command_jobs, dependencies, folders, reruns
+from cli.submitting import command_jobs, dependencies, folders, question, reruns
 from cli.submitting import reuse as reusing
+from cli.submitting.answers import Answers, program_of
 from cli.submitting.command_jobs import BatchOutputStream
 from cli.submitting.notify import notifying
 from cli.submitting.submit_options import SubmitFlags, check_local
@@ -71,12 +75,15 @@ from grid.ipc.errors import PackError
 from grid.ipc.phrases import WarningNote
 from grid.packing.commands import gnu_parallel
 from grid.packing.commands.command import Command
-from grid.packing.terms import Notes, OptionValues, ReadersNote
+from grid.packing.terms import Notes, OptionValues, ReadersNote, UnsentError
 from grid.peer.home import Home
 from grid.protocol.traits import Trait
 
 if TYPE_CHECKING:
+    from cli.peer_process.local import LocalGrid
+    from cli.submitting.missed import Missed
     from grid.packing.own_code.runnable import Runnable
+    from grid.packing.submission import Submission
     from grid.packing.terms import JobOptions
 
 WAKE_S = 0.2
@@ -114,6 +121,10 @@ def submit(flags: SubmitFlags, line: Sequence[str]) -> None:
             job = replace(job, command=command_jobs.paced(job.command, flags))
             command_jobs.check_cpus(job.command, flags)
             reusing.check_programs(job.command, job.reuse, job.kept, job.notes)
+            if flags.ask_again:
+                Answers(os.getcwd()).forget()
+            # The terminal belongs to the job if that takes its input or its items from there.
+            job = replace(job, may_ask=not (flags.detach or flags.reads_stdin))
             status = _dry_run(job) if flags.dry_run else _submit(job, flags.local, flags.notify)
     except KeyboardInterrupt:
         console.say("Interrupted before the job was accepted: nothing runs")
@@ -156,6 +167,8 @@ class Job:
     """True if this command's stdin was sent with the job, although `--stdin` is absent."""
     originals: Originals = field(default_factory=Originals)
     """The user's files, once the job is packed."""
+    may_ask: bool = False
+    """True if the user may be asked about unsent files, provided that there is a terminal."""
 
     def remember_files(self, home: Home, id_: str) -> None:
         """Save the versions of the user's files, with which the download compares them."""
@@ -193,9 +206,10 @@ class Job:
 
     def print_notes(self) -> None:
         """Print the collected notes to stderr."""
+        all_notes = set(self.notes)
         for note in self.notes:
             # The queue may have made a warning of a note that the peer has given, too.
-            if f"warning: {note}" not in self.notes:
+            if f"warning: {note}" not in all_notes:
                 console.say(note, "yellow" if isinstance(note, WarningNote) else "dim")
 
 
@@ -266,7 +280,7 @@ def _as_module(job: Job, name: str, has_items: bool) -> Job:
 
 
 def _dry_run(job: Job) -> int:
-    """Print the job's commands, or the command that would start a Python job."""
+    """Print the job's commands or the one that would start a Python job, and list its files."""
     if job.command:
         command_jobs.print_commands(job.command)
     elif job.module and job.module.tool:
@@ -278,17 +292,15 @@ def _dry_run(job: Job) -> int:
         raise UsageError(
             f"no such script: {job.script}", "check its path, and put the options before the script"
         )
-    # `--as-is` sends the whole project. Packing it adds the list of those files to the notes.
-    if "as-is" in job.options:
-        with (
-            staging_folder(Path(tempfile.gettempdir())) as staging,
-            contextlib.ExitStack() as stack,
-        ):
-            # The peer, if one runs, knows which links would be kept.
-            client = None
-            with contextlib.suppress(ControlError):
-                client = stack.enter_context(connect())
-            pack_job(replace(job, stdin=None), staging, client)
+    if job.in_place:
+        job.notes.append("no file would be sent, since the job works in place")
+    # Packing adds the list of files to the notes.
+    with staging_folder(Path(tempfile.gettempdir())) as staging, contextlib.ExitStack() as stack:
+        # The peer, if one runs, knows which links would be kept.
+        client = None
+        with contextlib.suppress(ControlError):
+            client = stack.enter_context(connect())
+        pack_job(replace(job, stdin=None if job.stdin == "-" else job.stdin), staging, client)
     job.print_notes()
     return 0
 
@@ -303,7 +315,7 @@ def _submit(job: Job, local_peers: int | None, notify: str | None) -> int:
         raise UsageError("a job that waits for another can't have --local", "leave out --local")
     if local_peers is None:
         try:
-            client = Client.open(home.path)
+            Client.open(home.path).close()
         except NoPeer:
             # A local grid ends with this command and has no earlier jobs. A member whose peer is
             # stopped gets the error too, because the job was meant for its grid.
@@ -312,22 +324,73 @@ def _submit(job: Job, local_peers: int | None, notify: str | None) -> int:
             job.notes.append("this machine isn't on a grid: the job runs on a local grid instead")
             local_peers = 1
         else:
-            with (
-                client,
-                notifying(notify, job.called, home.path, is_local_grid=False) as on_accepted,
-                staging_folder(home.staging) as staging,
-            ):
-                return _run(job, home, client, staging, on_accepted)
+            return _with_questions(job, partial(_on_grid, home, notify))
     from cli.peer_process.local import LocalGrid
 
     # A job can work in place only in a folder that the peers share for writing.
     shares = [f"{os.getcwd()}:rw"] if job.in_place else []
-    with LocalGrid(local_peers, shares) as grid, staging_folder(grid.staging) as staging:
+    with LocalGrid(local_peers, shares) as grid:
+        return _with_questions(job, partial(_on_local_grid, grid, notify))
+
+
+@dataclass
+class _Lacking(Exception):
+    """A job has failed for lack of files, about which the user can be asked.
+
+    This leaves the attempt, so that `--notify` doesn't wait for the answer. The job's files have
+    not been downloaded, because a further attempt must be sent the same inputs.
+    """
+
+    job: Job
+    missed: Missed
+    can_restart: bool
+    """False if a file or a pipe has got some of the job's output, and would get it twice."""
+    conclude: Callable[[], int]
+    """Downloads the job's files, and returns the exit status."""
+    discard: Callable[[], None]
+    """Removes the files that the peer has fetched for that download."""
+
+
+def _with_questions(job: Job, attempt: Callable[[Job], int]) -> int:
+    """Call `attempt` again after each answer about unsent files, and return the exit status."""
+    while True:
+        try:
+            return attempt(job)
+        except UnsentError as error:
+            from cli.submitting.missed import ask_before
+
+            if not (job.may_ask and question.can_ask() and ask_before(error, job.originals)):
+                raise
+        except _Lacking as lacking:
+            if not lacking.missed.ask():
+                return lacking.conclude()
+            if not lacking.can_restart:
+                console.alert("Run the command again, since its output has been written in part.")
+                return lacking.conclude()
+            lacking.discard()
+            reuse, kept = lacking.missed.job.id, lacking.missed.kept()
+            job = replace(lacking.job, notes=[], originals=Originals(), reuse=reuse, kept=kept)
+
+
+def _on_grid(home: Home, notify: str | None, job: Job) -> int:
+    with (
+        Client.open(home.path) as client,
+        notifying(notify, job.called, home.path, is_local_grid=False) as on_accepted,
+        staging_folder(home.staging) as staging,
+    ):
+        return _run(job, home, client, staging, on_accepted)
+
+
+def _on_local_grid(grid: LocalGrid, notify: str | None, job: Job) -> int:
+    with staging_folder(grid.staging) as staging:
         # The script is packed while the first peer is starting, to save time.
         submission = pack_job(job, staging)
-        console.busy("Starting a local grid")
         check_local(submission["options"])
-        grid.ready()
+        if job.reuse:
+            submission |= {"reuse": job.reuse, "kept": list(job.kept)}
+        else:
+            console.busy("Starting a local grid")
+            grid.ready()
         with (
             Client.open(grid.home) as client,
             notifying(notify, job.called, grid.home, is_local_grid=True) as on_accepted,
@@ -340,18 +403,19 @@ def _run(job: Job, home: Home, client: Client, staging: Path, on_accepted: OnAcc
     reused_job_id = job.reuse is not None and resolve_job(home, client, job.reuse, own=True)
     if reused_job_id and "resumable" in job.options:
         reusing.warn_of_fresh_start(client.ask(Description, "show", job=reused_job_id), job.notes)
-    if job.after:
+    # A further attempt keeps its dependencies, since "last" has come to mean the failed job.
+    if is_resolving := job.after and "after" not in job.options:
         after = dependencies.resolve(home, client, job.after, job.in_place, job.notes)
         job = replace(job, options=job.options | {"after": after})
     submission = pack_job(job, staging, client)
-    if job.after:
+    if is_resolving:
         # The job's name is known only now, since a script's own lines may set it.
         job.notes.extend(
             dependencies.check_names(home, client, job.after, after, submission["name"])
         )
     piped = staging / "stdin"
     has_sent_stdin = job.stdin is None and piped.exists() and piped.stat().st_size > 0
-    job = replace(job, last_job=home.last_job or "", has_sent_stdin=has_sent_stdin)
+    job = replace(job, last_job=job.last_job or home.last_job or "", has_sent_stdin=has_sent_stdin)
     if reused_job_id:
         submission |= {"reuse": reused_job_id, "kept": list(job.kept)}
     console.busy(f"Handing {job.called} to the grid")
@@ -532,13 +596,14 @@ def _follow(
 
     `peer_folder` serves to reconnect to the peer, which replaces `output_stream.client`. `home` is
     where the job is remembered for later commands. It is None for a local grid, which they can't
-    reach.
+    reach. Raises _Lacking.
     """
     from cli.staging import Staging
 
     is_local_grid = home is None
     output_option = job.output or submission["options"].get("output")
     output = Path(output_option) if output_option else None
+    into = output or Path(os.curdir)
 
     def accepted(id_: str) -> None:
         """Announce the job. `output_stream`, which is made below, calls this from its `run`."""
@@ -560,10 +625,14 @@ def _follow(
         # Have the peer download finished output files while the job runs. `Staging` is the hidden
         # folder in which they wait, and is unrelated to the submission's `staging_folder`.
         if home is not None and not job.in_place:
-            output_stream.staging = Staging(id_, output or Path(os.curdir))
+            output_stream.staging = Staging(id_, into)
             output_stream.staging.begin(output_stream.client)
         # The user would otherwise wait for this import after the job's end.
         import cli.download  # noqa: F401
+
+    def conclude_later(status: int) -> int:
+        with Client.open(peer_folder) as new_client:
+            return _conclude(job, new_client, output_stream.job, output, status, home)
 
     output_stream = (
         BatchOutputStream(peer_folder, client, job.command, is_local_grid=is_local_grid)
@@ -577,21 +646,39 @@ def _follow(
         # After a job in place, refresh this machine's NFS cache so that the job's files show.
         see_files(output_stream.client, output_stream.job)
         report_end(output_stream.client, output_stream.job, outcome)
-        target = _target_of(job, output)
-        download_files(output_stream.client, output_stream.job, target, status)
-        if status and home is not None:
-            folders.remember_target(home, output_stream.job, target)
-            job.remember(home, output_stream.job)
-            reruns.offer(home, output_stream.client, output_stream.job)
+        if status and job.may_ask and question.can_ask():
+            from cli.submitting.missed import Missed
+
+            if missed := Missed.of(Home.open(), output_stream.client, output_stream.job):
+                can_restart = sys.stdout.isatty() or not output_stream.has_printed
+                later = partial(conclude_later, status)
+                raise _Lacking(job, missed, can_restart, later, Staging(missed.job.id, into).remove)
+        return _conclude(job, output_stream.client, output_stream.job, output, status, home)
     except Detached:
         if home is not None:
             job.remember(home, output_stream.job)
         return DETACHED
     finally:
         output_stream.client.close()
+
+
+def _conclude(
+    job: Job, client: Client, id_: str, output: Path | None, status: int, home: Home | None
+) -> int:
+    """Download an ended job's files, and say how to resume it. The arguments are `_follow`'s."""
+    from cli.staging import Staging
+
+    target = _target_of(job, output)
+    try:
+        download_files(client, id_, target, status)
+    finally:
         # The job ends with a local grid, so its download can't be continued.
-        if is_local_grid and output_stream.job:
-            Staging(output_stream.job, output or Path(os.curdir)).remove()
+        if home is None:
+            Staging(id_, output or Path(os.curdir)).remove()
+    if status and home is not None:
+        folders.remember_target(home, id_, target)
+        job.remember(home, id_)
+        reruns.offer(home, client, id_)
     return status
 
 
@@ -664,23 +751,10 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
         _settle_downloads()
     job.originals.folder, job.originals.taken_s = os.getcwd(), time.time()
     options = dict(job.options)
-    # 1. Choose the job's stdin. The option "stdin" names a file whose content is sent now.
-    # `_send_replaceable` may set "stdin-path" instead, which is read only when the job starts.
-    stdin = job.stdin
-    if stdin is None and _may_take_stdin(job):
-        if _reads_stdin(job):
-            stdin = "-"
-        elif not command_jobs.is_stdin_exhausted():
-            if _python_script(job):
-                options["stdin-path"] = wire.UNREAD_STDIN
-            elif job.command:
-                command_jobs.check_unread_stdin(job.command)
-    if job.after:
-        _send_replaceable(job, options)
-    if stdin is not None and "stdin-path" not in options:
-        options["stdin"] = str(_stdin_file(stdin, staging))
-    if job.command:
-        options["name"] = job.called
+    # 1. Complete the options.
+    _add_stdin(job, options, staging)
+    job.originals.program = program_of(job.command, job.module, job.script)
+    remembered = [] if job.in_place else Answers(os.getcwd()).apply(options, job.originals.program)
     # A shell's user sees at once what it lacks.
     if job.is_shell:
         options["checks-variables"] = False
@@ -707,9 +781,58 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
             module=job.module,
             recipient=recipient,
         )
-    # 3. Add environment variables, and the features that a peer `needs` to take part. The lock
-    # lists the job's packages. These two show that the job may read PostgreSQL or S3, so it gets
-    # the user's connection settings.
+    # 3. Add environment variables, and the features that a peer `needs` to take part.
+    _add_connection_settings(submission)
+    if "cache" in options:
+        submission.needs.append(Trait.CACHE)
+    # These carry the user's language, time zone and umask. The peer puts them into the job's spec
+    # without encrypting them.
+    variables = locale.variables()
+    if "as-is" in options:
+        submission.needs.append(Trait.AS_IS)
+        variables[wire.AS_IS] = "1"
+    # Without a peer, the job runs on a local grid, or not at all.
+    has_readers_note = any(isinstance(note, ReadersNote) for note in submission.notes)
+    if has_readers_note and not (client and client.call("has_other_owners")):
+        submission.notes = [note for note in submission.notes if not isinstance(note, ReadersNote)]
+    job.notes.extend([*remembered, *submission.notes])
+    # The versions of the user's files stay on this machine.
+    job.originals.sent, job.originals.unsent = submission.versions, submission.unsent_stamps
+    job.originals.closed = submission.closed
+    if job.is_shell:
+        job.originals.specs = [*job.options.get("files", ())]
+        job.originals.needed = sorted(submission.versions.keys() - submission.project)
+        job.originals.levels = submission.cwd.count("/")
+    submission.checkout = checkout.record(submission)
+    public = replace(submission, versions={}, unsent_stamps={}, closed=[], project=[])
+    return plain(public) | {"locale": variables}
+
+
+def _add_stdin(job: Job, options: OptionValues, staging: Path) -> None:
+    """Choose the job's stdin, and add it to `options`.
+
+    The option "stdin" names a file whose content is sent now. `_send_replaceable` may set
+    "stdin-path" instead, which is read only when the job starts.
+    """
+    from grid.ipc import wire
+
+    stdin = job.stdin
+    if stdin is None and _may_take_stdin(job):
+        if _reads_stdin(job):
+            stdin = "-"
+        elif not command_jobs.is_stdin_exhausted():
+            if _python_script(job):
+                options["stdin-path"] = wire.UNREAD_STDIN
+            elif job.command:
+                command_jobs.check_unread_stdin(job.command)
+    if job.after:
+        _send_replaceable(job, options)
+    if stdin is not None and "stdin-path" not in options:
+        options["stdin"] = str(_stdin_file(stdin, staging))
+
+
+def _add_connection_settings(submission: Submission) -> None:
+    """Give a job the user's settings for PostgreSQL, S3 and views, if its packages can use them."""
     if "adbc-driver-postgresql" in (submission.lock or ""):
         from grid.data.sql.sources import libpq
 
@@ -724,28 +847,6 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
         # A script that uses no view must run even while grid:// can't be read.
         with contextlib.suppress(OSError, ControlError):
             submission.env.update(view_copies.for_submission())
-    if "cache" in options:
-        submission.needs.append(Trait.CACHE)
-    # These carry the user's language, time zone and umask. The peer puts them into the job's spec
-    # without encrypting them.
-    variables = locale.variables()
-    if "as-is" in options:
-        submission.needs.append(Trait.AS_IS)
-        variables[wire.AS_IS] = "1"
-    # Without a peer, the job runs on a local grid, or not at all.
-    has_readers_note = any(isinstance(note, ReadersNote) for note in submission.notes)
-    if has_readers_note and not (client and client.call("has_other_owners")):
-        submission.notes = [note for note in submission.notes if not isinstance(note, ReadersNote)]
-    job.notes.extend(submission.notes)
-    # The versions of the user's files stay on this machine.
-    job.originals.sent, job.originals.unsent = submission.versions, submission.unsent_stamps
-    if job.is_shell:
-        job.originals.specs = [*options.get("files", ())]
-        job.originals.needed = sorted(submission.versions.keys() - submission.project)
-        job.originals.levels = submission.cwd.count("/")
-    submission.checkout = checkout.record(submission)
-    public = replace(submission, versions={}, unsent_stamps={}, project=[])
-    return plain(public) | {"locale": variables}
 
 
 def _send_replaceable(job: Job, options: OptionValues) -> None:
@@ -776,7 +877,12 @@ def _may_take_stdin(job: Job) -> bool:
     with contextlib.suppress(OSError, ValueError):
         if (script := _python_script(job)) and HEADER_STDIN.search(script.read_bytes()):
             return False
-    return command_jobs.is_stdin_redirected()
+    if not command_jobs.is_stdin_redirected():
+        return False
+    from grid.packing import project_settings
+
+    script = Path(job.command.program.file if job.command else job.script).absolute()
+    return "stdin" not in project_settings.read(script.parent if script.is_file() else Path.cwd())
 
 
 def _reads_stdin(job: Job) -> bool:

@@ -110,11 +110,7 @@ def inherit(
     """
     if saved := _offers(home).get(earlier.id):
         options, hidden = _repeatable([f"--env={each}" for each in env], "")
-        renewed = {word.partition("=")[0]: word for word in options}
-        words = [
-            renewed.get(word.partition("=")[0], word) if before == "--env" else word
-            for before, word in pairwise(["", *saved.after])
-        ]
+        words = _with_variables(saved.after, options)
         for old, new in zip(earlier.after or (), dependencies, strict=True):
             words = [re.sub(f"{short(old.id)}[0-9a-f]*", short_id(new.job), word) for word in words]
         _save(home, job, saved._replace(after=words, hidden=hidden))
@@ -136,7 +132,7 @@ def _offers(home: Home) -> dict[str, Offer]:
         return {}
 
 
-def _newest_retry(client: Client, job: str) -> JobRow | None:
+def newest_retry(client: Client, job: str) -> JobRow | None:
     """Return the last of the jobs that have retried or reused this one in turn, if there is one."""
     try:
         retries = retries_by_job(job_rows(client.call("jobs")))
@@ -163,7 +159,7 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
     stages = description.stages
     if description.state not in UNSUCCESSFUL:
         return
-    if may_have_retry and (retry := _newest_retry(client, job)):
+    if may_have_retry and (retry := newest_retry(client, job)):
         retry_id = short(retry.id)
         outcome = ", without success" if retry.state in UNSUCCESSFUL else ""
         console.say(f"It was retried as {retry_id}{outcome}. See: grid status {retry_id}")
@@ -250,6 +246,30 @@ def line_of(home: Home, job: str) -> str:
     line = phrases.command("grid", *saved.before, "--reuse", short(job), *saved.after)
     is_elsewhere = os.path.realpath(".") != saved.folder
     return f"cd {phrases.command(saved.folder)} && {line}" if is_elsewhere else line
+
+
+def words_of(home: Home, job: str, kept: Sequence[str] = (), env: Sequence[str] = ()) -> list[str]:
+    """Return the arguments of `grid` that submit a job again from its folder, with `--detach`.
+
+    The result is empty if the line is unknown, or can't be repeated. `kept` and `env` have the
+    values of `--keep-results-of` and `--env`, which replace the saved ones.
+    """
+    saved = _offers(home).get(job)
+    if saved is None or INPUT in saved.after:
+        return []
+    after = saved.after[2:] if saved.after[0] == "--keep-results-of" else saved.after
+    words = [*saved.before, "--detach", "--reuse", job]
+    words += [f"--keep-results-of={name}" for name in kept]
+    return [*words, *(f"--env={setting}" for setting in env), *_with_variables(after, env)]
+
+
+def _with_variables(words: Sequence[str], settings: Sequence[str]) -> list[str]:
+    """Return a line in which each of these values of `--env` replaces that of the same name."""
+    renewed = {setting.partition("=")[0]: setting for setting in settings}
+    return [
+        renewed.get(word.partition("=")[0], word) if before == "--env" else word
+        for before, word in pairwise(["", *words])
+    ]
 
 
 def _repeatable(options: Sequence[str], last_job: str) -> tuple[list[str], list[str]]:

@@ -59,6 +59,7 @@ def check_programs(
     Add a warning to `notes` if `--reuse` would keep nothing for lack of that option.
     """
     from grid.api.commands.plan import runs
+    from grid.ipc.reuse.book import EVERY_PROGRAM
 
     if command is None:
         return
@@ -71,7 +72,7 @@ def check_programs(
             )
         )
     for name in kept:
-        if not runs(command.program.words, name):
+        if name != EVERY_PROGRAM and not runs(command.program.words, name):
             raise UsageError(
                 f"the command doesn't run {name}",
                 f"write: --keep-results-of {phrases.command(command.program_name)}",

@@ -87,6 +87,7 @@ class SubmitFlags(Flags, frozen=True):
         help="Let the job ask for this file, folder or variable of yours, and find it missing. "
         "Repeatable.",
     )
+    ask_again: bool = _need(help="Forget your answers about this project's files.")
     network: bool = _need(
         help="Give the job network access. It then runs only on machines that allow this."
     )
@@ -130,7 +131,7 @@ class SubmitFlags(Flags, frozen=True):
         help="Run at most N commands at once in the whole grid (0: no limit).",
     )
     fail_fast: bool = _items(help="Stop all commands when the first one fails.")
-    dry_run: bool = _items(help="Print the commands and the files of --as-is, and send nothing.")
+    dry_run: bool = _items(help="Print the commands, and each file that would be sent and why.")
     timeout: str | None = _limit(metavar="TIME", help="Stop the job after this long, e.g. 2h.")
     task_timeout: str | None = _limit(metavar="TIME", help="Stop a task after this long, e.g. 90s.")
     grace: str | None = _limit(
@@ -217,6 +218,15 @@ class SubmitFlags(Flags, frozen=True):
     def has_dependencies(self) -> bool:
         """True if the command line names jobs to wait for."""
         return bool(self.after or self.dependency)
+
+    @property
+    def _inputs(self) -> list[str | None]:
+        return [self.stdin, *(self.commands or ()), *(self.each_line or ()), *(self.each_row or ())]
+
+    @property
+    def reads_stdin(self) -> bool:
+        """True if the job's input or its items come from this command's stdin."""
+        return not {"-", "/dev/stdin", "/dev/fd/0", "/dev/tty"}.isdisjoint(self._inputs)
 
     def check(self) -> None:
         """Raise UsageError if the options don't go together, or the seed is out of range."""
@@ -309,13 +319,7 @@ class SubmitFlags(Flags, frozen=True):
             raise UsageError("--header contradicts --no-header", "leave out one of them")
         if self.dry_run and self.json:
             raise UsageError("--dry-run prints commands, and no JSON", "leave out --json")
-        inputs = [
-            self.stdin,
-            *(self.commands or ()),
-            *(self.each_line or ()),
-            *(self.each_row or ()),
-        ]
-        if inputs.count("-") > 1:
+        if self._inputs.count("-") > 1:
             raise UsageError("two options can't both read stdin", "give one of them a file")
 
     def job_options(self) -> OptionValues:

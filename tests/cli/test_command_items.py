@@ -196,6 +196,8 @@ def test_dry_run_of_a_slurm_array_shows_the_indexes(grid):
 def test_dry_run_of_a_python_job_runs_nothing(grid):
     assert commands(grid, "t 'a b'", "open('ran', 'w')") == ["python t 'a b'"]
     assert not (grid.folder / "ran").exists()
+    assert dry(grid, "t", "").stderr == "these files would be sent:\n  t  (the job's code)\n"
+    assert "no file would be sent" in dry(grid, "--in-place t", "").stderr
 
 
 @pytest.mark.parametrize(
@@ -245,4 +247,5 @@ def test_mistake_gets_one_line(grid, line, text):
 )
 def test_syntax_of_gnu_parallel_stays_text_with_a_warning(grid, options, words, text):
     done = dry(grid, f"{options} -- {words.removesuffix(' 1')}")
-    assert (done.stdout, bool(done.stderr), text in done.stderr) == (f"{words}\n", bool(text), True)
+    warnings = done.stderr.removesuffix("no file would be sent\n")
+    assert (done.stdout, bool(warnings), text in warnings) == (f"{words}\n", bool(text), True)
