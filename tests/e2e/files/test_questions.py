@@ -3,6 +3,7 @@
 The programs spell names backwards, so that `grid submit` doesn't send the files.
 """
 
+import json
 import os
 import re
 import shlex
@@ -255,3 +256,34 @@ def test_listed_folder_that_is_too_large_is_asked_about_before_the_start(peer):
     user = User(peer, "submit", "job.py").choose("go without data/")
     assert user.end() == 0
     assert "count 0" in user.text
+
+
+@pytest.mark.parametrize("options", [("--resumable",), ("--after", "last"), ("--as-is",)])
+def test_other_kinds_of_job_start_again_too(peer, options):
+    write(peer, {"first.py": "", "job.py": READS.replace("name[::-1]", "'.' + name[::-1]")})
+    write(peer, {".notes": "NNN"})
+    runs(peer("submit", "first.py"), "")
+    user = User(peer, "submit", *options, "job.py", NOTES).choose("send .notes")
+    assert user.end() == 0, user.text
+    assert "got NNN" in user.text
+
+
+def test_remembered_link_that_has_come_to_lead_elsewhere_is_not_followed(peer):
+    write(peer, {"../private/a.csv": "secret"})
+    assert User(peer, "submit", "job.py", A).choose("send data/ ").end() == 0
+    (peer.folder / "data").rename(peer.folder / "old")
+    (peer.folder / "data").symlink_to("../private")
+    listed = peer("submit", "--dry-run", "job.py").err
+    assert ("a.csv" in listed, "stays here until you agree" in listed) == (False, True)
+
+
+def test_damaged_or_newer_answers_do_no_harm(peer):
+    assert User(peer, "submit", "job.py", NOTES).choose("send notes").end() == 0
+    (file,) = [f for f in (peer.home / "answers").iterdir() if str(peer.folder) in f.read_text()]
+    stored = json.loads(file.read_text())
+    stored["answers"][0]["colour"] = "red"
+    stored["answers"].append({"kind": "future", "name": "SEED"})
+    file.write_text(json.dumps(stored))
+    runs(peer("submit", "job.py", NOTES), "got NNN\n")
+    file.write_text("[1")
+    assert "add --file notes" in peer("submit", "job.py", NOTES).err
