@@ -226,7 +226,7 @@ class SubmitFlags(Flags, frozen=True):
     @property
     def reads_stdin(self) -> bool:
         """True if the job's input or its items come from this command's stdin."""
-        return not {"-", "/dev/stdin", "/dev/fd/0", "/dev/tty"}.isdisjoint(self._inputs)
+        return not {"-", "/dev/stdin", "/dev/tty"}.isdisjoint(self._inputs)
 
     def check(self) -> None:
         """Raise UsageError if the options don't go together, or the seed is out of range."""
