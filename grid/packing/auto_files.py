@@ -206,6 +206,10 @@ class FileCollector:
             self._take_folder(os.path.dirname(text), near)
         return bool(paths)
 
+    def take_file(self, text: str, near: Path) -> bool:
+        """Do as `take` if `text` is the name of a file, and nothing for a folder or a pattern."""
+        return self._is_file(text, near) and self.take(text, near)
+
     def note_named(self, text: str) -> None:
         """Record `text` if it is an absolute path, or one from the home folder."""
         if text.startswith(("/", "~/")) and "\n" not in text:
@@ -313,10 +317,17 @@ class FileCollector:
             for folder in dict.fromkeys((self.cwd, near, self.script.parent))
         ]
 
+    def _is_file(self, text: str, near: Path) -> bool:
+        """Return whether the first existing path that `text` might refer to is a file."""
+        existing = filter(os.path.exists, self._candidate_paths(text, near))
+        return os.path.isfile(next(existing, ""))
+
     def _search(self, text: str, near: Path) -> list[str]:
         """Return the absolute paths and patterns that `text` refers to.
 
-        If the whole text is not a path, it may be a shell command, so its words are tried.
+        If the whole text is not a path, it may be a shell command, so its words are tried. A
+        command such as "bin/fit * conf.json" also passes for a pattern in bin/, so the files among
+        a pattern's words count too.
         """
         if not any(map(str.isalnum, text)):
             # Text without a letter or digit is ignored. A lone "*", for example, is more often a
@@ -324,20 +335,17 @@ class FileCollector:
             return []
         for path in self._candidate_paths(text, near):
             if self._has_sendable_match(path, text.startswith(ROOTED)):
-                return [path]
+                words = [] if os.path.exists(path) else _path_words(text)
+                files = [word for word in words if self._is_file(word, near)]
+                return [path, *self._search_words(files, near)]
         # Code that loads a shared library often leaves the suffix to the loading function.
         for path in self._candidate_paths(text + LIBRARY_SUFFIX, near):
             if os.path.isfile(path) and self._may_send(path):
                 return [path]
-        words = WORDS.split(text) if not text.startswith(ROOTED) else []
-        if not 1 < len(words) <= WORDS_MAX:
-            return []
-        return [
-            path
-            for word in words
-            if "." in word.strip(".") or "/" in word
-            for path in self._search(word, near)[:1]
-        ]
+        return self._search_words(_path_words(text), near)
+
+    def _search_words(self, words: Iterable[str], near: Path) -> list[str]:
+        return [path for word in words for path in self._search(word, near)[:1]]
 
     def _has_sendable_match(self, path: str, is_known_path: bool) -> bool:
         """Return whether the absolute path or pattern refers to something that may be sent.
@@ -532,8 +540,9 @@ class FileCollector:
     # ---- choosing ----
 
     def choose(self, room: int, known: Iterable[str]) -> tuple[list[str], list[Group], list[Group]]:
-        """Choose the groups that fit into `room` bytes. Groups with a single file are tried first,
-        and then the other groups. Both kinds are tried in order of increasing size.
+        """Choose the groups that fit into `room` bytes. Files that are named literally are tried
+        first, then the other groups with a single file, and then the rest. Each kind is tried in
+        order of increasing size.
 
         Return the chosen files, the included groups and the omitted groups. The files in `known`
         are packed anyway, so they don't count against `room`.
@@ -545,7 +554,12 @@ class FileCollector:
         omitted: list[Group] = []
         sorted_groups = sorted(
             self.groups.values(),
-            key=lambda group: (len(group.files or ()) != 1, group.size, group.label),
+            key=lambda group: (
+                group.path not in (group.files or ()),
+                len(group.files or ()) != 1,
+                group.size,
+                group.label,
+            ),
         )
         for group in sorted_groups:
             candidate: Group | None = group
@@ -584,6 +598,14 @@ def text_of(path: str, bytes_max: int = TEXT_BYTES_MAX) -> str:
             text = Path(path).read_text("utf-8-sig", "surrogateescape")
             return "" if "\0" in text else text
     return ""
+
+
+def _path_words(text: str) -> list[str]:
+    """Return the words that may be paths, if the text has several words."""
+    words = [] if text.startswith(ROOTED) else WORDS.split(text)
+    if not 1 < len(words) <= WORDS_MAX:
+        return []
+    return [word for word in words if "." in word.strip(".") or "/" in word]
 
 
 def _is_covered(pattern: str, sent: Collection[str]) -> bool:

@@ -84,6 +84,8 @@ WRITING = frozenset(
 """Functions and methods that only write to a path. The path is either the object on which the
 method is called, or the first argument.
 """
+READING = ("open", "read", "load")
+"""The beginnings of the names of functions and methods that read a file."""
 ASKING = frozenset({"exists", "isdir", "is_dir", "isfile", "is_file"})
 """Functions and methods that test whether a path exists."""
 IMPORTING = frozenset(
@@ -130,6 +132,9 @@ class Finder(Protocol):
 
         `is_input` is true if the module reads them through `grid.files` or `grid.sql`.
         """
+
+    def take_file(self, text: str, near: Path) -> bool:
+        """Do as `take` if `text` is the name of a file, and nothing for a folder or a pattern."""
 
     def take_removed(self, text: str, near: Path) -> bool:
         """Record a folder that the code removes with all its contents."""
@@ -217,6 +222,7 @@ class _Reader:
     `_bind` records what is assigned to each variable. `_visit` then walks the tree from the top,
     evaluates each expression with `_values`, and reports the strings to the finder. If an
     expression names a file, its parts are skipped: `"data" + "/a.csv"` doesn't send all of data/.
+    Skipped parts may still read files of their own, which `_take_opened` reports.
     """
 
     def __init__(self, tree: ast.Module, path: Path, finder: Finder) -> None:
@@ -454,6 +460,7 @@ class _Reader:
                     # After `DATA = "data"`, the script might read just one file, such as `DATA +
                     # "/a.csv"`. We report the uses of the variable instead of this assignment, so
                     # that the whole folder isn't sent.
+                    self._take_opened(value)
                     return []
             case (
                 ast.Assign(targets=[target], value=value)
@@ -468,8 +475,32 @@ class _Reader:
             and self._is_partly_known(node)
             and self._take(self._values(node))
         ):
+            self._take_opened(node)
             return []
         return [*ast.iter_child_nodes(node)]
+
+    def _take_opened(self, skipped: ast.expr, is_output: bool = False) -> None:
+        """Report the files that are opened to compute a path whose parts are not visited.
+
+        `json.load(open("conf.json"))["out"] + ".csv"` needs conf.json, whatever *.csv matches. A
+        call that is not known to read may do so all the same, so it counts if it is given the name
+        of a file. Within an output's path it doesn't, because that name is usually the output's
+        own, as in `os.getenv("OUT", "out.csv")`.
+        """
+        for call in ast.walk(skipped):
+            # The operands of a call with a known value are only pieces of the path.
+            if not isinstance(call, ast.Call) or self._is_partly_known(call):
+                continue
+            name, receiver = last_name(call.func), _receiver(call)
+            written = self._output_path(call, name, receiver)
+            for operand in (receiver, *call.args, *(keyword.value for keyword in call.keywords)):
+                if operand is written or not self._is_partly_known(operand):
+                    continue
+                if name.startswith(READING):
+                    self._take(self._values(operand))
+                elif not is_output:
+                    for text in self._values(operand):
+                        self._ask("take_file", text)
 
     def _is_partly_known(self, node: ast.expr | None) -> bool:
         """Return whether the expression is a string of which at least a part is known."""
@@ -497,11 +528,14 @@ class _Reader:
         ):
             for argument in call.args:
                 self._add_search_folders(argument)
+                self._take_opened(argument)
             return []
         # The pattern of `grid.files` is relative to the script's folder.
         if name == "files" and (receiver is None or last_name(receiver) == "grid"):
             for text in self._values(call.args[0]) if call.args else ("**",):
                 self._ask("take_input", join(ROOTED + str(self._script.parent), text))
+            for argument in call.args:
+                self._take_opened(argument)
             return []
         # An argument is either a query with paths in single quotes, or a table's location.
         if name == "sql" and last_name(receiver) == "grid":
@@ -532,6 +566,7 @@ class _Reader:
                     self._ask("take_folder", text) for text in tested_paths if UNKNOWN not in text
                 ]
                 if any(are_taken):
+                    self._take_opened(call)
                     return []
             # An unknown beginning, as in `exists(f"{folder}/done.txt")`, may stand for any depth of
             # folders below the working folder.
@@ -551,6 +586,7 @@ class _Reader:
                 self._ask("take_removed", text)
             else:
                 self._ask("take_folder", text if name in ("makedirs", "mkdir") else _parent(text))
+        self._take_opened(output_path, is_output=True)
         parts: list[ast.AST | None] = [receiver, *call.args, *call.keywords]
         return [part for part in parts if part is not None and part is not output_path]
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from grid.ipc.errors import PackError
+from grid.packing.auto_files import FileCollector
 from grid.packing.pack import pack
 from tests.packing.test_pack import desk, manifest, members, packed, refused, told, write
 
@@ -115,6 +116,68 @@ def sent(home: Path, text: str, *arguments: str) -> list[str]:
 )
 def test_what_a_script_names_goes_along(home: Path, text: str, found: list[str]) -> None:
     assert sent(home, text) == found
+
+
+PARTS = ["part1.npy", "part2.npy"]
+SETTING = "json.load(open('config.json'))['out']"
+
+
+@pytest.mark.parametrize(
+    ("text", "others"),
+    [
+        (f"name = {SETTING} + '.npy'\nopen(name, 'w')", []),
+        (f"np.load({SETTING} + '.npy')", PARTS),
+        (f'np.load(f"{{{SETTING}}}.npy")', PARTS),
+        (f"np.load('%s.npy' % {SETTING})", PARTS),
+        (f"np.load('{{}}.npy'.format({SETTING}))", PARTS),
+        (f"np.load('part1.npy' if {SETTING} else 'part2.npy')", PARTS),
+        (f"glob.glob(os.path.join('photos', {SETTING}))", PHOTOS),
+        (f"grid.files('photos/' + {SETTING})", PHOTOS),
+        (f"open({SETTING} + '.npy', 'w')", []),
+        (f"sys.path.append({SETTING})", []),
+        (f"os.path.isdir('photos' if {SETTING} else 'data')", []),
+        ("np.load(Path('config.json').read_text().strip() + '.npy')", PARTS),
+        ("NAME = 'config.json'\nnp.load(settings(path=NAME).out + '.npy')", PARTS),
+        ("os.system(f'photos/show {input()} config.json')", PHOTOS),
+        ("os.system('photos/show * --settings=config.json')", PHOTOS),
+    ],
+)
+def test_file_that_is_opened_beside_a_pattern_goes_along(
+    home: Path, text: str, others: list[str]
+) -> None:
+    assert sent(home, text) == ["config.json", *others]
+
+
+@pytest.mark.parametrize(
+    ("text", "found"),
+    [
+        ("np.load(settings['photos'] + '.npy')", PARTS),
+        ("np.load(settings.get('photos') + '.npy')", PARTS),
+        ("np.load(open('config.json', 'w').name + '.npy')", PARTS),
+        ("open(os.getenv('OUT', 'results/old.txt'), 'w')", []),
+        ("np.load(open('.secret.json').read() + '.npy')", PARTS),
+        ("np.load(settings('../outside.csv') + '.npy')", PARTS),
+        ("np.load(settings('id_rsa') + '.npy')", PARTS),
+    ],
+)
+def test_pattern_brings_no_other_names_along(home: Path, text: str, found: list[str]) -> None:
+    write(home, "id_rsa", "-----BEGIN OPENSSH PRIVATE KEY-----\n")
+    assert sent(home, text) == found
+
+
+def test_file_beside_a_pattern_stays_if_the_job_is_to_lack_it(home: Path) -> None:
+    submission = packed(home, f"np.load({SETTING} + '.npy')", without=["config.json"])
+    assert sorted(members(submission)) == ["job.py", *PARTS]
+
+
+def test_named_file_gets_room_before_a_pattern_with_one_match(home: Path) -> None:
+    write(home, "config.json", "x" * 60)
+    write(home, "old.csv", "x" * 50)
+    collector = FileCollector(home, home / "job.py")
+    for text in "*.csv", "config.json":
+        collector.take(text, home)
+    chosen, _, _ = collector.choose(room=100, known=[])
+    assert chosen == [str(home / "config.json")]
 
 
 def test_arguments_that_name_files_go_along(home: Path) -> None:
