@@ -30,6 +30,8 @@ of eight set-ups (`setups.py`), from a copy of the product with low size limits 
     uv run python -m tests.e2e.files.oracle --setup sandbox --seeds 1..160 --busy
     uv run python -m tests.e2e.files.oracle --setup sandbox --seeds 17 --shrink
 
+`unsent/` has a second oracle, for projects whose files were mostly not sent.
+
 A seed gives the same program each time in one set-up. The programs need GNU's coreutils and find,
 dash and Perl.
 """

@@ -61,11 +61,11 @@ def run_serially(programs: Sequence[Program], folder: Path) -> Run:
     command = [sys.executable, "-I", "-S", "job.py", "plan.z", "serially"]
     if items:
         command = ["sh", "-c", f'for item; do (set -- "$item"; {COMMAND}); done', "_", *items]
-    before = _scan(folder)
+    before = scan(folder)
     done = subprocess.run(
         command, cwd=folder, input=b"", stdout=subprocess.PIPE, timeout=PATIENCE_S, check=True
     )
-    return Run(_observations(done.stdout.decode(errors="replace")), before, _scan(folder))
+    return Run(_observations(done.stdout.decode(errors="replace")), before, scan(folder))
 
 
 def run_on_grid(programs: Sequence[Program], folder: Path, peer: Peer) -> Run:
@@ -81,11 +81,11 @@ def run_on_grid(programs: Sequence[Program], folder: Path, peer: Peer) -> Run:
         words += ["--", "sh", "-c", COMMAND, "_", "{}"]
     else:
         words += ["job.py", "plan.z", "in-parallel"]
-    before = _scan(folder)
+    before = scan(folder)
     peer.folder = folder
     # The timeout only ends a hang, which then counts as a failed job.
     done = peer("submit", "--timeout", f"{PATIENCE_S - 30:.0f}s", *words)
-    return Run(_observations(done.out), before, _scan(folder), done.status, done.said)
+    return Run(_observations(done.out), before, scan(folder), done.status, done.said)
 
 
 def _sent(program: Program) -> list[str]:
@@ -105,32 +105,32 @@ def _prepare(programs: Sequence[Program], folder: Path) -> list[str]:
     for program in programs:
         for path, file in program.inputs.items():
             word = f"old-{path}".replace("/", "-").removesuffix(".dat")
-            _create(folder / path, interpreter.content(word, file.size))
+            create(folder / path, interpreter.content(word, file.size))
             os.chmod(folder / path, file.mode)
             os.utime(folder / path, (file.mtime_s, file.mtime_s))
     for number in range(BALLAST_FILES if style.weight == "heavy" else 0):
-        _create(folder / f"ballast/{number}", interpreter.content(number, BALLAST_FILE_BYTES))
+        create(folder / f"ballast/{number}", interpreter.content(number, BALLAST_FILE_BYTES))
     for name in signals.RUNNERS if style.has_signals else ():
-        _create(folder / name, Path(__file__).with_name(name).read_bytes())
+        create(folder / name, Path(__file__).with_name(name).read_bytes())
     if style.kind == "script":
         stages = [
             [task for program in programs for task in program.stages[stage]]
             for stage in range(len(STAGES))
         ]
-        _create(folder / "plan.z", zlib.compress(json.dumps([stages, style.tags]).encode()))
-        _create(folder / "job.py", Path(interpreter.__file__).read_bytes())
+        create(folder / "plan.z", zlib.compress(json.dumps([stages, style.tags]).encode()))
+        create(folder / "job.py", Path(interpreter.__file__).read_bytes())
         return []
     items: list[str] = []
     for program in programs:
         for number, task in enumerate(program.stages[FIRST_MAP]):
             item = f"p{program.seed}/item{number}" if style.kind == "each" else f"{len(items) + 1}"
             script = interpreter.shell_script(task).encode()
-            _create(folder / f"steps/{item}.gz", gzip.compress(script, mtime=0))
+            create(folder / f"steps/{item}.gz", gzip.compress(script, mtime=0))
             items.append(item)
     return items
 
 
-def _create(path: Path, content: bytes) -> None:
+def create(path: Path, content: bytes) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(content)
 
@@ -140,7 +140,7 @@ def _observations(output: str) -> dict[str, str]:
     return {key: text.strip() for key, text in zip(parts[::2], parts[1::2], strict=True)}
 
 
-def _scan(folder: Path | str, prefix: str = "") -> dict[str, Entry]:
+def scan(folder: Path | str, prefix: str = "") -> dict[str, Entry]:
     """Return everything below a folder, by relative path."""
     found = {}
     with os.scandir(folder) as entries:
@@ -151,7 +151,7 @@ def _scan(folder: Path | str, prefix: str = "") -> dict[str, Entry]:
                 found[name] = Entry("link", os.fsencode(os.readlink(entry)))
             elif entry.is_dir():
                 found[name] = Entry("folder", mode=mode)
-                found |= _scan(entry.path, f"{name}/")
+                found |= scan(entry.path, f"{name}/")
             else:
                 with open(entry, "rb") as file:
                     found[name] = Entry(
