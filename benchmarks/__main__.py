@@ -30,6 +30,7 @@ PROGRAMS = {
     "pool": "benchmarks.pool",
     "resuming": "benchmarks.resuming",
     "resubmitting": "benchmarks.resubmitting",
+    "unsent": "benchmarks.unsent",
     "shell": "benchmarks.shell",
     "live-edits": "benchmarks.live_edits",
     "tracing": "benchmarks.tracing",
