@@ -168,7 +168,7 @@ class Scan:
         self._absent_folders: deque[str] = deque()
         """The queue of absent folders that are still to be scanned."""
         self._hidden_folders: deque[str] = deque()
-        """The same for those with a leading dot, which programs need less often."""
+        """The same for hidden and linked folders, which get the room that the others leave."""
         self._entries_read = 0
         """The number of unsent entries that have been read, which `ENTRIES_MAX` limits."""
         # All of the job's own files lie below `top`. It is also the tarball's root,
@@ -249,8 +249,8 @@ class Scan:
     def closed(self) -> list[str]:
         """The folders of the project that have unsent entries of which the job won't know.
 
-        Those are the folders beyond the limit, and the home folder. Only Python's lookups in them
-        are guarded.
+        Those are the folders beyond the limit, the links that are not followed, and the home
+        folder. Only Python's lookups in them are guarded.
         """
         folders = {
             path
@@ -473,7 +473,9 @@ class Scan:
     def _add_folder(self, entry: os.DirEntry[str], prefix: str, *, has_placeholders: bool) -> None:
         is_absent = advice.is_secret_name(entry.path) or entry.name.endswith(METADATA)
         # A folder that is not entered may hold anything.
-        is_closed = is_absent or entry.is_symlink() or not self._is_in_base_folder(entry.path)
+        is_link = entry.is_symlink()
+        is_open = not is_link or (has_placeholders and may_follow(entry.path))
+        is_closed = is_absent or not (is_open and self._is_in_base_folder(entry.path))
         if has_placeholders and not is_absent:
             with contextlib.suppress(OSError):
                 self._placeholders[entry.path] = entry.stat()
@@ -481,7 +483,7 @@ class Scan:
             self._listed.append((prefix, entry.path, ""))
         if is_closed:
             self._listed.append((prefix, entry.path, "/"))
-        elif self._is_hidden(entry.path):
+        elif is_link or self._is_hidden(entry.path):
             self._hidden_folders.append(entry.path)
         else:
             self._absent_folders.append(entry.path)
@@ -527,6 +529,14 @@ class Scan:
         with contextlib.suppress(OSError):
             return entry.is_file() or entry.is_dir()
         return False
+
+
+def may_follow(link: str) -> bool:
+    """Return False for a link to a personal folder, to keys, or to a folder above the link."""
+    target = os.path.realpath(link)
+    above = map(os.path.realpath, patterns.upwards(os.path.dirname(link)))
+    is_loop = any(advice.contains(target, each) for each in above)
+    return not (is_loop or advice.objection(target) or holds_home(target))
 
 
 def _with_parents(paths: Iterable[str]) -> set[str]:

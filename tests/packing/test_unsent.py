@@ -55,8 +55,10 @@ def test_every_script_gets_the_list(desk: Path) -> None:
     fill(desk, ".git/config", "data/.zattrs", "venv/pyvenv.cfg", "__pycache__/a.pyc")
     write(desk, ".env", "KEY=1")
     (desk / "link").symlink_to("data")
+    (desk / "loop").symlink_to(".")
     assert names(packed(desk, "open('data/a.csv')")) == {
-        *("data/b.csv", "data/deep", "data/deep/c.csv", "old.dat", "link", "link/"),
+        *("data/b.csv", "data/deep", "data/deep/c.csv", "old.dat", "link", "loop", "loop/"),
+        *("link/a.csv", "link/b.csv", "link/deep", "link/deep/c.csv", "link/.zattrs"),
         *("data/.zattrs", ".env", ".///withheld/.env"),
     }
 

@@ -15,7 +15,6 @@ from itertools import filterfalse
 from typing import Final
 
 from grid.ipc import phrases
-from grid.ipc.advice import is_secret_name
 from grid.packing import credentials, unsent
 from grid.packing.commands import programs, shells
 from grid.packing.commands.command import Command
@@ -64,8 +63,8 @@ def refusal(command: Command, scan: unsent.Scan, options: JobOptions) -> UnsentE
     is_meant = Without(options).covers
     # The user of a shell sees what it lacks.
     folders = [] if command.is_shell else scan.closed
-    # A link or a folder of keys is not entered either, but that is no reason to stop every job.
-    folders = [each for each in folders if not (os.path.islink(each) or is_secret_name(each))]
+    # A link that leads back to the project, or to keys, is no reason to stop every job.
+    folders = [each for each in folders if not os.path.islink(each) or unsent.may_follow(each)]
     folders = [each for each in folders if not is_meant(os.path.join(each, REST))]
     if not folders or not runs_own_code(command, scan.sent):
         return None

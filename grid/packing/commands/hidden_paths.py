@@ -1,14 +1,15 @@
 """Refuses a command that reads one of its user's paths which it would not find in the job.
 
-The grid can't see that a shell or another program has missed a file. A loop over a hidden folder
-runs zero times, and succeeds. So we decide at the submission, from the paths of `shell_reads.py`:
+Outside the project there are no placeholders, so a loop over a hidden folder would run zero times,
+and succeed. We therefore decide at the submission, from the paths of `shell_reads.py`:
 
 - An absolute path must be shared by a machine that could run the job, or such a machine must have
   no sandbox. The job then runs only where the path is shared. A personal folder on PATH needs no
   share if all those machines trust the job.
 - A relative path that leaves the working folder, also through a link, must be sent.
-- So must a file or a dot folder of the project that shell code reads, as in `[ -f .rc ] && . .rc`.
-  Version control, caches, environments and a `.env` whose names were all passed are exempt.
+- So must a file or a dot folder of the project that shell code reads, as in `[ -f .rc ] && . .rc`,
+  which saves an attempt. Version control, caches, environments and a `.env` whose names were all
+  passed are exempt.
 
 A path counts only if there are files at it here. The system's folders, the shell's startup files,
 and /tmp with the files directly in it don't count. Nor does a Python program, whose own lookups
@@ -33,7 +34,7 @@ from grid.packing import checks, credentials, dotfiles, file_servers, typed_path
 from grid.packing.auto_files import SHOWN_MAX, fixed_prefix
 from grid.packing.commands import shell_reads
 from grid.packing.shared_links import SharedLinks
-from grid.packing.terms import Variables
+from grid.packing.terms import UnsentError, Variables
 from grid.packing.without import Without
 from grid.worker.processes.conda import home
 from grid.worker.sandbox import visible
@@ -160,7 +161,9 @@ def _refusal(missed: list[str]) -> PackError:
         else:
             remedies.append(f"add --file {command(path)}")
     options = " ".join(command("--without", path) for path in paths)
-    return PackError(
-        f"the command reads {', '.join(paths)}, which the job would not see on any machine",
-        f"{'; '.join(remedies)}. If the job doesn't need what is there, add {options}",
-    )
+    message = f"the command reads {', '.join(paths)}, which the job would not see on any machine"
+    hint = f"{'; '.join(remedies)}. If the job doesn't need what is there, add {options}"
+    # A question can settle only what `--file` can send.
+    if any(map(os.path.isabs, paths)):
+        return PackError(message, hint)
+    return UnsentError(message, hint, {each: each for each in map(os.path.abspath, paths)})

@@ -177,7 +177,7 @@ def test_each_command_starts_with_the_placeholders_that_another_has_changed(peer
     write_script(peer.folder, line)
     runs(peer("submit", "--array", "1-3", "--", "bash", "run.sh", "{}"), "a\nsub\n4\n" * 3)
     assert (peer.folder / "log").read_text() == "old\n1\n2\n3\n"
-    assert not (peer.folder / "data").exists()
+    assert [name for name in contents(peer.folder) if name.startswith("data")] == []
 
 
 def test_changes_reach_later_tasks_and_an_extended_file_stays_guarded(peer):
@@ -302,15 +302,21 @@ def test_workers_share_many_placeholders(peer):
 @sandboxed
 def test_placeholders_count_towards_no_limit_on_the_disk(grid):
     peer = grid.home()
-    peer.start("--disk", "20M", "--memory", "1G")
+    peer.start("--scratch", "20M", "--memory", "1G")
     project(peer.folder)
     os.truncate(peer.folder / "big", 50 << 30)
     for way in "command", "script":
         runs(submit(peer, way, "stat -c %s @big"), f"{50 << 30}\n")
 
 
-def test_a_listing_of_a_closed_folder_fails_the_job(peer):
+def test_a_linked_folder_has_placeholders(peer):
     (peer.folder / "link").symlink_to(project(peer.folder.with_name("elsewhere")))
+    runs(submit(peer, "command", "ls @link/data"), "a\nsub\n")
+    assert_stopped(submit(peer, "script", "cat @link/data/a"), "link/data/a")
+
+
+def test_a_listing_of_a_closed_folder_fails_the_job(peer):
+    (peer.folder / "link").symlink_to(peer.folder.parent)
     # The peer's own walks can hide a single listing.
     write_script(peer.folder, "[ -d @link ] && for n in $(seq 50); do ls @link/; done")
     done = peer("submit", "script.py")
