@@ -6,11 +6,11 @@ import contextlib
 import os
 import resource
 from collections.abc import Iterable
-from os import access, mkdir  # These are the functions without the grid's patches.
+from os import access, listdir, mkdir  # These are the functions without the grid's patches.
 from typing import Final
 
 from grid.ipc import patterns, project_listing, wire
-from grid.ipc.project_listing import Unsent
+from grid.ipc.project_listing import Listing, Unsent
 from grid.platform import placeholders
 
 SHARED: Final = "unsent"
@@ -25,6 +25,18 @@ def are_wanted(setup: wire.Setup) -> bool:
     is_users = setup.kind is wire.JobKind.SCRIPT or setup.role == "worker"
     is_copy = bool(setup.base_snapshot) and not (setup.in_place or setup.is_shell)
     return is_users and is_copy and bool(project_listing.read(setup.unsent).count)
+
+
+def complete(folder: str, listing: Listing, base_snapshot: str) -> None:
+    """Create all placeholders that `folder` lacks. Raises OSError."""
+    for name in listing.with_unsent:
+        present: set[str] = set()
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            present.update(listdir(f"{folder}/{name}"))
+        if lacked := listing.folder(name).keys() - present:
+            unsent = listing.unsent_in([name])
+            missing = (each for each in unsent if each[0].rpartition("/")[2] in lacked)
+            create(folder, missing, base_snapshot)
 
 
 def create(folder: str, unsent: Iterable[tuple[str, Unsent]], base_snapshot: str) -> None:

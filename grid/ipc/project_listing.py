@@ -41,6 +41,12 @@ def encode(entries: Iterable[str], folders: Mapping[str, Mapping[str, Unsent | N
         "entries": [*entries],
         "folders": {name: json.dumps(folder) for name, folder in folders.items()},
         "with_unsent": [name for name, folder in folders.items() if any(folder.values())],
+        "unsent_folders": [
+            posixpath.join(name, base)
+            for name, folder in folders.items()
+            for base, each in folder.items()
+            if each and each.is_folder
+        ],
         "count": len(files),
         "largest": max((each.size for each in files), default=0),
     }
@@ -58,6 +64,7 @@ class Listing:
         self.entries: list[str] = document["entries"]
         self.with_unsent: list[str] = document.get("with_unsent", [])
         """The folders in which an entry is unsent."""
+        self.unsent_folders: list[str] = document.get("unsent_folders", [])
         self.count: int = document.get("count", 0)
         """The number of unsent files and folders."""
         self.largest_bytes: int = document.get("largest", 0)
@@ -88,6 +95,11 @@ class Listing:
         """Yield the unsent files and folders below the folder `top`, at any depth."""
         prefix = top and f"{top}/"
         return self.unsent_in(each for each in self.with_unsent if f"{each}/".startswith(prefix))
+
+    def differences(self, other: Listing) -> set[str]:
+        """Return the folders whose entries differ from those in another listing."""
+        names = self._texts.keys() | other._texts.keys()
+        return {name for name in names if self._texts.get(name) != other._texts.get(name)}
 
     @functools.cached_property
     def holders(self) -> set[str]:

@@ -129,8 +129,6 @@ class FileCollector:
     """Mentioned paths and patterns that lie outside the base folders. They are not sent."""
     links: OrderedSet = field(default_factory=dict)
     """Symbolic links in mentioned paths that point outside the base folders. None is followed."""
-    explained: set[str] = field(default_factory=set)
-    """The paths of the dotfiles that the line of `--as-is` has named already."""
     named: OrderedSet = field(default_factory=dict)
     """The mentioned paths that begin with / or ~, up to any wildcard. They are not sent."""
     withheld: list[str] = field(default_factory=list)

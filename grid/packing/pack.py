@@ -55,7 +55,6 @@ from grid.packing import (
     tarball,
     unsent,
     variables,
-    versions,
     whole_project,
 )
 from grid.packing.auto_files import FileCollector, Group
@@ -130,9 +129,8 @@ def pack(
         notes.append(script_header.UNSEEDED)
     checks.check_dotenv(collector, submission.options_with_env, input_sizes)
 
-    # `oversized` has the paths that are too large to send at all.
     sent_descriptions: list[str] = []
-    tarball_contents, pack_files, oversized = _divide_files(
+    tarball_contents, pack_files = _divide_files(
         collector, source_files, input_sizes, sent_descriptions, submission
     )
     # 3. A SQLite file may be incomplete without its WAL, so send a consistent copy in place of
@@ -150,13 +148,12 @@ def pack(
         collector.bases,
         [*pack_files, *database_copies.superseded],
         submission.options_with_env,
-        oversized=oversized,
         links=links,
     )
     links.add_to(tarball_contents)
     notes += prepared.folders.notes(collector, scan)
     submission.unsent = scan.write(staging, collector, specs)
-    submission.unsent_stamps = versions.stamps(scan.missing)
+    submission.unsent_stamps = scan.stamps()
     submission.closed = scan.closed
     stdin = submission.options.get("stdin", "")
     if "dry-run" in options:
@@ -364,14 +361,14 @@ def _divide_files(
     input_sizes: Sizes,
     sent_descriptions: list[str],
     submission: Submission,
-) -> tuple[tarball.FolderSnapshot, Sizes, set[str]]:
+) -> tuple[tarball.FolderSnapshot, Sizes]:
     """Divide the job's files among the tarball, the packs, and those that are not sent.
 
     `source_files` has the script, its local modules and the data files of local packages.
     `input_sizes` has the sizes of the `--file` inputs that have a path relative to the script.
 
-    Return the tarball's contents, the sizes of the files that go into packs, and the paths that are
-    too large to send. Two arguments are changed: `sent_descriptions` gains a phrase that lists the
+    Return the tarball's contents, and the sizes of the files that go into packs.
+    Two arguments are changed: `sent_descriptions` gains a phrase that lists the
     automatically sent files, and `submission` gains notes.
 
     The room in the tarball is given out in this order:
@@ -440,10 +437,6 @@ def _divide_files(
     # such files are placed into the same tree.
     folders = [*collector.bases, *map(Path, {*map(os.path.dirname, (*files, *pack_files))})]
     omitted_folders = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
-    oversized = {
-        *map(str, omitted_folders),
-        *(path for group in omitted for path in group.files or ()),
-    }
     # The third argument lists folders to create even if they stay empty. A job with `--after`
     # inherits other jobs' files, which may lie anywhere, so its tarball's root is that of the disk.
     tarball_contents = tarball.FolderSnapshot(
@@ -452,7 +445,7 @@ def _divide_files(
         [*collector.folders, *omitted_folders],
         "after" in submission.options,
     )
-    return tarball_contents, pack_files, oversized
+    return tarball_contents, pack_files
 
 
 def too_large_error(beginning: str, group: Group) -> UnsentError:

@@ -45,7 +45,7 @@ import os
 import re
 import stat
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -53,13 +53,14 @@ from typing import Final
 from grid.ipc import advice, patterns, project_listing
 from grid.ipc.patterns import ABSENT, EMPTY, LINKED, WITHHELD, has_magic, is_hidden, is_peer_home
 from grid.ipc.project_listing import Unsent
-from grid.packing import credentials, downloads, named_paths, tarball
+from grid.packing import credentials, downloads, named_paths, tarball, versions
 from grid.packing.auto_files import FileCollector
 from grid.packing.checks import is_passed_on
 from grid.packing.inputs import holds_home
 from grid.packing.shared_links import SharedLinks
 from grid.packing.tarball import FolderSnapshot
 from grid.packing.terms import FileSpec, JobOptions
+from grid.packing.versions import Versions
 from grid.packing.without import Without
 
 PLACEHOLDERS_MAX: Final = 120_000
@@ -123,7 +124,6 @@ class Scan:
         options: JobOptions,
         *,
         folders: Iterable[str] = (),
-        oversized: Collection[str] = (),
         logs: str = "",
         links: SharedLinks,
     ) -> None:
@@ -131,7 +131,7 @@ class Scan:
 
         `snapshot` describes the tarball, and `bases` are the base folders, beginning with the
         working folder and the script's. `files` and `folders` are those that the job gets outside
-        the tarball. `oversized` are the files and folders that are too large to send. The regular
+        the tarball. The regular
         expression `logs` matches the job's own logs, which are ignored. `links` is offered each
         unsent link.
         """
@@ -163,7 +163,6 @@ class Scan:
             [*map(str, snapshot.folders), *folders]
         )
         """The present folders: `_sent_folders`, and those that are created empty for the job."""
-        self.oversized = oversized
         self._logs = re.compile(logs)
         self._absent_folders: deque[str] = deque()
         """The queue of absent folders that are still to be scanned."""
@@ -224,19 +223,24 @@ class Scan:
         names += [ABSENT + os.path.relpath(path, snapshot.root) for path in wanted]
         for path in created:
             self._placeholders.pop(path, None)
-        folders = {
-            self._name_of(folder): {
-                name: self._unsent(os.path.join(folder, name)) for name in order
-            }
-            for folder, order in self._order.items()
-        }
+        folders = {self._name_of(folder): self._listing_of(folder) for folder in self._order}
         file = staging / "unsent.json"
         file.write_bytes(project_listing.encode(dict.fromkeys(names), folders))
         return str(file)
 
+    def stamps(self) -> Versions:
+        """Return the stamps of the unsent files, by which a download finds them unchanged."""
+        files = (each for each in self._placeholders.items() if not stat.S_ISDIR(each[1].st_mode))
+        stamped = {path: versions.stamp_of(status) for path, status in files}
+        return stamped | versions.stamps(path for path in self.missing if path not in stamped)
+
     def _name_of(self, folder: str) -> str:
         name = os.path.relpath(folder, self._snapshot.root)
         return "" if name == os.curdir else name
+
+    def _listing_of(self, folder: str) -> dict[str, Unsent | None]:
+        inside = os.path.join(folder, "")
+        return {name: self._unsent(inside + name) for name in self._order[folder]}
 
     def _unsent(self, path: str) -> Unsent | None:
         if (status := self._placeholders.get(path)) is None:
@@ -464,7 +468,8 @@ class Scan:
                 if not (is_hidden or self._is_home_setting(entry.path)):
                     self.missing.append(entry.path)
         # The order must reveal no name that the job doesn't know otherwise.
-        if known := [name for name in order if self._is_known(os.path.join(folder, name))]:
+        inside = os.path.join(folder, "")
+        if known := [name for name in order if self._is_known(inside + name)]:
             self._order[folder] = known
 
     def _is_known(self, path: str) -> bool:

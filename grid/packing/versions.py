@@ -46,10 +46,14 @@ def stamps(paths: Iterable[str]) -> Versions:
     found = {}
     for path in paths:
         with suppress(OSError):
-            status = os.stat(path)
-            identity = struct.pack("<Qqq", status.st_ino, status.st_mtime_ns, status.st_ctime_ns)
-            found[path] = Version(status.st_size, identity)
+            found[path] = stamp_of(os.stat(path))
     return found
+
+
+def stamp_of(status: os.stat_result) -> Version:
+    """Return the stamp of the file with this status."""
+    identity = struct.pack("<Qqq", status.st_ino, status.st_mtime_ns, status.st_ctime_ns)
+    return Version(status.st_size, identity)
 
 
 def chunks_of(path: str) -> Iterable[bytes]:

@@ -35,6 +35,8 @@ class Without:
 
     def covers(self, path: str) -> bool:
         """Return whether the job is meant to lack this absolute path, or a folder above it."""
+        if not self.paths:
+            return False
         path = self._in_real_home(path)
         return path in self.paths or any(matches(path) for matches in self._matchers)
 

@@ -75,6 +75,7 @@ from grid.worker import (
 from grid.worker.git import installation as git
 from grid.worker.in_place.lease import FolderLease
 from grid.worker.processes.fork_server import WorkerStartError
+from grid.worker.processes.placeholder_folders import PlaceholderFolders
 from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.spares import Kind
 from grid.worker.processes.uv_command import uv_program
@@ -491,6 +492,13 @@ class _Builder:
             spare=self._spare,
             gpu_variables=gpu_variables,
         )
+        if setup.unsent:
+            self._processes.placeholders = PlaceholderFolders(
+                services.slots.pool.spare_placeholders,
+                self._spec.owner,
+                self.folder,
+                inherits=bool(self._spec.after),
+            )
         if self._kind is JobKind.COMMANDS:
             await self._processes.require(self._spec.argv)
         return self._processes
@@ -590,6 +598,8 @@ class _Builder:
             self._leases.close()
             # The marks vanish with the folder, but some results may not have been reported yet.
             self._data.current_exposure()
+            if self._processes is not None and self._processes.placeholders is not None:
+                await trio.to_thread.run_sync(self._processes.placeholders.keep_spares)
             await trio.to_thread.run_sync(trees.remove, self.folder)
         slots.fill()
 

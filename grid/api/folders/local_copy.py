@@ -126,7 +126,12 @@ class LocalCopy:
                 large_files.copy_submitted(source, self.root, name, shares=name in self._shared)
             else:
                 self.copy_submitted(name)
-        return changes.scan(self.root)
+        # A scan would also examine each placeholder.
+        return self._states_of([*placeholders.folders(), *submitted])
+
+    def _states_of(self, names: Iterable[str]) -> States:
+        states = ((name, changes.state_of(self.path(name))) for name in names)
+        return {name: state for name, state in states if state}
 
     def _overlay_states(self) -> States:
         """Return the states in a new overlay, which are those of the base snapshot.
@@ -139,9 +144,8 @@ class LocalCopy:
                 with open(f"{cache_path}.partial", "wb") as partial:
                     pickle.dump(changes.scan(self.base_snapshot), partial)
                 os.rename(partial.name, cache_path)
-        folders = ((name, changes.state_of(self.path(name))) for name in placeholders.folders())
         states: States = pickle.loads(changes.read(cache_path))
-        return states | {name: state for name, state in folders if state}
+        return states | self._states_of(placeholders.folders())
 
     def forget_removed_folders(self) -> None:
         """Drop the folders from `first` that have gone with the placeholders in them."""

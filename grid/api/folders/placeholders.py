@@ -27,7 +27,7 @@ import msgspec
 
 from grid.api.patches import exists
 from grid.ipc import frames, patterns, project_listing, wire
-from grid.ipc.placeholder_layout import SHARED, are_wanted, create
+from grid.ipc.placeholder_layout import SHARED, are_wanted, complete
 from grid.ipc.project_listing import Listing
 from grid.platform import holding, placeholders, processes
 
@@ -91,7 +91,7 @@ def lay_out(setup: wire.Setup) -> None:
         if not placeholders.can_exist_in(work):
             raise OSError(errno.EOPNOTSUPP, f"{work} can have no placeholders")
         if not (os.path.ismount(root) and exists(f"{os.path.dirname(work)}/{SHARED}")):
-            create(root, _listing.unsent_below(), setup.base_snapshot)
+            complete(root, _listing, setup.base_snapshot)
     except OSError:
         _give_up(setup)
 
@@ -123,8 +123,7 @@ def folders() -> list[str]:
     """Return the names of the folders that this copy may have only for their placeholders."""
     if not root:
         return []
-    closed = (name for name, entry in _listing.unsent_below() if entry.is_folder)
-    return sorted({*_listing.holders, *closed} - {""})
+    return sorted({*_listing.holders, *_listing.unsent_folders} - {""})
 
 
 def is_hidden(path: str, status: os.stat_result) -> bool:

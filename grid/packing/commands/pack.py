@@ -100,7 +100,6 @@ from grid.packing.submission import (
     assemble,
 )
 from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes
-from grid.packing.versions import stamps
 from grid.packing.without import Without
 from grid.protocol.job import JobKind
 from grid.protocol.traits import Trait
@@ -343,7 +342,7 @@ def _write_tarball(
     links.add_to(snapshot)
     submission.notes += prepared.folders.notes(collector, scan)
     submission.unsent = scan.write(staging, collector, prepared.specs)
-    submission.unsent_stamps = stamps(scan.missing)
+    submission.unsent_stamps = scan.stamps()
     submission.closed = scan.closed
     submission.notes += _notes_on_files(command, prepared, files, scan, plan_files)
 

@@ -49,7 +49,7 @@ from grid.platform.open_monitor import OpenMonitor
 from grid.platform.termination import Termination
 from grid.worker.child import orders as control
 from grid.worker.child import stacks
-from grid.worker.child.placeholders.server import NAP_MS, PlaceholderServer
+from grid.worker.child.placeholders.server import PlaceholderServer
 
 API_MODULES = (
     "calls",
@@ -167,10 +167,7 @@ class ForkServerLoop:
             if self._terminations:
                 self._advance_terminations()
             must_look = self._terminations or self._expires_s < math.inf
-            wait_ms = LOOK_MS if must_look else None
-            ready = poll.poll(NAP_MS if self._placeholders.napping else wait_ms)
-            self._placeholders.end_nap()
-            for fd, events in ready:
+            for fd, events in poll.poll(self._placeholders.wait_ms(LOOK_MS if must_look else None)):
                 if self._opens.handle(fd, events) or self._placeholders.handle(fd):
                     continue
                 if fd == wake_read.fileno():

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import os
 import shutil
 import signal
@@ -41,7 +42,7 @@ from grid.ipc.phrases import command
 from grid.platform import capacity, descriptors, executables, nvidia, progress, resources
 from grid.platform.host import BOOT_CLOCK
 from grid.worker.child import orders
-from grid.worker.processes import bytecode
+from grid.worker.processes import bytecode, placeholder_folders
 from grid.worker.processes.channel import ChildGone, shared_cell
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.fork_server import (
@@ -60,7 +61,7 @@ from grid.worker.processes.shell_server import ShellServer
 from grid.worker.processes.spares import Kind, SpareKinds, Spares, without_sandbox
 from grid.worker.processes.stacks import StackFile
 from grid.worker.processes.watch import POLL_S, LimitError, Watch, next_poll, shrink
-from grid.worker.sandbox import overlay, placeholder_folders, visible
+from grid.worker.sandbox import overlay, visible
 from grid.worker.sharing import memory
 
 __all__ = ["Child", "ChildGone", "JobProcesses", "WorkerPool", "WorkerStartError"]
@@ -111,6 +112,7 @@ class WorkerPool:
             trio.to_thread.run_sync, abandon_on_cancel=True, limiter=trio.CapacityLimiter(4)
         )
         self._jobs: set[JobProcesses] = set()
+        self.spare_placeholders = placeholder_folders.Spares()
         self.strict_jobs: deque[str] = deque(maxlen=STRICT_JOBS_MAX)
         """The jobs that have lost events here (see `grid.worker.child.placeholders`)."""
         self._nursery: trio.Nursery | None = None
@@ -359,7 +361,8 @@ class JobProcesses:
         """The job's normal fork server (key False), and its GPU server (key True) if it has one."""
         self._server_lock = trio.Lock()
         self._guest_lock = trio.Lock()
-        self._shared_placeholders = placeholder_folders.SharedPlaceholders()
+        self.placeholders: placeholder_folders.PlaceholderFolders | None = None
+        """`open_workspace` assigns this if the job has a listing of unsent files."""
         self._forks = trio.CapacityLimiter(FORKS_MAX)
         self._worker_starts = trio.CapacityLimiter(capacity.cpus())
         """If more workers than cores started at once, all would be ready only with the last."""
@@ -613,12 +616,8 @@ class JobProcesses:
                     f"the limit of {descriptors.limit()} open files allows no further {role}: "
                     f"{descriptors.ADVICE}"
                 )
-            if role != "shell" and self._watch is not None:
-                await placeholder_folders.add_oversized(setup, self._watch.file_bytes_max)
-            # Where possible, a worker's folder is an overlay on the job's files, and not a copy.
-            if role == "worker":
-                await overlay.mount(server.pid, setup, self._shared_placeholders)
             if role != "shell":
+                await self._prepare_folder(server, setup)
                 child.stack_file = StackFile(setup, self.setup.code)
                 child_fds["stack"] = child.stack_file.fd
             number, pid = await server.fork(
@@ -664,6 +663,18 @@ class JobProcesses:
             child.close()
             raise
         return child
+
+    async def _prepare_folder(self, server: ForkServer, setup: wire.Setup) -> None:
+        """Begin a new child's copy of the job's folder, as an overlay where that is possible."""
+        has_overlay = overlay.is_possible(setup)
+        layers: list[str] = []
+        if (folders := self.placeholders) is not None:
+            file_bytes_max = self._watch.file_bytes_max if self._watch else math.inf
+            await folders.prepare(setup, file_bytes_max, has_overlay=has_overlay)
+            with contextlib.suppress(OSError):
+                layers = await folders.layers(setup) if has_overlay else []
+        if has_overlay:
+            await overlay.mount(server.pid, setup, layers)
 
     async def _handshake(self, child: Child, setup: wire.Setup) -> None:
         """Send the setup, and wait for the child's `Ready` message. Raises WorkerStartError."""

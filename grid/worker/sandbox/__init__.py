@@ -34,7 +34,6 @@ The files:
 - `shares.py` looks after the shared folders, and `mount_guard.py` after mounts that come later.
 - `network.py` gives a job with network access this machine's proxies and certificates.
 - `launcher.py` does the setup that bubblewrap can't do, and then executes bubblewrap.
-- `placeholder_folders.py` creates the placeholders that a process can't make cheaply itself.
 - `overlay.py` runs `mount_overlay.py`, which lets a worker share the job's files with the others.
 - `seccomp.py` builds the system call filter.
 - `probe.py` tests whether a sandbox works on this machine.

@@ -13,9 +13,9 @@ import pytest
 
 from grid.platform import open_filter
 from grid.platform.features import HAS_PROC
-from grid.worker.sandbox import placeholder_folders
+from grid.worker.processes import placeholder_folders
 from grid.worker.sandbox.probe import probe
-from tests.e2e.grids import Grid, runs
+from tests.e2e.grids import Grid, runs, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not HAS_PROC, reason="needs inotify")]
 sandboxed = pytest.mark.skipif(
@@ -297,6 +297,23 @@ def test_workers_share_many_placeholders(peer):
     runs(done, f"overlayfs\n{placeholder_folders.COPIED_MAX + 1}\n" * 2)
     assert [(peer.folder / name).read_text() for name in ("log", "big")] == ["old\n1\n2\n", "2\n"]
     assert_stopped(submit(peer, "command", "cat @data/sub/7"), "data/sub/7")
+
+
+@pytest.mark.parametrize(
+    ("peer", "way"), [("sandbox", "item"), ("no sandbox", "script")], indirect=["peer"]
+)
+def test_a_large_project_is_seen_as_it_is_after_an_earlier_job(peer, way):
+    for number in range(placeholder_folders.COPIED_MAX):
+        (peer.folder / f"data/sub/{number}").write_text("x")
+    assert_as_at_home(peer, way, "echo new > @data/sub/1; rm @data/sub/2; echo > @data/output")
+    until(lambda: [*peer.home.glob("*/placeholders-*")], "the peer keeps the placeholders")
+    shutil.rmtree(peer.folder.with_name("home"))
+    (peer.folder / "data/output").unlink()
+    (peer.folder / "data/sub/3").write_text("longer")
+    (peer.folder / "data/sub/4").unlink()
+    (peer.folder / "data/sub/4/inner").mkdir(parents=True)
+    assert_as_at_home(peer, way, "find @data ! -type d -printf '%p %s\\n' -o -print | sort")
+    assert_stopped(submit(peer, way, "cat @data/sub/1"), "data/sub/1")
 
 
 @sandboxed

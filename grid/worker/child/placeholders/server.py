@@ -37,10 +37,12 @@ from grid.platform.notifications import (
 from grid.worker.child.placeholders.watched_copy import MissedError, WatchedCopy
 
 EVENTS: Final = OPEN | READ | MODIFY | ATTRIB | CLOSE_WRITE | CLOSE_UNWRITTEN | MOVED | DELETE
-NAP_MS: Final = 1
-"""A queue that gets events more often than this is read only at this interval. A program that
-writes line by line would otherwise keep the fork server busy.
+NAP_S: Final = 0.001
+"""A queue that gets other files' events more often than this is read only at this interval. A
+program that writes line by line would otherwise keep the fork server busy.
 """
+LOGGED_NAP_S: Final = 0.01
+"""The same if the kernel logs how files are opened, so that no write needs a look at once."""
 RECEIVE_BYTES: Final = 64 << 10
 _decoder: Final = msgpack.Decoder[Request](Request)
 
@@ -60,6 +62,7 @@ class _Queue:
     events: Notifications
     watches: dict[int, tuple[_Child, str]] = field(default_factory=dict)
     read_at_s: float = 0.0
+    nap_s: float = LOGGED_NAP_S
 
 
 @dataclass(eq=False)
@@ -87,8 +90,8 @@ class PlaceholderServer:
         self._children: dict[int, _Child] = {}
         self._connections: dict[int, _Child] = {}
         self._queues: dict[int, _Queue] = {}
-        self.napping: list[int] = []
-        """The queues that are left out of the next poll, which may then last only `NAP_MS`."""
+        self._naps: dict[int, float] = {}
+        """The time until which each napping queue is left out of the poll."""
 
     def add(self, pid: int, connection: socket.socket) -> None:
         """Serve a new child through this end of its connection."""
@@ -96,19 +99,22 @@ class PlaceholderServer:
         self._connections[child.connection] = child
         self._poll.register(child.connection, select.POLLIN)
 
-    def end_nap(self) -> None:
-        """Poll all queues again."""
-        while self.napping:
-            self._poll.modify(self.napping.pop(), select.POLLIN)
+    def wait_ms(self, longest_ms: float | None) -> float | None:
+        """End the naps that are over, and return how long the next poll may last."""
+        now_s = time.monotonic()
+        for descriptor in [each for each, end_s in self._naps.items() if end_s <= now_s]:
+            del self._naps[descriptor]
+            self._poll.modify(descriptor, select.POLLIN)
+        return 1000 * (min(self._naps.values()) - now_s) if self._naps else longest_ms
 
     def handle(self, descriptor: int) -> bool:
         """Handle one event from the poll loop. Return False if it is not for this server."""
         if queue := self._queues.get(descriptor):
             previous_s, queue.read_at_s = queue.read_at_s, time.monotonic()
             is_relevant = self._drain(queue)
-            if not is_relevant and queue.read_at_s < previous_s + NAP_MS / 1000:
+            if not is_relevant and queue.read_at_s < previous_s + 2 * queue.nap_s:
                 self._poll.modify(descriptor, 0)
-                self.napping.append(descriptor)
+                self._naps[descriptor] = queue.read_at_s + queue.nap_s
         elif child := self._connections.get(descriptor):
             with contextlib.suppress(OSError, frames.FrameError):
                 if data := os.read(descriptor, RECEIVE_BYTES):
@@ -225,6 +231,8 @@ class PlaceholderServer:
         child.copy = WatchedCopy(child.pid, request.setup, has_log=request.has_log)
         child.umask = request.umask
         child.queue = self._free_queue()
+        if child.queue is not None and not request.has_log:
+            child.queue.nap_s = NAP_S
         child.unwatched = {*child.copy.listing.holders}
         if not self._add_watches(child):
             self._unwatch(child)

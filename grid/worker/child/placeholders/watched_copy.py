@@ -372,7 +372,6 @@ class WatchedCopy:
 
     def remove_empty_folders(self) -> None:
         """Remove the empty folders that exist only because the user has them."""
-        folders = (name for name, entry in self.listing.unsent_below() if entry.is_folder)
-        for name in sorted(folders, reverse=True):
+        for name in sorted(self.listing.unsent_folders, reverse=True):
             with contextlib.suppress(OSError):
                 os.rmdir(f"{self.root}/{name}")
