@@ -23,6 +23,7 @@ Formats:
 - `file_use.py` records which of the script's files a result depends on.
 - `ranges.py` stores sets of task numbers as ranges.
 - `patterns.py` names and finds a job's input files.
+- `project_listing.py` describes the files that were not sent, and each folder's order.
 - `sweeps.py` recognizes the jobs of a sweep, and names the folder for each one's files.
 - `advice.py` decides which paths no message may suggest sharing or sending.
 - `script_header.py` reads a script's `# /// script` comment. `units.py` parses sizes and durations.
@@ -44,5 +45,6 @@ Other shared code:
 - `thread_variables.py` names the variables that limit the threads of numerical libraries.
 - `sql_parser.py` names the tested version of sqlglot.
 - `mentions.py` finds the files whose paths occur in a text.
+- `placeholder_layout.py` creates the placeholders for a job's unsent files.
 - `temporary.py` creates temporary folders, and `umask.py` carries a user's umask into a job.
 """

@@ -39,7 +39,8 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `file_servers.py` finds out whether a named path lies on a dead mount.
 - `named_paths.py` tells the job which of the paths that it names exist outside its folder.
 - `without.py` interprets the absences that the user has declared as meant.
-- `unsent.py` lists the names of the files that stay on the user's machine.
+- `unsent.py` lists the files that stay on the user's machine, for their placeholders.
+- `checkout.py` records the commit and the changes of the user's Git repository.
 - `shared_links.py` keeps the links that lead into folders which members share.
 - `sent_line.py` tells the user what is sent, and `dry_run.py` lists each file with its reason.
 - `implied.py` adds the packages that `grid.sql` needs.

@@ -23,6 +23,7 @@ three files:
 - `answers.py` validates another peer's JSON answers about jobs.
 - `listing.py` defines the format of long lists of output files.
 - `transcript.py` hashes the output that a user has already seen.
+- `checkout.py` defines what a job knows of its Git repository.
 - `traits.py` names the kinds of job.
 - `job_needs.py` decides which releases may work on a job.
 - `updates.py` finds outdated machines.

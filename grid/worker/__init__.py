@@ -13,6 +13,7 @@ the submitted calls of one function. A *blob* is a file that is named by the has
 - `in_place/` lets a job work in the user's own folder, which the machines share.
 - `job_tmpdir.py` gives a job without a sandbox its own `$TMPDIR`.
 - `model_cache.py` presents the job's models as a Hugging Face cache.
+- `git/` lets a job ask Git for its commit.
 - `runner.py` gives one job's queued tasks to its worker processes.
 - `stopping.py` stops running commands in order.
 - `recall.py` takes tasks back from a worker that is busy with a slow one.
@@ -35,5 +36,6 @@ the submitted calls of one function. A *blob* is a file that is named by the has
 - `stealing/` gets tasks from other peers and sends the results back.
 - `processes/` installs packages, and starts and monitors processes.
 - `sandbox/` isolates those processes from the rest of the machine.
-- `child/` is the code that runs inside those processes.
+- `child/` is the code that runs inside those processes. `child/placeholders/` stops one that reads
+  a file which was not sent.
 """

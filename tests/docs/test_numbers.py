@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cli.adding import rollout
+from cli.submitting import answers, missed
 from cli.ui import readers
 from dht.core import invite
 from grid.api import ref_cache
@@ -13,7 +14,7 @@ from grid.api.folders import large_files, leftovers
 from grid.api.session import attempts
 from grid.ipc import patterns
 from grid.ipc.attempts import COMMAND, SCRIPT, Cause
-from grid.packing import auto_files, tarball
+from grid.packing import auto_files, tarball, unsent
 from grid.packing.models import attach
 from grid.peer.archive import retention
 from grid.peer.commands import notifications
@@ -38,6 +39,7 @@ STATEMENTS = [
     ("use/failures", "After {} kills", SCRIPT[Cause.KILLED]),
     ("use/files", "up to {} MiB and", tarball.BYTES_MAX / MIB),
     ("use/files", "MiB and {} files", auto_files.FILES_MAX),
+    ("use/files", "Up to {} files and folders get", unsent.PLACEHOLDERS_MAX),
     ("use/files", "may leave {} files", limits.OUTPUT_FILES_MAX),
     ("use/filesystem", "as large as {} TiB", blob.BLOB_BYTES_MAX / TIB),
     ("use/in-place", "printed over {} MiB", records.OUTPUT_BYTES_MAX / MIB),
@@ -45,6 +47,9 @@ STATEMENTS = [
     ("use/jobs", "up to {} ended jobs", retention.KEPT_JOBS_MAX),
     ("use/long-tasks", "Up to {} loops", attempts.LOOPS_MAX),
     ("use/packages", "that you need, up to {}.", attach.FILES_MAX),
+    ("use/project", "has at most {} MiB", missed.REST_BYTES_MAX / MIB),
+    ("use/project", "gained {} MiB", answers.SLACK_BYTES / MIB),
+    ("use/project", "MiB or {} files besides", answers.SLACK_FILES),
     ("use/slurm", "get SIGTERM, and SIGKILL {} seconds later", limits.STOP_S),
     ("use/watching", "its {} slowest tasks", lane_recorder.SLOWEST_MAX),
     ("use/watching", "its first {} failures", lane_recorder.FAILURES_MAX),
