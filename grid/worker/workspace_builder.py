@@ -251,6 +251,7 @@ class _Builder:
         self._sandbox_spec = sandbox_spec
         self._spare = spare
         self._processes: JobProcesses | None = None
+        self._placeholders: PlaceholderFolders | None = None
         self._runner: TaskRunner | None = None
         self._links: HardLinks | None = None
         self._leases = ExitStack()
@@ -493,7 +494,7 @@ class _Builder:
             gpu_variables=gpu_variables,
         )
         if setup.unsent:
-            self._processes.placeholders = PlaceholderFolders(
+            self._placeholders = self._processes.placeholders = PlaceholderFolders(
                 services.slots.pool.spare_placeholders,
                 self._spec.owner,
                 self.folder,
@@ -598,8 +599,8 @@ class _Builder:
             self._leases.close()
             # The marks vanish with the folder, but some results may not have been reported yet.
             self._data.current_exposure()
-            if self._processes is not None and self._processes.placeholders is not None:
-                await trio.to_thread.run_sync(self._processes.placeholders.keep_spares)
+            if self._placeholders is not None:
+                await trio.to_thread.run_sync(self._placeholders.keep_spares)
             await trio.to_thread.run_sync(trees.remove, self.folder)
         slots.fill()
 

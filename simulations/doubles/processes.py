@@ -69,7 +69,8 @@ class SimChild:
         self.python = python_minor()
         self.exited = trio.Event()
         self.status: int | None = None
-        self.why = ""
+        self.why = self.missed = ""
+        self.has_lost_events = False
         self.cause = Cause.ERROR
         self.root = ""
         self.memory_bytes_max = self.used_bytes = self.shared_bytes = self.charged_bytes = 0

@@ -52,7 +52,7 @@ class FakeChild:
         self.posted: list[tuple[Any, bytes]] = []
         self.exited = trio.Event()
         self.status: int | None = None
-        self.why = ""
+        self.why = self.missed = ""
         self.cause = Cause.ERROR
         self.cell = (-1, 0)
         self.begun = 1 << 62

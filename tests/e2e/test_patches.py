@@ -107,6 +107,7 @@ STARTED, JOB, JOBS_SCRIPT = (
     "A submitted script",
 )
 JOBS_WORKER, UNSENT = "Workers of a submitted script", "Jobs with unsent files"
+NO_PLACEHOLDERS = "Jobs with unsent files that lack placeholders"
 
 
 def test_python_has_the_documented_patches_and_no_others(tmp_path: Path) -> None:
@@ -118,16 +119,19 @@ def test_python_has_the_documented_patches_and_no_others(tmp_path: Path) -> None
     assert replaced(found["worker"], script) == documented(ALL, STARTED, WORKER)
 
 
-def test_a_submitted_job_has_the_documented_patches_and_no_others(one: Peer) -> None:
+@pytest.mark.parametrize("more", [(), (NO_PLACEHOLDERS,)])
+def test_a_submitted_job_has_the_documented_patches_and_no_others(one: Peer, more) -> None:
     if probe().why:
         pytest.skip(f"no sandbox here: {probe().why}")
     (one.folder / "stays.csv").touch()
+    if more:
+        (one.folder / "loop").symlink_to(one.folder.parent)
     found, script = one.job(SURVEY).json, one.folder / "job.py"
     assert replaced(found["script"], script) == documented(
-        ALL, SCRIPT, STARTED, JOB, JOBS_SCRIPT, UNSENT
+        ALL, SCRIPT, STARTED, JOB, JOBS_SCRIPT, UNSENT, *more
     )
     assert replaced(found["worker"], script) == documented(
-        ALL, WORKER, STARTED, JOB, JOBS_WORKER, UNSENT
+        ALL, WORKER, STARTED, JOB, JOBS_WORKER, UNSENT, *more
     )
 
 

@@ -8,6 +8,7 @@ which runs the script. The code inside them is in `grid.worker.child`. Start rea
   such forking processes in advance.
 - `process.py` represents one process, and `channel.py` exchanges messages with it.
   `stacks.py` reads where its threads are.
+- `placeholder_folders.py` shares the placeholders of a large project among processes and jobs.
 - `sandbox_spec.py` describes one job's sandbox, and `watch.py` enforces its resource limits.
 - `environment.py` builds and caches Python environments. `installer.py` installs untrusted packages
   into them. Both modules run uv, the package manager, through `tools.py` and

@@ -50,10 +50,11 @@ def advised(done):
 def test_commands_destroy_nothing_that_they_may_have_looked_for(peer):
     line = "n=$(expr 1); echo new >> rows$n; test -f out$n || echo new > out$n; echo old > done$n"
     done = peer("submit", "--each", "*.bam", "--", "sh", "-c", line, "{}")
-    assert (done.status, advised(done)) == (0, ["out1"]), done.err
-    assert (peer.folder / "rows1").read_text() == "old\nnew\n"
-    kept = {path.name: path.read_text() for path in peer.folder.glob("grid-*/previous/*")}
-    assert kept == {"out1": "old\n"}
+    assert (done.status, advised(done)) == (0, []), done.err
+    assert [(peer.folder / name).read_text() for name in ("rows1", "out1")] == [
+        "old\nnew\n",
+        "old\n",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -61,14 +62,13 @@ def test_commands_destroy_nothing_that_they_may_have_looked_for(peer):
     [
         ('cat "$(echo $0 bai | tr " " .)"', "a.bam.bai"),
         ("n=$(expr 1); cat $PWD/data$n/x.csv", "data1"),
-        ("ls $(echo 1atad | rev)", "data1"),
         ("cat \"$(echo 'eert_ym' | rev | tr _ ' ')\"", "'my tree'"),
     ],
 )
-def test_a_failed_command_is_told_of_the_unsent_file_that_its_error_names(peer, line, name):
-    (peer.folder / "my tree").touch()
+def test_a_failed_command_is_told_of_the_unsent_file_that_it_needs(peer, line, name):
+    (peer.folder / "my tree").write_text("old\n")
     done = peer("submit", "--each", "*.bam", "--", "sh", "-c", line, "{}")
-    assert (done.status, advised(done)) == (1, [name]), done.err
+    assert (done.status, f"--file {name}" in done.err) == (1, True), done.err
 
 
 def test_a_failed_command_is_told_of_another_commands_file_that_its_error_names(peer):
@@ -98,13 +98,14 @@ def test_the_folder_of_an_input_counts_as_listed_only_if_the_command_lists_it(
 
 @pytest.mark.skipif(not HAS_PROC, reason="needs inotify")
 @pytest.mark.parametrize("caller", ["a command", "the script"])
-def test_a_program_that_lists_a_folder_with_unsent_files_is_told(peer, caller):
+def test_a_program_that_lists_a_folder_sees_its_unsent_files_without_a_warning(peer, caller):
     (peer.folder / "data1/y.csv").touch()
-    words = ["--", "sh", "-c", LIST_OFTEN.replace("$0", "$(echo 1atad | rev)/x")]
+    words = ["--", "sh", "-c", LIST_OFTEN.replace("$0", "$(echo 1atad | rev)/x") + "; ls d*1"]
     if caller == "the script":
         words = [peer.script(f"import os; os.system({words[-1]!r})")]
     done = peer("submit", "--file", "data1/x.csv", *words)
-    assert (done.status, advised(done)) == (0, ["data1"]), done.err
+    runs(done, "x.csv\ny.csv\n")
+    assert advised(done) == []
 
 
 def test_the_peers_own_listings_cause_no_warning(peer):
@@ -241,8 +242,8 @@ for future in reversed(futures):
 def test_gzip_loses_no_file_that_it_would_refuse_to_overwrite(peer):
     (peer.folder / "a.bam.gz").write_text("precious")
     done = peer("submit", "--", "gzip", "-k", "a.bam")
-    assert "--file a.bam.gz" in done.err
-    assert [path.read_text() for path in peer.folder.glob("grid-*/previous/*")] == ["precious"]
+    assert (done.status != 0, "a.bam.gz already exists" in done.err) == (True, True), done.err
+    assert (peer.folder / "a.bam.gz").read_text() == "precious"
 
 
 def test_a_header_that_each_task_appends_to_a_missing_file_is_kept_once(peer):

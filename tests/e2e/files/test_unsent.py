@@ -16,8 +16,9 @@ from pathlib import Path
 import pytest
 
 from grid.packing import unsent
+from grid.platform import features
 from grid.worker.sandbox.probe import probe
-from tests.e2e.grids import runs
+from tests.e2e.grids import Grid, runs
 
 pytestmark = pytest.mark.slow
 sandboxed = pytest.mark.skipif(bool(probe().why), reason="needs the sandbox")
@@ -48,6 +49,22 @@ def peer(one, tmp_path):
         (one.folder / name).write_text("old\n")
     (one.folder / "flag").touch()
     return one
+
+
+@pytest.fixture(scope="module")
+def machine_without_inotify(tmp_path_factory):
+    with Grid(tmp_path_factory.mktemp("unwatched")) as grid:
+        machine = grid.home()
+        machine.wrapper = ["env", f"{features.VARIABLE}=1"]
+        machine.start(slots=1)
+        yield machine
+
+
+@pytest.fixture
+def unwatched(machine_without_inotify, peer):
+    """A peer whose jobs get no placeholders, so that only Python's guard protects them."""
+    machine_without_inotify.folder = peer.folder
+    return machine_without_inotify
 
 
 @pytest.fixture
@@ -104,7 +121,9 @@ BY_NAME = """
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_what_a_name_tells_is_answered_as_at_home(peer, tmp_path, way):
+@pytest.mark.parametrize("machine", ["peer", "unwatched"])
+def test_what_a_name_tells_is_answered_as_at_home(request, machine, tmp_path, way):
+    peer = request.getfixturevalue(machine)
     home = shutil.copytree(peer.folder, tmp_path / "home")
     (home / "job.py").write_text(program(BY_NAME))
     expected = subprocess.check_output([sys.executable, "job.py"], cwd=home, text=True)
@@ -131,25 +150,40 @@ def test_a_caught_read_fails_the_job_and_either_printed_option_mends_it(peer, wa
     ("line", "name"),
     [
         ("configparser.ConfigParser().read(n('cr.'))", ".rc"),
-        ("os.path.getsize(n('seton'))", "notes"),
         ("os.open(n('seton'), os.O_RDWR | os.O_CREAT)", "notes"),
         ("os.rename(n('tuo'), 'backup')", "out"),
         ("shutil.copytree(n('snur'), 'backup')", "runs"),
-        ("glob.glob(n('*/tuo'))", "out"),
-        ("os.listdir(n('tuo'))", "out"),
         ("glob.glob(n('vsc.*/..'))", "'../*.csv'"),
         ("__import__('sqlite3').connect(n('bd.dlo'))", "old.db"),
         ("open(n('swor'), 'a').close(); open(n('swor'))", "rows"),
         ("os.path.exists(n('seton')) and subprocess.run(['cat', n('seton')])", "notes"),
-        ("os.system('rm -rf ' + n('tuo')); os.path.exists(n('a/tuo'))", "out"),
         ("os.open(n('seton'), os.O_RDONLY, dir_fd=os.open(os.curdir, os.O_RDONLY))", "notes"),
-        ("list(os.fwalk(n('tuo')))", "out"),
         ("os.fork() or (os.path.exists(n('seton')) and open(n('seton'))); os.wait()", "notes"),
     ],
 )
 def test_what_a_name_does_not_tell_fails_the_job(peer, line, name):
     done = submit(peer, "script", caught(line))
     assert (done.status != 0, f"add --file {name}" in done.err) == (True, True), done.err
+
+
+@pytest.mark.parametrize(
+    ("value", "name", "expected"),
+    [
+        ("os.path.getsize(n('seton'))", "notes", 4),
+        ("len(glob.glob(n('*/tuo')))", "out", 2),
+        ("len(os.listdir(n('tuo')))", "out", 2),
+        ("os.system('rm -rf ' + n('tuo')) or os.path.exists(n('a/tuo'))", "out", False),
+        ("len(next(os.fwalk(n('tuo')))[2])", "out", 2),
+    ],
+)
+def test_what_only_a_placeholder_tells_fails_the_job_that_has_none(
+    peer, unwatched, value, name, expected
+):
+    body = caught(f"print({value})")
+    done = submit(unwatched, "script", body)
+    assert (done.status != 0, f"add --file {name}" in done.err) == (True, True), done.err
+    if features.HAS_PROC:
+        runs(submit(peer, "script", body), f"{expected}\nwent on\n")
 
 
 def test_a_lookup_below_a_descriptor_is_answered_as_at_home(peer):
@@ -243,7 +277,8 @@ def test_a_shell_script_fails_if_its_python_has_missed_a_file(peer):
     runs(peer("submit", "--file", "notes", *command), "")
 
 
-def test_what_a_shell_may_have_removed_is_not_said_to_exist(peer):
+def test_what_a_shell_may_have_removed_is_not_said_to_exist(unwatched):
+    peer = unwatched
     (peer.folder / "train.py").write_text(TRAIN)
     (peer.folder / "launch.sh").write_text("#!/bin/sh\nA=ou; rm -rf ${A}t\npython3 train.py\n")
     runs(peer("submit", "launch.sh"), "2 ['0', '1'] False\nNone False 1\n")
@@ -354,7 +389,7 @@ print(os.listdir("project"), *sorted(grid.map(lambda entry: entry.is_dir() and e
 
 
 def test_a_folder_with_too_many_names_fails_only_what_depends_on_them(peer):
-    for number in range(unsent.NAMES_MAX + 1):
+    for number in range(unsent.PLACEHOLDERS_MAX + 1):
         (peer.folder / f"out/{number}.png").touch()
     (peer.folder / "out/t.csv").write_text("sent")
     body = "os.makedirs(n('b/c/tuo')); shutil.copy('job.py', n('x/tuo')); print('done')"
@@ -402,7 +437,7 @@ def test_only_the_jobs_own_search_above_the_project_counts(peer, tmp_path):
 
 def test_path_with_two_leading_slashes_is_answered_beside_an_unlisted_folder(peer) -> None:
     (peer.folder / "images").mkdir()
-    for number in range(6000):
+    for number in range(unsent.PLACEHOLDERS_MAX + 1):
         (peer.folder / f"images/{number}.png").touch()
     done = peer("submit", "--", "sh", "-c", "echo see https://example.org/usage >&2; exit 3")
     assert done.status == 3, done.err
