@@ -19,7 +19,7 @@ import posixpath
 import stat
 from collections.abc import Iterable, Iterator, Mapping
 from io import FileIO
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 
 class Unsent(NamedTuple):
@@ -28,6 +28,10 @@ class Unsent(NamedTuple):
     mode: int
     size: int = 0
     time_ns: int = 0
+    is_input: bool = False
+    """True for a file that is sent to only some of a job's commands, which replace its placeholder
+    while they run (see `grid.api.commands.input_copies`).
+    """
 
     @property
     def is_folder(self) -> bool:
@@ -69,9 +73,9 @@ class Listing:
         """The number of unsent files and folders."""
         self.largest_bytes: int = document.get("largest", 0)
         self._texts: dict[str, str] = document.get("folders", {})
-        self._folders: dict[str, dict[str, list[int] | None]] = {}
+        self._folders: dict[str, dict[str, list[Any] | None]] = {}
 
-    def folder(self, name: str) -> Mapping[str, list[int] | None]:
+    def folder(self, name: str) -> Mapping[str, list[Any] | None]:
         """Return a folder's entries in their order at home, each with the fields of `Unsent`."""
         if name not in self._folders and name in self._texts:
             self._folders[name] = json.loads(self._texts[name])

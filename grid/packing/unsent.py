@@ -46,7 +46,7 @@ import re
 import stat
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import filterfalse, islice
 from pathlib import Path
 from typing import Final
 
@@ -66,6 +66,10 @@ from grid.packing.without import Without
 PLACEHOLDERS_MAX: Final = 120_000
 """The number of unsent files and folders that get placeholders. Each takes about 25 µs in each copy
 of the job's folder. A folder for which no room is left is closed.
+"""
+INPUT_FOLDERS_MAX: Final = 1_000
+"""The commands' own files get placeholders only if they lie in at most this many folders. Each of
+those takes two of the machine's watches in every worker.
 """
 NAMES_MAX: Final = 5_000
 """The number of entries, and of the names that are taken from a folder without placeholders."""
@@ -142,6 +146,8 @@ class Scan:
         """
         self._placeholders: dict[str, os.stat_result] = {}
         """The status of each file and folder that gets a placeholder."""
+        self._inputs: dict[str, os.stat_result] = {}
+        """The same for the files that only some of the commands get."""
         self._order: dict[str, list[str]] = {}
         """The names in each folder that the job may have, as the disk lists them."""
         self._ordered_count = 0
@@ -175,6 +181,14 @@ class Scan:
         self._run(str(snapshot.top))
         if "as-is" in options:
             self._send_earlier_output()
+
+    def add_inputs(self, paths: set[str]) -> None:
+        """Give the files of single commands placeholders for the others, if all have room."""
+        has_room = len(paths) + len(self._placeholders) <= PLACEHOLDERS_MAX
+        if has_room and len({*map(os.path.dirname, paths)}) <= INPUT_FOLDERS_MAX:
+            for path in filterfalse(self._without.covers, paths):
+                with contextlib.suppress(OSError):
+                    self._inputs[path] = os.stat(path)
 
     def write(self, staging: Path, collector: FileCollector, specs: list[FileSpec]) -> str:
         """Write the listing into `staging`, and return its path.
@@ -243,11 +257,11 @@ class Scan:
         return {name: self._unsent(inside + name) for name in self._order[folder]}
 
     def _unsent(self, path: str) -> Unsent | None:
-        if (status := self._placeholders.get(path)) is None:
+        if (status := self._placeholders.get(path) or self._inputs.get(path)) is None:
             return None
         if stat.S_ISDIR(status.st_mode):
             return Unsent(stat.S_IFDIR)
-        return Unsent(status.st_mode, status.st_size, status.st_mtime_ns)
+        return Unsent(status.st_mode, status.st_size, status.st_mtime_ns, path in self._inputs)
 
     @property
     def closed(self) -> list[str]:

@@ -125,7 +125,7 @@ def test_a_submitted_job_has_the_documented_patches_and_no_others(one: Peer, mor
         pytest.skip(f"no sandbox here: {probe().why}")
     (one.folder / "stays.csv").touch()
     if more:
-        (one.folder / "loop").symlink_to(one.folder.parent)
+        (one.folder / "tool.egg-info").mkdir()
     found, script = one.job(SURVEY).json, one.folder / "job.py"
     assert replaced(found["script"], script) == documented(
         ALL, SCRIPT, STARTED, JOB, JOBS_SCRIPT, UNSENT, *more

@@ -5,6 +5,9 @@ The only command of a job takes the files that the peer has extracted, if possib
 a time, and gives an unchanged folder back. A data set of many small files is thus written once.
 Where an extracted file may be a hard link to a blob, its folder is mounted read-only, so it can't
 be moved.
+
+The other commands' files have placeholders. A copy takes the place of its own, which the worker's
+reset creates again.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from typing import Final
 
 from grid.api.commands import plan
 from grid.api.errors import GridError
-from grid.api.folders import opens
+from grid.api.folders import opens, placeholders
 from grid.api.patches import exists
 from grid.api.session.current import current
 from grid.ipc import wire
@@ -62,6 +65,7 @@ class InputCopies:
             elif not exists(folder):
                 mkdir(folder)
         for path, mode in files.items():
+            placeholders.discard(os.path.abspath(path))
             state = may_move and _state(path)
             if not (state or (may_move and _move(fetch(plan.input_name(path)), path))):
                 _copy(path)

@@ -2,10 +2,11 @@
 
 A batch job runs one shell command for each item. With `--each '*.txt'`, for example, the command
 for a.txt gets only that text file, which is called its *own file*. In a local shell loop it would
-see b.txt too. If it fails with "b.txt: No such file", the user is told to add `--file b.txt`.
+see b.txt too, so b.txt normally has a placeholder (see `grid.worker.child.placeholders`). Where it
+has none and the command fails with "b.txt: No such file", the user is told to add `--file b.txt`.
 
-The checks run in the process that collects the commands' results. The grid can't see which files a
-program looks for, so there are only two clues:
+The checks run in the process that collects the commands' results. The grid then can't see which
+files a program looks for, so there are only two clues:
 
 - `check_errors` searches a failed command's stderr for the names of other commands' own files, of
   files that were not uploaded, and of missing virtual environments.
@@ -23,6 +24,7 @@ import glob
 import os
 import re
 from collections.abc import Iterable
+from itertools import filterfalse
 from typing import Any, Final
 
 from grid.api.commands import error_paths, plan
@@ -30,7 +32,7 @@ from grid.api.errors import tell
 from grid.api.folders import outside_writes, unsent_hooks, unsent_messages
 from grid.api.folders.changes import Key
 from grid.api.session.current import current
-from grid.ipc import advice
+from grid.ipc import advice, project_listing
 from grid.ipc.phrases import command
 
 WARNINGS_MAX: Final = 3
@@ -59,6 +61,7 @@ class OwnFiles:
         """The names, listings and folders that have caused a warning."""
         self._failures = 0
         self.names = {name for line in lines for name in self._names_in(line)}
+        self._listing = project_listing.read(current().setup.unsent)
 
     def _names_in(self, line: str) -> list[str]:
         """Return the names of the own files of the command in this line of the plan."""
@@ -67,12 +70,12 @@ class OwnFiles:
 
     @functools.cached_property
     def _by_listing(self) -> dict[str, list[str]]:
-        """A map from each folder's listing pattern to the own files and subfolders in it.
+        """A map from each folder's pattern to the own files and subfolders that a listing lacks.
 
         For example, "data/a/x.txt" is under "data/a/*", and "data/a" is under "data/*".
         """
         names_by_pattern: dict[str, list[str]] = {}
-        for name in sorted(_with_folders(self.names)):
+        for name in sorted(_with_folders(filterfalse(self._listing.unsent, self.names))):
             names_by_pattern.setdefault(f"{glob.escape(os.path.dirname(name))}/*", []).append(name)
         return names_by_pattern
 

@@ -335,6 +335,8 @@ def _write_tarball(
         logs=command.logs,
         links=links,
     )
+    if len(command.items or ()) > 1:
+        scan.add_inputs({*files.own.files.values()}.difference(database_copies.superseded))
     # With a recipe (see `write_plan`), the plan is rebuilt when the job starts. That plan lists no
     # folders, so the tarball must create them.
     if plan.RECIPE in plan_files:

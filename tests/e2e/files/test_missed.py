@@ -36,6 +36,10 @@ def peer(two, tmp_path):
     return two
 
 
+NO_PLACEHOLDER = "--without", "data1/y.csv"
+"""The command whose item this is gets it all the same."""
+
+
 def warnings_in(done):
     """Return the lines that advise a `--file`, apart from the summary of files not uploaded."""
     lines = [line for line in done.err.splitlines() if line.startswith(("grid: ", "warning: "))]
@@ -74,7 +78,7 @@ def test_a_failed_command_is_told_of_the_unsent_file_that_it_needs(peer, line, n
 def test_a_failed_command_is_told_of_another_commands_file_that_its_error_names(peer):
     (peer.folder / "data1/y.csv").touch()
     line = 'cat "$(echo $0 | tr x y)"'
-    done = peer("submit", "--each", "data1/*", "--", "sh", "-c", line, "{}")
+    done = peer("submit", *NO_PLACEHOLDER, "--each", "data1/*", "--", "sh", "-c", line, "{}")
     assert (done.status, advised(done)) == (1, ["data1/y.csv"]), done.err
 
 
@@ -91,7 +95,7 @@ def test_the_folder_of_an_input_counts_as_listed_only_if_the_command_lists_it(
     (peer.folder / "data1/y.csv").touch()
     command = ["--", "sh", "-c", LIST_OFTEN if lists else "cat $0"]
     words = ["--each", "data1/*", *command, "{}"] if is_one_of_many else [*command, "data1/x.csv"]
-    done = peer("submit", *words)
+    done = peer("submit", *NO_PLACEHOLDER, *words)
     # A single command's listing is seen at the submission, which then sends the folder.
     assert (done.status, bool(warnings_in(done))) == (0, lists and is_one_of_many), done.err
 
@@ -100,7 +104,12 @@ def test_the_folder_of_an_input_counts_as_listed_only_if_the_command_lists_it(
 @pytest.mark.parametrize("caller", ["a command", "the script"])
 def test_a_program_that_lists_a_folder_sees_its_unsent_files_without_a_warning(peer, caller):
     (peer.folder / "data1/y.csv").touch()
-    words = ["--", "sh", "-c", LIST_OFTEN.replace("$0", "$(echo 1atad | rev)/x") + "; ls d*1"]
+    words = [
+        "--",
+        "sh",
+        "-c",
+        LIST_OFTEN.replace("$0", "$(echo 1atad | rev)/x") + "; ls $(echo 1atad | rev)",
+    ]
     if caller == "the script":
         words = [peer.script(f"import os; os.system({words[-1]!r})")]
     done = peer("submit", "--file", "data1/x.csv", *words)
@@ -124,13 +133,13 @@ os.read(queue, 4096)
 
 
 @pytest.mark.skipif(not HAS_PROC, reason="needs inotify")
-def test_a_command_is_told_of_the_files_that_only_other_commands_get(peer):
+def test_a_command_that_lists_the_inputs_of_the_others_causes_no_warning(peer):
     (peer.folder / "data1/y.csv").touch()
     done = peer(
         "submit", "--each", "data1/*", "--", "sh", "-c", f"{LIST_OFTEN}; ls $(dirname $0)", "{}"
     )
-    runs(done, "x.csv\ny.csv\n")
-    assert advised(done) == ["data1/y.csv"]
+    runs(done, "x.csv\ny.csv\n" * 2)
+    assert advised(done) == []
 
 
 @sees_programs

@@ -180,6 +180,22 @@ def test_each_command_starts_with_the_placeholders_that_another_has_changed(peer
     assert [name for name in contents(peer.folder) if name.startswith("data")] == []
 
 
+@pytest.mark.parametrize("peer", WRAPPERS, indirect=True)
+@pytest.mark.parametrize("options", [[], ["--resumable"]])
+def test_a_command_sees_the_inputs_of_the_others_but_reads_only_its_own(peer, options):
+    (peer.folder / "in").mkdir()
+    for name in "a", "bb", "ccc":
+        (peer.folder / f"in/{name}").write_text(name)
+    each = "submit", *options, "--each", "in/*", "--", "sh", "-c"
+    line = (
+        "cat $0; echo $(stat -c %s $(dirname $0)/*); case $0 in *a) rm $0;; *b) echo >> $0;; esac"
+    )
+    failed = peer(*each, "cat $(dirname $0)/* || true", "{}")
+    assert (failed.status, "the job needs in/" in failed.err) == (1, True), failed.err
+    runs(peer(*each, line, "{}"), "a1 2 3\nbb1 2 3\nccc1 2 3\n")
+    assert contents(peer.folder / "in") == {"bb": "bb\n", "ccc": "ccc"}
+
+
 def test_changes_reach_later_tasks_and_an_extended_file_stays_guarded(peer):
     text = """
 import grid, subprocess

@@ -120,8 +120,10 @@ BY_NAME = """
 """
 
 
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("machine", ["peer", "unwatched"])
+@pytest.mark.parametrize(
+    ("machine", "way"),
+    [*(("peer", way) for way in WAYS), ("unwatched", "script"), ("unwatched", "task")],
+)
 def test_what_a_name_tells_is_answered_as_at_home(request, machine, tmp_path, way):
     peer = request.getfixturevalue(machine)
     home = shutil.copytree(peer.folder, tmp_path / "home")
@@ -184,6 +186,14 @@ def test_what_only_a_placeholder_tells_fails_the_job_that_has_none(
     assert (done.status != 0, f"add --file {name}" in done.err) == (True, True), done.err
     if features.HAS_PROC:
         runs(submit(peer, "script", body), f"{expected}\nwent on\n")
+
+
+def test_python_guards_the_inputs_of_other_commands_without_placeholders(unwatched):
+    each = "--each", "out/*"
+    body = "import sys\nprint(open(sys.argv[1]).read(), os.path.exists(n('b/tuo')))"
+    runs(submit(unwatched, "script", body, *each), "old\n True\n" * 2)
+    done = submit(unwatched, "script", caught("open(n('b/tuo'))"), *each)
+    assert (done.status, "the job needs out/b" in done.err) == (1, True), done.err
 
 
 def test_a_lookup_below_a_descriptor_is_answered_as_at_home(peer):

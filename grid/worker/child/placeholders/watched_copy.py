@@ -149,7 +149,8 @@ class WatchedCopy:
         is_overwritten = is_needed and use.is_written and self._is_logged_as_overwritten(name)
         if is_needed and self._is_guarded(name) and not is_overwritten:
             raise MissedError(name)
-        if mask & (DELETE | MOVED_AWAY):
+        # A command reports the removal of its own input by itself.
+        if mask & (DELETE | MOVED_AWAY) and not entry.is_input:
             self._deleted[name] = not self.pauses
         was_placeholder = name not in self._released
         self._release(name)
