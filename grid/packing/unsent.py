@@ -264,6 +264,10 @@ class Scan:
         return Unsent(status.st_mode, status.st_size, status.st_mtime_ns, path in self._inputs)
 
     @property
+    def has_placeholders(self) -> bool:
+        return bool(self._placeholders or self._inputs)
+
+    @property
     def closed(self) -> list[str]:
         """The folders of the project that have unsent entries of which the job won't know.
 
@@ -428,14 +432,14 @@ class Scan:
     def _is_behind_kept_link(self, path: str) -> bool:
         return not _with_parents([path]).isdisjoint(self._links.targets)
 
-    def _has_placeholders(self, folder: str, prefix: str) -> bool:
+    def _gets_placeholders(self, folder: str, prefix: str) -> bool:
         return not (prefix or self._is_personal(folder))
 
     def _room(self, folder: str, prefix: str = "") -> int:
         """Return the number of a folder's unsent names that can be listed."""
         if self._entries_read >= ENTRIES_MAX:
             return 0
-        if self._has_placeholders(folder, prefix):
+        if self._gets_placeholders(folder, prefix):
             return max(0, PLACEHOLDERS_MAX - len(self._placeholders))
         return NAMES_MAX if len(self._listed) < NAMES_MAX else 0
 
@@ -467,7 +471,7 @@ class Scan:
         self, folder: str, entries: list[os.DirEntry[str]], order: list[str], prefix: str
     ) -> None:
         """List a folder's unsent entries, and queue its subfolders. `prefix` is "" or "./"."""
-        has_placeholders = self._has_placeholders(folder, prefix)
+        has_placeholders = self._gets_placeholders(folder, prefix)
         is_hidden = self._is_hidden(folder)
         for entry in entries:
             if entry.is_dir():

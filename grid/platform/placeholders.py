@@ -65,9 +65,14 @@ def unstamp(path: str) -> None:
     c_function("utimensat")(_AT_FDCWD, os.fsencode(path), times, _AT_SYMLINK_NOFOLLOW)
 
 
+def can_be_watched() -> bool:
+    """Return True if this system reports the opens of files."""
+    return c_function("inotify_init1") is not None
+
+
 def can_exist_in(folder: str) -> bool:
     """Return True if the files in this folder can be sparse, keep a stamp, and be watched."""
-    if c_function("inotify_init1") is None:
+    if not can_be_watched():
         return False
     name = f".probe-{os.urandom(8).hex()}"
     create(folder, name, 0o600, _PROBE_BYTES, 0)

@@ -230,6 +230,8 @@ class Capacity(Message, tag=171, frozen=True):
     offer: Offer
     until_s: codec.Time = 0.0
     """The Unix time by which a borrowed machine leaves, or 0."""
+    can_watch: bool = False
+    """True if the machine can watch placeholders (see `Trait.PLACEHOLDERS`)."""
 
 
 class StopCommands(Message, tag=172, frozen=True):

@@ -190,6 +190,9 @@ def pack_command(
     )
     if not command.program.is_python:
         hidden_paths.check(calls, prepared, links, scan.lacks)
+    has_placeholders = scan.has_placeholders and not command.is_shell
+    if has_placeholders and closed_folders.runs_own_code(command, scan.sent):
+        submission.needs.append(Trait.PLACEHOLDERS)
     if refusal := closed_folders.refusal(command, scan, submission.options):
         if "dry-run" not in options:
             raise refusal

@@ -23,6 +23,7 @@ from dht.core.membership import Certificate
 from grid.ipc.answers.machines import Members
 from grid.peer.members.directory import MET_MAX
 from grid.peer.queue.offers import machine_row, total_offer
+from grid.platform import placeholders
 from grid.protocol import codec, policy, queueing
 from grid.protocol.job import JobSpec
 from grid.protocol.messages import Capacity, Offer, encode
@@ -96,7 +97,8 @@ class Capacities:
             self._tell(peer)
 
     def _tell(self, peer: PeerId) -> None:
-        self._outgoing.post(peer, Capacity(self.own(), self._profile.options.until_s or 0.0))
+        until_s = self._profile.options.until_s or 0.0
+        self._outgoing.post(peer, Capacity(self.own(), until_s, placeholders.can_be_watched()))
 
     def withdraw(self) -> None:
         """Tell the connected peers not to wait for this machine, which is leaving for good."""
@@ -147,6 +149,13 @@ class Capacities:
             and not self.missing_targets(peer, spec)
             and policy.refusal(member.certificate, placement.policy(member.info), spec) is None
         }
+
+    def watchers(self, spec: JobSpec) -> list[PeerId]:
+        """Return the machines that could hold a job and watch its placeholders, with this one."""
+        others = [peer for peer, member in self.fitting(spec).items() if member.capacity.can_watch]
+        own = self.own()
+        fits = own.slots and own.total.covers(queueing.needs_of(spec))
+        return [*others, self._mesh.id] if fits and placeholders.can_be_watched() else others
 
     def missing_shares(self, peer: PeerId, spec: JobSpec) -> list[str]:
         """Return the submitter's and the linked shared folders that a machine is known to lack."""

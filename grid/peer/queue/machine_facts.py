@@ -10,7 +10,9 @@ from grid.peer.queue.placement import Placer
 from grid.peer.rest.neighbours import WORKING
 from grid.protocol.job import JobId, JobSpec
 from grid.protocol.messages import Resting
+from grid.protocol.queueing import needs_of
 from grid.protocol.resources import Resources
+from grid.protocol.traits import Trait
 from grid.replication.placement import Tenure, tenure
 from grid.scheduler.helpers.machines import MachineFacts
 
@@ -52,6 +54,12 @@ def machine_facts(
             and not neighbours.states.get(peer, WORKING).rests
         ]
 
+    def can_watch() -> dict[PeerId, bool]:
+        if Trait.PLACEHOLDERS not in spec.needs or (spec.placement and spec.placement.on):
+            return {}
+        watchers = placer.capacities.watchers(spec)
+        return {peer: peer in watchers for peer in access.runners([me, *mesh.connected()], spec)}
+
     return MachineFacts(
         placer.offers.survey,
         offers,
@@ -63,4 +71,6 @@ def machine_facts(
         job=job,
         idle=idle,
         lacks_targets=lambda peer: bool(placer.capacities.missing_targets(peer, spec)),
+        can_watch=can_watch,
+        needs=needs_of(spec),
     )

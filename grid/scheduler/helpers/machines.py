@@ -40,3 +40,7 @@ class MachineFacts:
     """Returns those machines in `offers` that work, but have all their slots free."""
     lacks_targets: PeerPredicate = lambda peer: False
     """Returns True if a machine lacks shared folders that the job needs, and another has them."""
+    can_watch: Callable[[], Mapping[PeerId, bool]] = dict
+    """Says which of the job's machines can watch placeholders. It is empty unless that matters."""
+    needs: Resources = Resources()  # noqa: RUF009
+    """The resources of a task that asks for none itself."""

@@ -28,6 +28,9 @@ For example, task 7 dies of SIGILL on the leader A while B is busy. It is parked
 work. B's result bans A, whose remaining tasks all go to B. Had B died of SIGILL too, that would
 have been an ordinary failure.
 
+A job that needs its placeholders *shuns* the machines that can't watch them, as if they were
+banned, but only while a machine that can is connected and works.
+
 A job with `--verify` has no preferences, because its gate decides who runs which task.
 """
 
@@ -126,7 +129,7 @@ class MachinePreferences:
     def __post_init__(self) -> None:
         self.banned = codec.decode_note(self._scheduler.notes, NOTE, list[PeerId]) or []
         self.shunned: list[PeerId] = []
-        """The machines that are banned or have reached `TRIALS_MAX`, while another can work."""
+        """The machines that get none of the tasks which another can run."""
         self.parked: dict[Task, None] = {}
         self._runner = self._scheduler.runner
         self._preferences: dict[Task, _Preference] = {}
@@ -139,6 +142,9 @@ class MachinePreferences:
         """The needs of the tasks that the `shunned` machines don't get."""
         if self.banned:
             self._nursery.start_soon(self._survey, _Preference())
+        # This machine must not begin a command before the first sweep.
+        if self._has_unwatched():
+            self._look_at_machines()
 
     # ---- runs that end ----
 
@@ -285,7 +291,7 @@ class MachinePreferences:
 
     def sweep(self) -> None:
         """Derive the waiting tasks' preferences anew. Call this once per heartbeat."""
-        if not (self._preferences or self.banned or self.shunned):
+        if not (self._preferences or self.banned or self.shunned or self._has_unwatched()):
             return
         for task in [task for task in self._preferences if self._scheduler.is_over(*task)]:
             del self._preferences[task]
@@ -323,8 +329,22 @@ class MachinePreferences:
             for needs in self._runner.store.needs
             if any(offer.covers(needs) for offer in others)
         }
+        if unwatched := self._unwatched(suspects):
+            suspects += unwatched
+            self._covered.add(self._facts.needs)
         self.shunned = suspects if self._covered else []
         self._runner.shunned = self._covered if me in suspects else set()
+
+    def _has_unwatched(self) -> bool:
+        return not all(self._facts.can_watch().values())
+
+    def _unwatched(self, suspects: list[PeerId]) -> list[PeerId]:
+        """Return the machines that must leave the job to those which can watch placeholders."""
+        can_watch = self._facts.can_watch() if self._scheduler.gate.allows_referrals else {}
+        able = (peer for peer in can_watch if peer not in suspects and peer not in self._unable)
+        if not any(can_watch[peer] and self._works(peer) for peer in able):
+            return []
+        return [peer for peer in can_watch if not can_watch[peer]]
 
     def shuns(self, peer: PeerId, needs: Resources) -> bool:
         """Return True if a machine must get no tasks with these needs."""

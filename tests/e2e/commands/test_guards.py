@@ -90,13 +90,9 @@ TABLE = {
         "socket.create_connection(server.getsockname())",
         "",
     ),
-    "test of an unsent file": Row(
-        "print(Path(name('la+bels.c+sv')).exists())",
-        "add --file labels.csv",
-        "True\n",
-    ),
+    "test of an unsent file": Row("print(Path(name('la+bels.c+sv')).exists())", "", "True\n"),
     "glob of an unsent folder": Row(
-        "print(glob.glob(name('ima+ges/+*.j+pg')))", "add --file images", fails=True
+        "print(glob.glob(name('ima+ges/+*.j+pg')))", "", "['images/1.jpg']\n"
     ),
     "caught error for an unsent file": Row(
         "try: open(name('la+bels.c+sv'))\nexcept Exception: pass",
@@ -234,26 +230,25 @@ def test_a_program_gets_its_own_modules_from_a_folder_that_it_adds(peer: Peer, w
         (peer.folder / name).write_text("OWN = 1")
     done = peer("submit", "--file", "lib", *WAYS[way], peer.script(OWN_MODULES))
     assert re.fullmatch(r"set\(\)\n\[]\n\[] True <\S+SourceFileLoader .*\n", done.out), done.err
-    assert "add --file labels.csv" in done.err
     assert ("--share /lab/data" in done.err) == (not probe().why)
 
 
 @pytest.mark.full  # It needs a package index.
-def test_a_resumable_module_is_warned(peer: Peer):
-    (peer.folder / "labels.csv").touch()
-    script = peer.script(PRELUDE + TABLE["test of an unsent file"].code)
+def test_a_resumable_module_is_guarded(peer: Peer):
+    (peer.folder / "labels.csv").write_text("1")
+    script = peer.script(PRELUDE + TABLE["caught error for an unsent file"].code)
     done = peer(
         "submit", "--resumable", "--with", "msgspec", "--file", script, "--", "python", "-m", "job"
     )
-    assert "grid: the job looked for labels.csv" in done.err
+    assert (done.status != 0, "add --file labels.csv" in done.err) == (True, True), done.err
 
 
+@pytest.mark.skipif(bool(probe().why), reason="needs the sandbox")
 def test_a_later_attempt_does_not_repeat_a_warning(peer: Peer):
-    (peer.folder / "labels.csv").touch()
-    code = TABLE["test of an unsent file"].code + "\nsys.exit(os.environ['GRID_ATTEMPT'] == '0')"
+    code = TABLE["test of a cached file"].code + "\nsys.exit(os.environ['GRID_ATTEMPT'] == '0')"
     done = peer("submit", "--resumable", "--retries", "1", peer.script(PRELUDE + code))
-    assert (done.status, done.out) == (0, "True\nTrue\n")
-    assert done.err.count("grid: the job looked for labels.csv") == 1
+    assert (done.status, done.out) == (0, "")
+    assert (done.err.count("starts again"), done.err.count("with --cache")) == (1, 1), done.err
 
 
 WAITING = """\

@@ -11,11 +11,12 @@ import sys
 
 import pytest
 
-from grid.platform import open_filter
+from grid.platform import features, open_filter
 from grid.platform.features import HAS_PROC
 from grid.worker.processes import placeholder_folders
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import Grid, runs, until
+from tests.e2e.survival.jobs import see_each_other
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not HAS_PROC, reason="needs inotify")]
 sandboxed = pytest.mark.skipif(
@@ -340,6 +341,23 @@ def test_placeholders_count_towards_no_limit_on_the_disk(grid):
     os.truncate(peer.folder / "big", 50 << 30)
     for way in "command", "script":
         runs(submit(peer, way, "stat -c %s @big"), f"{50 << 30}\n")
+
+
+@pytest.mark.clocks("failures")
+@pytest.mark.parametrize("is_leader_blind", [False, True])
+def test_shell_code_prefers_the_machines_that_can_watch(grid, is_leader_blind):
+    blind = grid.home()
+    blind.wrapper = ["env", f"{features.VARIABLE}=1"]
+    watcher = grid.join(blind.start(slots=2), slots=1)
+    see_each_other([blind, watcher])
+    submitter = blind if is_leader_blind else watcher
+    project(submitter.folder)
+    write_script(submitter.folder, "sleep 0.2; [ -f @log ] && echo seen || echo unseen")
+    line = "submit", "--array", "1-6", "--", "bash", "run.sh"
+    runs(submitter(*line), "seen\n" * 6)
+    if is_leader_blind:
+        watcher.stop()
+        runs(blind(*line), "unseen\n" * 6)
 
 
 def test_a_linked_folder_has_placeholders(peer):
