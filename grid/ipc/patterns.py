@@ -93,6 +93,8 @@ MARKS = ".grid.unsent"
 `grid.api.folders.unsent_list`). Each removed path is a folder in it that holds `REMOVAL_MARK`.
 """
 REMOVAL_MARK = ".removed"
+GONE_MARK = ".gone"
+"""This mark stands beside `REMOVAL_MARK` for a folder that the job has not made again at once."""
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
 """The folders inside the standard library's folder that hold third-party packages."""
 

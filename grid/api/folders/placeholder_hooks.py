@@ -5,7 +5,8 @@ without their flags. Here the flags and the caller are known:
 
     open("a.csv")         raises an error with a traceback, and the job fails even if it is caught
     open("a.csv", "w")    finds no old file
-    open("a.csv", "a")    finds no old file, and the new one is marked as extending the user's
+    open("a.csv", "a")    appends to the placeholder, as any other program does
+    os.stat("a.csv")      still has the whole size after the fork server has cut the zeros off
 
 A file that Python reads only for itself, such as the source for a traceback, stays absent.
 """
@@ -15,15 +16,18 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import stat
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder
-from os import lstat, unlink  # These are the functions without the grid's patches.
+from os import chmod, lstat, unlink  # These are the functions without the grid's patches.
 from typing import Final, NoReturn
 
+from grid.api import patches
 from grid.api.folders import observer, unsent_list
 from grid.api.folders.observer import Action, Event
-from grid.api.folders.unsent_list import Mark
+from grid.api.folders.placeholders import check
 from grid.api.module_lookup import frame_module
 from grid.ipc import project_listing, wire
 from grid.platform import placeholders
@@ -33,9 +37,14 @@ _TOUCHING: Final = os.O_WRONLY | os.O_CREAT
 """`Path.touch` opens a file with these flags. The fork server sees whether a write follows."""
 
 
-def guard(setup: wire.Setup, fail: Callable[[str], NoReturn]) -> None:
-    """Install the hooks. `fail` gets the name of a placeholder whose content is needed."""
-    hooks = _Hooks(setup, fail)
+def guard(
+    setup: wire.Setup, fail: Callable[[str], NoReturn], is_users: Callable[[Event], object]
+) -> None:
+    """Install the hooks. `fail` gets the name of a placeholder whose content is needed, and
+    `is_users` tells the user's calls from the grid's.
+    """
+    hooks = _Hooks(setup, fail, is_users)
+    observer.subscribe(Action.TEST, after=hooks.after_stat)
     # The other hooks must find the file as the call will.
     observer.subscribe(Action.OPEN, before=hooks.before_open, is_first=True)
     observer.subscribe(Action.OPEN_DESCRIPTOR, before=hooks.before_open, is_first=True)
@@ -49,8 +58,20 @@ def _is_for_traceback(event: Event) -> bool:
     return "linecache" in modules and not _SHOWING_CODE.isdisjoint(modules)
 
 
+def _restore_mode(path: str, mode: int, _call: patches.Call) -> None:
+    """Give a new file the mode of the placeholder that the call would have reused."""
+    with contextlib.suppress(OSError):
+        chmod(path, mode)
+
+
 class _Hooks:
-    def __init__(self, setup: wire.Setup, fail: Callable[[str], NoReturn]) -> None:
+    def __init__(
+        self,
+        setup: wire.Setup,
+        fail: Callable[[str], NoReturn],
+        is_users: Callable[[Event], object],
+    ) -> None:
+        self._is_users = is_users
         self._root = setup.code
         self._listing = project_listing.read(setup.unsent)
         self._fail = fail
@@ -71,16 +92,31 @@ class _Hooks:
         name, size = self._placeholder(path)
         if not name or flags & (os.O_EXCL | os.O_DIRECTORY):
             return
-        is_append = flags & os.O_APPEND and not flags & (os.O_RDWR | os.O_TRUNC)
-        is_rewritten = flags & os.O_TRUNC or is_append or not size
-        if is_rewritten and flags & os.O_CREAT:
-            if is_append and size:
-                unsent_list.mark(self._root, name, Mark.EXTENDED)
+        is_appending = flags & os.O_APPEND and not flags & os.O_RDWR
+        is_touching = flags & (os.O_ACCMODE | os.O_CREAT) == _TOUCHING
+        if (flags & os.O_TRUNC or not size) and flags & os.O_CREAT:
+            mode = stat.S_IMODE(lstat(path).st_mode)
             unlink(path)
-        elif size and not is_rewritten and flags & (os.O_ACCMODE | os.O_CREAT) != _TOUCHING:
+            event.call.after.append(partial(_restore_mode, path, mode))
+        elif size and not (flags & os.O_TRUNC or is_appending or is_touching):
             if _is_for_traceback(event):
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), event.given)
             self._fail(name)
+
+    def after_stat(self, event: Event) -> None:
+        """Add the user's bytes to the size of a file that has only the job's rows."""
+        name, status = event.path.removeprefix(f"{self._root}/"), event.call.result
+        entry = self._listing.unsent(name)
+        if not (entry and status and unsent_list.is_extended(self._root, name)):
+            return
+        if self._is_users(event):
+            # A program may just have overwritten the file.
+            check()
+            if unsent_list.is_extended(self._root, name):
+                _, (fields, more) = status.__reduce__()
+                fields = [*fields]
+                fields[stat.ST_SIZE] += entry.size
+                event.call.result = os.stat_result(fields, more)
 
     def before_rename(self, event: Event) -> None:
         name, size = self._placeholder(event.below_descriptor().path)

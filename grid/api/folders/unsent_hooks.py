@@ -187,7 +187,7 @@ class _Unsent:
         observer.subscribe(Action.LIST, before=_located(self._before_listing))
         observer.subscribe(Action.MATCH, before=_located(self._before_matching))
         if setup.has_placeholders:
-            placeholder_hooks.guard(setup, self._fail_at_placeholder)
+            placeholder_hooks.guard(setup, self._fail_at_placeholder, self._caller)
         if not (self.names.kinds or self.names.unlisted or self.names.has_hashes):
             return
         observer.subscribe(Action.PROBE, after=_located(self._after_test))

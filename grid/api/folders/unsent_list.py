@@ -80,6 +80,7 @@ class Mark(enum.StrEnum):
     """The ways in which the job may have changed an unsent path, with all below it."""
 
     REMOVED = patterns.REMOVAL_MARK
+    GONE = patterns.GONE_MARK
     DOUBTFUL = ".doubtful"
     """Another program may have removed it."""
     EXTENDED = ".extended"

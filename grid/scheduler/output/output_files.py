@@ -39,7 +39,14 @@ import msgspec
 import trio
 
 from grid.ipc import frames, wire
-from grid.ipc.patterns import MARKS, RECEIPTS, REMOVAL_MARK, REMOVED_INPUTS, unfinished_folder
+from grid.ipc.patterns import (
+    GONE_MARK,
+    MARKS,
+    RECEIPTS,
+    REMOVAL_MARK,
+    REMOVED_INPUTS,
+    unfinished_folder,
+)
 from grid.ipc.terminal import IDLE_RECEIPT
 from grid.platform.notifications import COUNTING
 from grid.platform.stubs import Content
@@ -51,6 +58,7 @@ from grid.replication.raft.limits import ENTRY_BYTES_MAX
 from grid.scheduler.output.origins import Origins, open_below
 from grid.scheduler.output.output_search import (
     Found,
+    Submitted,
     Tally,
     folder_of,
     left_in,
@@ -174,16 +182,10 @@ async def _keep(
     )
     with suppress(OSError), open_below(top, REMOVED_INPUTS) as listed:
         removed_names += os.fsdecode(listed.read(OUTPUT_NAME_CHARS_MAX)).split("\0")
-    cleared_names: list[str] = []
-    with suppress(OSError), trees.opened(top, MARKS) as marks:
-        entries = await trio.to_thread.run_sync(list, trees.walk(marks))
-        parts = (posixpath.split(name) for name, _ in entries)
-        cleared_names = [
-            name
-            for name, mark in parts
-            # The marks in the base snapshot are those of earlier steps.
-            if mark == REMOVAL_MARK and f"{MARKS}/{name}/{mark}" not in submitted_states
-        ]
+    marks = await trio.to_thread.run_sync(_new_marks, top, submitted_states)
+    cleared_names = [name for name, mark in marks if mark == REMOVAL_MARK]
+    gone_folders = (name for name, mark in marks if mark == GONE_MARK)
+    removed_names += (name for name in gone_folders if not _has_folder(top, name))
     receipts = b""
     with suppress(OSError), open_below(top, RECEIPTS) as listed:
         receipts = listed.read(RECEIPTS_BYTES_MAX)
@@ -242,6 +244,20 @@ async def _keep(
         bases = b""
     failure = why and f"{loss_message}: {why}"
     return KeptOutput(files, failure, tuple(file_list.contents), removed, receipts, bases)
+
+
+def _new_marks(top: int, submitted_states: Submitted) -> list[tuple[str, str]]:
+    """Return the (name, mark) pairs for unsent paths, without those of earlier steps."""
+    with suppress(OSError), trees.opened(top, MARKS) as marks:
+        paths = (path for path, _ in trees.walk(marks) if f"{MARKS}/{path}" not in submitted_states)
+        return [*map(posixpath.split, paths)]
+    return []
+
+
+def _has_folder(top: int, name: str) -> bool:
+    with suppress(OSError), trees.opened(top, name):
+        return True
+    return False
 
 
 def _packed_removed_names(names: list[str], files: Sequence[OutputFile]) -> bytes:

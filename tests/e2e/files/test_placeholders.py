@@ -144,6 +144,7 @@ def test_a_read_stops_the_job_and_nothing_of_it_arrives(peer, way):
         "mkdir new; ln @big new/link",
         "ln -s @big link; wc -l link",
         "chmod +x @big",
+        "touch @big",
         "echo row >> @big; wc -l @big",
         "echo row >> @big; sort @big > sorted; mv sorted @big",
         "printf X | dd of=@big conv=notrunc",
@@ -165,12 +166,20 @@ def test_each_use_of_the_content_stops_the_job(peer, way, line):
         "echo new > part; mv part @log; cat @log",
         "echo new > @log; cat @log",
         "head -c 4 /dev/zero > @log",
-        "touch @log; true 2>> @big",
+        "touch @log @flag; echo row >> @log; true 2>> @big",
     ],
 )
 @pytest.mark.parametrize("way", ["command", "script"])
 def test_what_needs_no_old_content_is_as_at_home(peer, way, line):
     assert_as_at_home(peer, way, line)
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_removed_folder_stays_only_if_it_is_made_again(peer, way):
+    (peer.folder / "cache").mkdir()
+    (peer.folder / "cache/old").write_text("old\n")
+    runs(submit(peer, way, "rm -r @data @cache; mkdir @cache"), "")
+    assert ((peer.folder / "data").exists(), os.listdir(peer.folder / "cache")) == (False, [])
 
 
 def test_each_command_starts_with_the_placeholders_that_another_has_changed(peer):
@@ -210,6 +219,20 @@ print(run("gib tac"), grid.submit(run, "atad sl ;gib tac").result(), end="")
     assert (peer.folder / "log").read_text() == "old\n1\n2\n"
     for reader in 'run("gol tac")', 'grid.submit(run, "gol tac").result()':
         assert_stopped(peer.job(text + reader), "log")
+
+
+@pytest.mark.parametrize("peer", WRAPPERS, indirect=True)
+def test_python_finds_the_whole_size_of_a_file_that_it_appends_to(peer):
+    text = """
+import os, grid
+def add(row):
+    with open("gol"[::-1], "a") as file:
+        file.write(row if file.tell() else "header")
+    return os.path.getsize(file.name)
+print(add("a"), grid.submit(add, "b").result(), add("c"))
+"""
+    runs(peer.job(text), "5 6 7\n")
+    assert (peer.folder / "log").read_text() == "old\nabc"
 
 
 def test_a_caught_failure_of_a_task_fails_the_job_and_is_not_reused(peer):

@@ -152,11 +152,7 @@ class WatchedCopy:
         # A command reports the removal of its own input by itself.
         if mask & (DELETE | MOVED_AWAY) and not entry.is_input:
             self._deleted[name] = not self.pauses
-        was_placeholder = name not in self._released
         self._release(name)
-        # Python's hook removes a placeholder before an append, and has left a mark.
-        if was_placeholder and mask & DELETE and unsent_list.is_extended(self.root, name):
-            self._extended[name] = b""
 
     def _on_lost_folder(self, name: str, mask: int) -> None:
         for each, entry in self.listing.unsent_below(name):
@@ -258,7 +254,7 @@ class WatchedCopy:
                     self._check_unwritten(name, is_touched=use.is_touched)
 
     def _check_unwritten(self, name: str, *, is_touched: bool) -> None:
-        """Raise MissedError if a placeholder was mapped or given another mode."""
+        """Raise MissedError if a placeholder was mapped, or given another mode or time."""
         entry, status = self._entry(name), os.lstat(f"{self.root}/{name}")
         # An overwrite may have begun since the last event.
         if status.st_size != entry.size:
@@ -266,7 +262,14 @@ class WatchedCopy:
         # Reading through a memory map causes no event, but sets the access time.
         is_stamped = placeholders.is_stamped(name, status)
         is_mapped = entry.size and not (is_stamped or is_touched)
-        if is_mapped or (status.st_mode ^ entry.mode) & 0o377:
+        is_changed = status.st_mtime_ns != entry.time_ns or (status.st_mode ^ entry.mode) & 0o377
+        # An empty file is whole, so it can go home like any other output.
+        if is_changed and not entry.size:
+            self._release(name)
+            self._log(name, open_log.REPLACED)
+            placeholders.unstamp(f"{self.root}/{name}")
+            return
+        if is_mapped or is_changed:
             raise MissedError(name)
         if not is_stamped:
             placeholders.stamp(self.root, name, status.st_mtime_ns)
@@ -314,9 +317,12 @@ class WatchedCopy:
             if name in self._extended:
                 continue
             entry = self.listing.unsent(name)
-            is_gone = not entry or entry.is_folder or not os.path.lexists(f"{self.root}/{name}")
-            if is_gone and not unsent_list.has_mark(self.root, name, Mark.REMOVED):
+            is_folder = not entry or entry.is_folder
+            is_gone = not os.path.lexists(f"{self.root}/{name}")
+            if (is_folder or is_gone) and not unsent_list.has_mark(self.root, name, Mark.REMOVED):
                 unsent_list.mark(self.root, name, Mark.REMOVED)
+            if is_folder and is_gone and not unsent_list.has_mark(self.root, name, Mark.GONE):
+                unsent_list.mark(self.root, name, Mark.GONE)
             if is_by_job:
                 self._log(name, open_log.REMOVED, open_log.REPLACED)
         self.pauses += 1
@@ -375,4 +381,5 @@ class WatchedCopy:
         """Remove the empty folders that exist only because the user has them."""
         for name in sorted(self.listing.unsent_folders, reverse=True):
             with contextlib.suppress(OSError):
-                os.rmdir(f"{self.root}/{name}")
+                if not unsent_list.has_mark(self.root, name, Mark.REMOVED):
+                    os.rmdir(f"{self.root}/{name}")

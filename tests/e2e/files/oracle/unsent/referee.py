@@ -3,7 +3,10 @@
 No file of a project has a zero byte, and no step writes one, so each comes from a placeholder. A
 result can also rest on zeros without having any, as a checksum does. After a failure, each of the
 user's files must therefore be as it was, or as it is after the run at home. The second is right for
-an item that has succeeded.
+an item that has succeeded, and so is its row in the log that all items append to.
+
+A download can't tell a file that was removed and created again from one that was overwritten. With
+the default mode, either keeps the mode of the user's file, as it does if that file was sent.
 """
 
 from __future__ import annotations
@@ -14,7 +17,8 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from tests.e2e.files.oracle.runs import Entry
+from tests.e2e.files.oracle.runs import UMASK, Entry
+from tests.e2e.files.oracle.unsent.generator import LOG
 
 FAILURE = re.compile(r"the job needs (.+?), which was not sent with it: ")
 JOB_FOLDER = re.compile(r"grid-[0-9a-f]+(/|$)")
@@ -94,6 +98,12 @@ def _files(job: Run, *allowed: dict[str, Entry]) -> Iterator[Fault]:
     kind = "a failed job has changed a file" if job.status else "other files with status 0"
     for path in sorted(set(job.after).union(*allowed)):
         found, expected = job.after.get(path), [folder.get(path) for folder in allowed]
+        old, at_home = job.before.get(path), expected[-1]
+        if old and at_home and at_home.mode == 0o666 & ~UMASK:
+            expected.append(at_home._replace(mode=old.mode))
+        if job.status and path == LOG and old and at_home:
+            rows = at_home.content.removeprefix(old.content).splitlines(keepends=True)
+            expected += (at_home._replace(content=old.content + row) for row in rows)
         if found not in expected and not JOB_FOLDER.match(path):
             right = " or ".join(str(each or "absent") for each in expected)
             yield Fault(kind, f"{path}\n  expected: {right}\n  found:    {found or 'absent'}")
