@@ -38,6 +38,11 @@ def is_stamped(name: str, status: os.stat_result) -> bool:
     return status.st_atime < STAMPS_S and status.st_atime == _stamp_s(name)
 
 
+def may_be_one(status: os.stat_result) -> bool:
+    """Return False if a file is certainly no placeholder that has got another name."""
+    return bool(status.st_size) and (not status.st_blocks or status.st_atime < STAMPS_S)
+
+
 def create(root: str, name: str, mode: int, size: int, time_ns: int) -> None:
     """Create a placeholder below the folder `root`. Raises FileExistsError if the name is taken."""
     file = os_open(f"{root}/{name}", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

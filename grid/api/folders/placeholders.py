@@ -43,6 +43,8 @@ class Action(enum.IntEnum):
     """Judge all events so far."""
     CHECK_LINKS = enum.auto()
     """Also examine each placeholder, because one may have been used through a hard link."""
+    CHECK_FILE = enum.auto()
+    """Also examine one file, which may be a hard link to a placeholder that was removed."""
     PAUSE = enum.auto()
     """Check, mark the removed files, and allow reading the appended ones until `RESUME`. The answer
     says whether `DETACH` must follow.
@@ -55,9 +57,11 @@ class Action(enum.IntEnum):
 
 
 class Request(msgspec.Struct, array_like=True):
-    """A message to the fork server. Only `Action.WATCH` has the further fields."""
+    """A message to the fork server. The fields after `name` belong to `Action.WATCH`."""
 
     action: Action
+    name: bytes = b""
+    """The file of `Action.CHECK_FILE`."""
     setup: wire.Setup | None = None
     umask: int = 0
     has_log: bool = False
@@ -100,7 +104,7 @@ def watch(setup: wire.Setup, *, has_log: bool, can_be_watched: bool) -> None:
     """Have the fork server watch the placeholders, or else remove them."""
     global _connection
     without_secrets = msgspec.structs.replace(setup, env={}, argv=(), inherited=b"")
-    request = Request(Action.WATCH, without_secrets, processes.umask(), has_log)
+    request = Request(Action.WATCH, b"", without_secrets, processes.umask(), has_log)
     if root and not (can_be_watched and _ask(request)):
         _give_up(setup)
     if _connection is not None and not root:
@@ -128,7 +132,13 @@ def folders() -> list[str]:
 
 def is_hidden(path: str, status: os.stat_result) -> bool:
     """Return True if the file with this absolute path and status may hold a placeholder's zeros."""
-    return bool(root) and placeholders.is_stamped(path[len(root) + 1 :], status)
+    if not root:
+        return False
+    if placeholders.is_stamped(name := path[len(root) + 1 :], status):
+        return True
+    if placeholders.may_be_one(status) and exists(f"{root}/{patterns.MARKS}"):
+        _ask(Request(Action.CHECK_FILE, os.fsencode(name)))
+    return False
 
 
 def discard(path: str) -> None:

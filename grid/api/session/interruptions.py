@@ -13,7 +13,8 @@ on without its file. The grid learns only that some call was interrupted (see
 - Those workers can't see how a program opens a file. The interrupted worker therefore leaves them
   the appends that it has seen, in the log at `open_log.interrupted_path`.
 - The script's process can't take back what it has printed, so the job fails. That process is paused
-  only if it has stubs, and the opens of its own Python code are never interrupted.
+  only if it has stubs or is strict (see `grid.worker.child.placeholders`), and the opens of its own
+  Python code are never interrupted.
 
 A worker whose folder is an overlay mount exits in the same way if the grid has refused a call that
 the overlay would get wrong (see `grid.platform.overlays`). The job's new workers on this machine
@@ -35,8 +36,8 @@ CHECK_S: Final = 10.0
 a task that waits for the effect of a call which has failed.
 """
 SCRIPT_FAILED: Final = (
-    "a signal interrupted C code or a program of the script while the grid was checking whether "
-    "to fetch a large file for it, so the job's results may be wrong: run that step as a task, "
+    "a signal interrupted C code or a program of the script while the grid was checking a file "
+    "that it opened, so the job's results may be wrong: run that step as a task, "
     "as with grid.submit(step).result(), which the grid can repeat"
 )
 TASK_INTERRUPTED: Final = (

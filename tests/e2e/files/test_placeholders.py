@@ -158,6 +158,14 @@ def test_each_use_of_the_content_stops_the_job(peer, way, line):
     assert (peer.folder / "big").read_text() == FILES["big"]
 
 
+@pytest.mark.parametrize("peer", WRAPPERS, indirect=True)
+@pytest.mark.parametrize("way", ["command", "script", "task"])
+@pytest.mark.parametrize("use", ["wc -l new/link", "echo row >> new/link"])
+def test_a_placeholder_that_is_moved_by_a_hard_link_stops_the_job(peer, way, use):
+    assert_stopped(submit(peer, way, f"mkdir new; ln @big new/link; rm @big; {use}"), "big")
+    assert (peer.folder / "big").read_text() == FILES["big"]
+
+
 @pytest.mark.parametrize(
     "line",
     [

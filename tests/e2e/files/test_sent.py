@@ -154,7 +154,7 @@ def test_what_is_too_large_to_go_along_is_asked_for(peer: Peer) -> None:
     assert (refused.status, refused.out) == (2, "")
     assert "Add --file large" in refused.error
     late = peer.job(
-        "from pathlib import Path\nfolder = Path('large')\nprint([*(lambda some: some.glob('*'))(folder)])"
+        "from pathlib import Path\nfolder = Path('large')\n[each.read_bytes() for each in (lambda some: some.glob('*'))(folder)]"
     )
     assert (late.status, late.out) == (1, "")
     assert "was not sent with it: add --file large." in late.err
@@ -219,8 +219,7 @@ def test_folder_behind_a_link_never_passes_for_an_empty_one(one: Peer, request) 
     (one.folder / "linked").symlink_to(unshared.name)
     script = "import glob; print(glob.glob('linked/*.csv'), glob.glob('linked/*.none'))"
     done = one.job(script)
-    assert (done.status, done.out) == (1, "")
-    assert "add --file linked" in done.err
+    runs(done, "['linked/a.csv'] []\n")
     runs(one.job(script, "--file", "linked/*.csv"), "['linked/a.csv'] []\n")
 
 

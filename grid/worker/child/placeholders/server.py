@@ -151,6 +151,7 @@ class PlaceholderServer:
             # The leader collects the script's files as it has left them.
             if copy and copy.setup.role == "driver":
                 copy.check_links()
+                copy.check_all_files()
                 copy.pause()
                 copy.detach()
                 copy.remove_empty_folders()
@@ -190,11 +191,12 @@ class PlaceholderServer:
             return
         answer = False
         with self._judging(child):
-            answer = self._carry_out(child, request.action)
+            answer = self._carry_out(child, request)
         if child.copy is not None:
             os.write(child.connection, YES if answer else NO)
 
-    def _carry_out(self, child: _Child, action: Action) -> bool:
+    def _carry_out(self, child: _Child, request: Request) -> bool:
+        action = request.action
         if action in (Action.RESUME, Action.RESET):
             if copy := self._up_to_date(child):
                 recreated = copy.follow_marks(restores=action is Action.RESET)
@@ -210,6 +212,8 @@ class PlaceholderServer:
                 copy.detach()
             elif action is Action.CHECK_LINKS:
                 copy.check_links()
+            elif action is Action.CHECK_FILE:
+                copy.check_file(os.fsdecode(request.name))
         return False
 
     def _up_to_date(self, child: _Child) -> WatchedCopy | None:

@@ -86,6 +86,8 @@ class WatchedCopy:
         self._released: set[str] = set()
         self._deleted: dict[str, bool] = {}
         """The names that were removed since the last `pause`. True if the job has done that."""
+        self._unlinked: dict[str, Unsent] = {}
+        """The placeholders that the job has removed or replaced. Each may have another name."""
         self._own_events = Counter[tuple[str, int]]()
         """The events that this module's own looks have caused, and that are yet to be read."""
         self._removal_marks = unsent_list.marked_names(self.root, Mark.REMOVED)
@@ -149,6 +151,8 @@ class WatchedCopy:
         is_overwritten = is_needed and use.is_written and self._is_logged_as_overwritten(name)
         if is_needed and self._is_guarded(name) and not is_overwritten:
             raise MissedError(name)
+        if entry.size and not self.pauses and self._is_guarded(name):
+            self._unlinked[name] = entry
         # A command reports the removal of its own input by itself.
         if mask & (DELETE | MOVED_AWAY) and not entry.is_input:
             self._deleted[name] = not self.pauses
@@ -290,6 +294,25 @@ class WatchedCopy:
                 if (is_changed or status.st_nlink > 1) and self._is_guarded(name):
                     raise MissedError(name)
 
+    def check_file(self, name: str) -> None:
+        """Raise MissedError if a file is a placeholder that was moved, as by `ln a b; rm a`."""
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            status = os.lstat(f"{self.root}/{name}")
+            if placeholders.may_be_one(status) and not placeholders.is_stamped(name, status):
+                # A stub for a file that was sent has no blocks either.
+                is_new = not os.path.lexists(f"{self.setup.base_snapshot}/{name}")
+                found = status.st_size, status.st_mtime_ns
+                for old, entry in self._unlinked.items():
+                    is_alike = is_new and found == (entry.size, entry.time_ns)
+                    if is_alike or placeholders.is_stamped(old, status):
+                        raise MissedError(old)
+
+    def check_all_files(self) -> None:
+        """Do that for every file. The process must have ended, or it would notice the listings."""
+        for folder, _, bases in os.walk(self.root) if self._unlinked else ():
+            for base in bases:
+                self.check_file(f"{folder}/{base}"[len(self.root) + 1 :])
+
     def assume_use_of_all(self) -> None:
         """Make up for lost events in a strict process, which can't have read a placeholder."""
         self._own_events.clear()
@@ -369,6 +392,8 @@ class WatchedCopy:
         """End a pause, all of whose events must have been read."""
         self.pauses -= 1
         self._released.difference_update(recreated)
+        for name in recreated:
+            self._unlinked.pop(name, None)
         self._checked_ns |= dict.fromkeys(recreated, time.time_ns())
         self._extended = {}
         for name in sorted(unsent_list.marked_names(self.root, Mark.EXTENDED) & self._released):

@@ -145,14 +145,14 @@ def started(setup: Setup, product: Path, folder: Path, slots: int = 2) -> Iterat
     The far peer has `slots` slots, and the near one has one.
     """
     variables = {**setup.variables, "PYTHONPATH": os.pathsep.join(map(str, (product, ROOT)))}
+    # The tests' usual share would show their folders, and pause every open beside unsent files.
+    variables["GRID_SHARE"] = ""
     folder.mkdir()
     if setup.has_links:
         folder = link_to_new_folder(folder / "disk")
         for name in "HOME", "XDG_CACHE_HOME", "TMPDIR":
             variables[name] = str(link_to_new_folder(folder / name.lower()))
         link_to_new_folder(folder / FAR).chmod(0o700)
-        # The sandbox would otherwise show these folders, like all those of the tests.
-        variables["GRID_SHARE"] = ""
     with Grid(folder) as grid:
         grid.stopped_clocks = frozenset(clocks.CLOCKS)
         grid.wrapper, grid.options = setup.wrapper, ["--no-discovery"]

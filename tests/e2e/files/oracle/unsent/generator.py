@@ -90,6 +90,10 @@ NEEDY = {
 }
 """The weights of the operations for which a job may fail, if their file has an unsent content."""
 WEIGHTS = HARMLESS | NEEDY
+SHOWING_SIZES = "stat", "find", "overwrite"
+"""Only Python does these after an append to an unsent file. As the manual says, other programs may
+find a size that lacks the user's rows.
+"""
 ON_TREES = "list", "find", "search"
 ON_SUBFOLDERS = "remove folder", "copy folder", "rename folder"
 
@@ -152,6 +156,8 @@ class _Generator:
             path: "" if file.is_sent else path for path, file in self.program.files.items()
         }
         self._used: list[str] = []
+        self._extended: set[str] = set()
+        """The unsent files that a step of a job with tasks has appended to."""
         self._step_count = 0
         self._is_needy = rng.random() < NEEDY_SHARE
         choices = [SHELL, C, PERL, *([PYTHON, PYTHON] if kind.is_python else [])]
@@ -242,6 +248,10 @@ class _Generator:
         spellings = SPELLINGS[operation]
         reader = self._rng.choice(self._readers)
         reader = reader if reader in spellings else SHELL
+        if operation in SHOWING_SIZES and not self._extended.isdisjoint(self._below(path)):
+            reader = PYTHON
+        if operation == "append" and self._origins.get(path) and self.program.kind.name == "tasks":
+            self._extended.add(path)
         # `choice` draws more or fewer bits for another length, which would change all later steps
         # on a machine that lacks a reader.
         [spelling] = self._rng.choices(spellings[reader])
