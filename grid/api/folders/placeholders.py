@@ -114,10 +114,10 @@ def watch(setup: wire.Setup, *, has_log: bool, can_be_watched: bool) -> None:
 
 def _give_up(setup: wire.Setup) -> None:
     global root
-    for name, entry in sorted(_listing.unsent_below(), reverse=True):
-        if not entry.is_folder:
-            discard(f"{root}/{name}")
-        elif not exists(f"{setup.base_snapshot}/{name}"):
+    for name, _ in _listing.unsent_below():
+        discard(f"{root}/{name}")
+    for name in reversed(folders()):
+        if not exists(f"{setup.base_snapshot}/{name}"):
             with contextlib.suppress(OSError):
                 os.rmdir(f"{root}/{name}")
     root = ""
