@@ -5,6 +5,7 @@ These are the user's file, the job's, and the version that both last shared (see
 The first row that fits decides, and `Comparison.action` has a test for each.
 
     the user's file                     the job's file           action
+    has the rows of a job it resumes    appended                 APPEND
     missing, or as the job had it       any                      WRITE
     any                                 has arrived before       LEAVE
     a copy of the job's, or its start   any                      WRITE
@@ -34,6 +35,7 @@ import os
 import stat
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from difflib import SequenceMatcher
 from enum import Enum, auto
 from functools import cached_property
 from pathlib import Path
@@ -129,6 +131,8 @@ class Comparison:
 
     def action(self) -> Action:
         """Return what the download must do with the file, by the table at the top."""
+        if self._rows_beyond_resumed is not None:
+            return Action.APPEND
         if self._is_replaceable():
             return Action.WRITE
         if self._has_arrived():
@@ -155,6 +159,8 @@ class Comparison:
 
     def rows(self) -> Iterator[bytes]:
         """Yield the rows that `Action.APPEND` adds to the user's file."""
+        if self._rows_beyond_resumed is not None:
+            return iter([self._rows_beyond_resumed])
         if self._is_joined:
             return iter([self._rows_beyond_joined or b""])
         present = next(iter(chunks_of(self._path)), b"")
@@ -292,6 +298,23 @@ class Comparison:
             rows = rest
         return rows
 
+    @cached_property
+    def _rows_beyond_resumed(self) -> bytes | None:
+        """The job's rows without those that came with the failed job that it resumes, or None.
+
+        The items that the job has kept bring their rows once more.
+        """
+        is_first = self.shared is None or self.shared.kind == Kind.SUBMISSION
+        if not (is_first and self.is_appended and has_data(self._path)):
+            return None
+        if not (found := self._history.rows_of_resumed(self._path)) or self._is_too_large():
+            return None
+        (left, rows_bytes), own = found, Path(self._path).read_bytes()
+        if not _begins_with([own], left):
+            return None
+        rows = rows_of(self._path, self._bodies(self._file), (self._sent or EMPTY).size, own)
+        return _without_lines(b"".join(rows), own[max(0, left.size - rows_bytes) : left.size])
+
     def _is_too_large(self) -> bool:
         return max(self.version.size, os.path.getsize(self._path)) > COMPARED_BYTES_MAX
 
@@ -372,6 +395,23 @@ def _without_block(rows: bytes, block: bytes) -> bytes | None:
     without_first = text.replace(sought, b"\n", 1)
     without_last = b"\n".join(text.rsplit(sought, 1))
     return without_first[1:] if without_first == without_last else None
+
+
+def _without_lines(rows: bytes, arrived: bytes) -> bytes:
+    """Return `rows` without the lines that have arrived, which may lie among the others."""
+    old, new = arrived.splitlines(keepends=True), rows.splitlines(keepends=True)
+    # Long runs of lines go first, so that records with an equal line in them stay whole.
+    unmatched, rest = Counter[bytes](), []
+    for tag, old_start, old_end, start, end in SequenceMatcher(None, old, new).get_opcodes():
+        if tag != "equal":
+            unmatched.update(old[old_start:old_end])
+            rest += new[start:end]
+    kept = []
+    for line in rest:
+        unmatched[line] -= 1
+        if unmatched[line] < 0:
+            kept.append(line)
+    return b"".join(kept)
 
 
 def _begins_with(chunks: Iterable[bytes], version: Version | None) -> bool:

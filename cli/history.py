@@ -269,6 +269,8 @@ class History:
         dependencies = (earlier.id for each in descriptions for earlier in each.after or ())
         self._ancestors = dict.fromkeys([*self.attempts[1:], *dependencies])
         self._submitted_s = descriptions[-1].submitted_s if descriptions else 0.0
+        self.resumed: list[History] = []
+        """The failed jobs of commands whose finished items this job has kept, newest first."""
 
     @classmethod
     def of(cls, home: Path, client: Client, job: str) -> History:
@@ -282,7 +284,16 @@ class History:
                 if not last.reuses or record.of_job(last.id, Kind.SUBMISSION):
                     break
                 descriptions.append(client.ask(Description, "show", job=last.reuses))
-        return cls(record, job, descriptions)
+        history = cls(record, job, descriptions)
+        last = descriptions[-1]
+        with suppress(ControlError):
+            while last.reuses and len(history.resumed) < ATTEMPTS_MAX:
+                last = client.ask(Description, "show", job=last.reuses)
+                earlier = cls(record, last.id, [last])
+                if earlier.has_succeeded or Trait.COMMANDS not in last.needs:
+                    break
+                history.resumed.append(earlier)
+        return history
 
     @property
     def receipt(self) -> int:
@@ -360,6 +371,18 @@ class History:
             for job, each in downloads.items()
             if job not in self.attempts and self._descendants(job).isdisjoint(downloads)
         ]
+
+    def rows_of_resumed(self, path: str) -> tuple[Version, int] | None:
+        """Return the file that a resumed job's download has left, and the bytes of rows in it."""
+        jobs = {each.job: number for number, each in enumerate(self.resumed)}
+        for each in self.record.of_path(path) if jobs else ():
+            if each.job in jobs and each.kind == Kind.DOWNLOAD:
+                # A retry has the files of the job before it.
+                submitted = (earlier.originals for earlier in self.resumed[jobs[each.job] :])
+                originals = next((found for found in submitted if found.folder), Originals())
+                base = originals.sent.get(path)
+                return each.result_version, each.size - (base.size if base else 0)
+        return None
 
     def _descendants(self, job: str) -> set[str]:
         return {row.result.decode() for row in self.record.of_job(job, Kind.DESCENDANT)}

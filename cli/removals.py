@@ -60,6 +60,11 @@ def carry_out(
             staying.append(path)
         else:
             steps.append(Step(path, stamp_of(path), ABSENT, ABSENT))
+    # A link that the job got as one holds no data, so nothing of it needs to be kept.
+    for path in filter(os.path.islink, removed - paths - written):
+        is_as_submitted = os.lstat(path).st_ctime < history.originals.taken_s
+        if is_as_submitted and _is_inside(path, folder) and not is_protected(path):
+            os.unlink(path)
     planner.announce(steps)
     for step in steps:
         aside.keep_previous(step.path, "", Reason.REMOVED)

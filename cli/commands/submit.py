@@ -121,10 +121,11 @@ def submit(flags: SubmitFlags, line: Sequence[str]) -> None:
             job = replace(job, command=command_jobs.paced(job.command, flags))
             command_jobs.check_cpus(job.command, flags)
             reusing.check_programs(job.command, job.reuse, job.kept, job.notes)
-            if flags.ask_again:
+            if flags.ask_again and not flags.dry_run:
                 Answers(os.getcwd()).forget()
             # The terminal belongs to the job if that takes its input or its items from there.
-            job = replace(job, may_ask=not (flags.detach or flags.reads_stdin))
+            may_ask = not (flags.detach or flags.reads_stdin)
+            job = replace(job, may_ask=may_ask, ignores_answers=flags.ask_again and flags.dry_run)
             status = _dry_run(job) if flags.dry_run else _submit(job, flags.local, flags.notify)
     except KeyboardInterrupt:
         console.say("Interrupted before the job was accepted: nothing runs")
@@ -169,6 +170,8 @@ class Job:
     """The user's files, once the job is packed."""
     may_ask: bool = False
     """True if the user may be asked about unsent files, provided that there is a terminal."""
+    ignores_answers: bool = False
+    """True in a dry run that shows the job as it would be without the remembered answers."""
 
     def remember_files(self, home: Home, id_: str) -> None:
         """Save the versions of the user's files, with which the download compares them."""
@@ -343,6 +346,7 @@ class _Lacking(Exception):
 
     job: Job
     missed: Missed
+    status: int
     can_restart: bool
     """False if a file or a pipe has got some of the job's output, and would get it twice."""
     conclude: Callable[[], int]
@@ -364,10 +368,11 @@ def _with_questions(job: Job, attempt: Callable[[Job], int]) -> int:
         except _Lacking as lacking:
             if not lacking.missed.ask():
                 return lacking.conclude()
+            # The next attempt would add the rows of a download once more.
+            lacking.discard()
             if not lacking.can_restart:
                 console.alert("Run the command again, since its output has been written in part.")
-                return lacking.conclude()
-            lacking.discard()
+                return lacking.status
             reuse, kept = lacking.missed.job.id, lacking.missed.kept()
             job = replace(lacking.job, notes=[], originals=Originals(), reuse=reuse, kept=kept)
 
@@ -652,7 +657,8 @@ def _follow(
             if missed := Missed.of(Home.open(), output_stream.client, output_stream.job):
                 can_restart = sys.stdout.isatty() or not output_stream.has_printed
                 later = partial(conclude_later, status)
-                raise _Lacking(job, missed, can_restart, later, Staging(missed.job.id, into).remove)
+                discard = Staging(missed.job.id, into).remove
+                raise _Lacking(job, missed, status, can_restart, later, discard)
         return _conclude(job, output_stream.client, output_stream.job, output, status, home)
     except Detached:
         if home is not None:
@@ -754,7 +760,8 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     # 1. Complete the options.
     _add_stdin(job, options, staging)
     job.originals.program = program_of(job.command, job.module, job.script)
-    remembered = [] if job.in_place else Answers(os.getcwd()).apply(options, job.originals.program)
+    has_answers = not (job.in_place or job.ignores_answers)
+    remembered = Answers(os.getcwd()).apply(options, job.originals.program) if has_answers else []
     # A shell's user sees at once what it lacks.
     if job.is_shell:
         options["checks-variables"] = False

@@ -107,13 +107,9 @@ class Answers:
     """The answers for the project that a working folder belongs to."""
 
     def __init__(self, folder: str) -> None:
-        from grid.packing import inputs, project, repositories
+        from grid.packing import project_settings
 
-        nearest = project.find(Path(folder, project.PYPROJECT))
-        root = repositories.root_of(Path(folder)) or (nearest.root if nearest else folder)
-        is_project = advice.contains(str(root), folder) and not inputs.holds_home(root)
-        self.root = str(root) if is_project else folder
-        """The top of the repository, or else the folder with the project's settings."""
+        self.root = str(project_settings.top_of(Path(folder)))
         home = Home.open()
         place = home.path if home.joined else platformdirs.user_state_path("peergrid")
         self._file = place / FOLDER / blake3(os.fsencode(self.root)).hexdigest(16)

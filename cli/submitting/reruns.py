@@ -47,7 +47,7 @@ SHOWN_CHARS_MAX: Final = 7
 """A longer value of `--env` may be a secret, so it is neither saved nor shown."""
 INPUT: Final = "INPUT_FILE"
 """This word in a saved line stands for input that came from a pipe, and can't be read again."""
-_UNSENT = b"was not sent with it: "
+_UNSENT: Final = re.compile(rb"the job needs [^\0\n]{1,4096}? was not sent with it: [^\n]{0,4096}")
 """These words are part of the failure for an unsent file (see `unsent_messages.asked_for`)."""
 _RERUN_OPTIONS = ("--reuse", "--keep-results-of")
 _INPUT_OPTIONS = ("--stdin", "--each-line", "--each-row", "--commands")
@@ -172,7 +172,11 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
     is_resumable = Trait.RESUMABLE in description.needs
     has_items = Trait.COMMANDS in description.needs and any(stage.total > 1 for stage in stages)
     may_retry = has_items or is_resumable
-    if may_retry and _has_lacked_files(client, job):
+    lack = _lack_of(client, job)
+    # Only the command that has followed the job has shown its stderr.
+    if lack and may_have_retry and lack not in description.error:
+        console.say(clean(lack))
+    if lack and may_retry:
         console.say("Submit the job again with the option that its failure names.")
         may_retry = False  # A retry has the same files.
     exported = _offer_retry(home, client, description) if may_retry else []
@@ -194,13 +198,15 @@ def offer(home: Home, client: Client, job: str, may_have_retry: bool = False) ->
     console.raw_stderr(os.fsencode(f"To resume with your current files: {line_of(home, job)}\n"))
 
 
-def _has_lacked_files(client: Client, job: str) -> bool:
-    """Return True if an ended job's stderr has the failure for a file that was not sent."""
+def _lack_of(client: Client, job: str) -> str:
+    """Return the first failure in an ended job's stderr for a file that was not sent, or ""."""
+    lack = b""
     with suppress(ControlError):
-        events = client.stream("logs", job=job, from_stdout=-1)
-        # `sum` reads the stream to its end, which the next request on this connection needs.
-        return sum(_UNSENT in body for _, _, body in events) > 0
-    return False
+        # The next request on this connection needs the stream to be read to its end.
+        for _, _, body in client.stream("logs", job=job, from_stdout=-1):
+            if not lack and (match := _UNSENT.search(body)):
+                lack = match[0]
+    return os.fsdecode(lack)
 
 
 def _offer_retry(home: Home, client: Client, job: Description) -> list[str]:

@@ -82,6 +82,10 @@ ABSENT = FACT + "absent/"
 """This prefix marks a pattern for paths that the job may find missing."""
 EMPTY = FACT + "empty/"
 """This prefix marks a listed file that has no content."""
+INNER_LINK = FACT + "link/"
+"""This prefix marks an entry for a link within the project, which counts only in a process without
+placeholders. The link may lead nowhere there.
+"""
 HASHED = FACT + "hashed/"
 """This prefix marks the hash that stands in the place of an entry (see `hashed`)."""
 SALT = FACT + "salt/"

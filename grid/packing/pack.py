@@ -51,6 +51,7 @@ from grid.packing import (
     inputs,
     job_path,
     libraries,
+    project_settings,
     sent_line,
     tarball,
     unsent,
@@ -149,6 +150,7 @@ def pack(
         [*pack_files, *database_copies.superseded],
         submission.options_with_env,
         links=links,
+        project=project_settings.top_of(collector.cwd),
     )
     links.add_to(tarball_contents)
     notes += prepared.folders.notes(collector, scan)
@@ -435,7 +437,8 @@ def _divide_files(
     files = [*priority_files, *automatic_files]
     # The tarball's root will lie above all these folders. Those of `pack_files` count too, because
     # such files are placed into the same tree.
-    folders = [*collector.bases, *map(Path, {*map(os.path.dirname, (*files, *pack_files))})]
+    folders = [*collector.bases, project_settings.top_of(collector.cwd)]
+    folders += [*map(Path, {*map(os.path.dirname, (*files, *pack_files))})]
     omitted_folders = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
     # The third argument lists folders to create even if they stay empty. A job with `--after`
     # inherits other jobs' files, which may lie anywhere, so its tarball's root is that of the disk.

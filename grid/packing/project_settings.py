@@ -21,7 +21,7 @@ from grid.ipc import script_header
 from grid.ipc.errors import PackError
 from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import command
-from grid.packing import inputs, project, without
+from grid.packing import inputs, project, repositories, without
 from grid.packing.packages import settings
 from grid.packing.terms import ConfinedSpec, JobOptions, OptionValues
 
@@ -29,6 +29,17 @@ ADDITIVE: Final = "files", "with", "requirements", "without"
 """The options whose lists are joined, instead of one replacing the other."""
 PLACE: Final = re.compile(r"(?<!\S)(?:#|prefix: ).*|(?:(?<!\S)-[a-z])?([^\s=@;,'\"\[\]]+)")
 """Matches a comment or conda's unused prefix, or in group 1 a word that may be a path or a URL."""
+
+
+def top_of(folder: Path) -> Path:
+    """Return the top folder of a working folder's project.
+
+    That is the top of the repository, or else the folder with the project's settings, or else
+    `folder` itself. A project never holds the home folder.
+    """
+    nearest = project.find(folder / project.PYPROJECT)
+    top = repositories.root_of(folder) or (nearest.root if nearest else folder)
+    return top if folder.is_relative_to(top) and not inputs.holds_home(top) else folder
 
 
 def read(folder: Path) -> OptionValues:

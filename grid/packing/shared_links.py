@@ -43,7 +43,7 @@ class SharedLinks:
         self._without = Without(submission.options)
         self._members = functools.cache(lambda: members(submission.options))
         self.targets: dict[str, str] = {}
-        """The target of each link that is kept. Both paths are absolute."""
+        """The target of each link that is kept, by the link's absolute path."""
 
     def keep(self, link: str) -> bool:
         """Keep a link and return True, if it leads out of the project into a shared folder."""

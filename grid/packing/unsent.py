@@ -6,9 +6,10 @@ nothing, and might silently compute a wrong result. Every job therefore carries 
 unsent files (`grid.ipc.project_listing`), from which each machine makes placeholders. The listing
 also has the order of each folder's entries.
 
-It covers all that lies below the *base folders*: the working folder, the script's, and those of the
-user's other code. It also covers the entries of any other folder that the job has, except for the
-tarball's root. It leaves out `.git`, caches, virtual environments, peers' data folders (homes), the
+It covers all that lies below the *base folders*: the working folder, the script's, those of the
+user's other code, and the top of the project. It also covers the entries of any other folder that
+the job has, except for the tarball's root. A link within the project goes into the tarball as one.
+It leaves out `.git`, caches, virtual environments, peers' data folders (homes), the
 logs and folders that earlier jobs have left, and what `--without` names.
 
 What can have no placeholder is an *entry*, against which the job checks Python's failed lookups
@@ -51,7 +52,16 @@ from pathlib import Path
 from typing import Final
 
 from grid.ipc import advice, patterns, project_listing
-from grid.ipc.patterns import ABSENT, EMPTY, LINKED, WITHHELD, has_magic, is_hidden, is_peer_home
+from grid.ipc.patterns import (
+    ABSENT,
+    EMPTY,
+    INNER_LINK,
+    LINKED,
+    WITHHELD,
+    has_magic,
+    is_hidden,
+    is_peer_home,
+)
 from grid.ipc.project_listing import Unsent
 from grid.packing import credentials, downloads, named_paths, tarball, versions
 from grid.packing.auto_files import FileCollector
@@ -130,14 +140,14 @@ class Scan:
         folders: Iterable[str] = (),
         logs: str = "",
         links: SharedLinks,
+        project: Path | None = None,
     ) -> None:
         """Scan the folders, beginning with those in which a job most likely looks.
 
         `snapshot` describes the tarball, and `bases` are the base folders, beginning with the
         working folder and the script's. `files` and `folders` are those that the job gets outside
-        the tarball. The regular
-        expression `logs` matches the job's own logs, which are ignored. `links` is offered each
-        unsent link.
+        the tarball. The regular expression `logs` matches the job's own logs, which are ignored.
+        `links` is offered each unsent link. `project` is the top of the project, except in a shell.
         """
         self.sent = {*map(str, snapshot.files), *files}
         self.missing: list[str] = []
@@ -159,9 +169,14 @@ class Scan:
         """The list so far, as (prefix "" or "./", absolute path, suffix "", "/" or "/.")."""
         self._empty_folders: list[str] = []
         """The absent folders with nothing to list. `write` adds them to the tarball."""
-        self._bases = dict.fromkeys(map(str, bases))
-        self._project = bases[:2]
+        self._near_bases = {*map(str, bases)}
+        self._bases = dict.fromkeys(map(str, filter(None, [*bases, project])))
+        self._project = [*bases[:2], project]
+        self._keeps_inner_links = project is not None
+        self._inner_links: dict[str, os.DirEntry[str]] = {}
+        """The unsent links that wait until it is known whether the job has their targets."""
         self._is_personal = functools.cache(self._lies_in_home)
+        self._link_entries: list[str] = []
         self._salt = os.urandom(SALT_BYTES).hex()
         self._sent_folders = _with_parents([*map(os.path.dirname, self.sent), *self._bases])
         """The base folders and the folders that hold a sent file, with all their parents."""
@@ -173,7 +188,7 @@ class Scan:
         self._absent_folders: deque[str] = deque()
         """The queue of absent folders that are still to be scanned."""
         self._hidden_folders: deque[str] = deque()
-        """The same for hidden and linked folders, which get the room that the others leave."""
+        """The same for hidden, linked and distant folders, which get the room that is left."""
         self._entries_read = 0
         """The number of unsent entries that have been read, which `ENTRIES_MAX` limits."""
         # All of the job's own files lie below `top`. It is also the tarball's root,
@@ -226,6 +241,7 @@ class Scan:
             for _, path, _ in self._listed
             if os.path.isfile(path) and not os.path.getsize(path)
         ]
+        names += self._link_entries
         names += named_paths.entries(collector, snapshot.root, self._without, self.lacks)
         if any(name.startswith(patterns.HASHED) for name in names):
             # The order of the scan would tell where each name lies in the alphabet.
@@ -366,8 +382,12 @@ class Scan:
         for folder in folders_in_bases:
             if not self._is_behind_kept_link(folder):
                 self._scan_present(folder, "")
-        while queue := self._absent_folders or self._hidden_folders:
-            self._scan_absent(queue.popleft())
+        while self._absent_folders or self._hidden_folders or self._inner_links:
+            if queue := self._absent_folders or self._hidden_folders:
+                self._scan_absent(queue.popleft())
+            else:
+                self._add_inner_links()
+        self._keeps_inner_links = False
         above = _with_parents(self._bases)
         for folder in reversed(folders):
             if folder not in folders_in_bases:
@@ -429,6 +449,9 @@ class Scan:
     def _is_in_base_folder(self, folder: str) -> bool:
         return not _with_parents([folder]).isdisjoint(self._bases)
 
+    def _is_near(self, folder: str) -> bool:
+        return not self._near_bases.isdisjoint(patterns.upwards(folder))
+
     def _is_behind_kept_link(self, path: str) -> bool:
         return not _with_parents([path]).isdisjoint(self._links.targets)
 
@@ -474,13 +497,12 @@ class Scan:
         has_placeholders = self._gets_placeholders(folder, prefix)
         is_hidden = self._is_hidden(folder)
         for entry in entries:
-            if entry.is_dir():
-                if not is_private(entry.path):
-                    self._add_folder(entry, prefix, has_placeholders=has_placeholders)
+            if has_placeholders and self._keeps_inner_links and entry.is_symlink():
+                self._inner_links[entry.path] = entry
             elif has_placeholders:
-                with contextlib.suppress(OSError):
-                    self._placeholders[entry.path] = entry.stat()
-                    self.missing.append(entry.path)
+                self._add_placeholder(entry)
+            elif entry.is_dir():
+                self._add_folder(entry, prefix, has_placeholders=False)
             else:
                 self._listed.append((prefix, entry.path, ""))
                 if not (is_hidden or self._is_home_setting(entry.path)):
@@ -490,10 +512,33 @@ class Scan:
         if known := [name for name in order if self._is_known(inside + name)]:
             self._order[folder] = known
 
+    def _add_placeholder(self, entry: os.DirEntry[str]) -> None:
+        if entry.is_dir():
+            self._add_folder(entry, "", has_placeholders=True)
+            return
+        with contextlib.suppress(OSError):
+            self._placeholders[entry.path] = entry.stat()
+            self.missing.append(entry.path)
+
+    def _add_inner_links(self) -> None:
+        """Keep the links whose targets the job has. Any other stands for a copy of its target."""
+        links, self._inner_links = self._inner_links, {}
+        for path, entry in links.items():
+            target = os.path.realpath(path)
+            if self._is_known(target) and self._is_in_base_folder(target):
+                self._links.targets[path] = os.path.relpath(target, os.path.dirname(path))
+                suffixes = ("", "/") if entry.is_dir() else ("",)
+                self._link_entries += (self._entry(INNER_LINK, path, each) for each in suffixes)
+            else:
+                self._add_placeholder(entry)
+
     def _is_known(self, path: str) -> bool:
-        return path in self._placeholders or path in self.sent or path in self._job_folders
+        is_there = path in self._placeholders or path in self._inner_links
+        return is_there or path in self.sent or path in self._job_folders
 
     def _add_folder(self, entry: os.DirEntry[str], prefix: str, *, has_placeholders: bool) -> None:
+        if is_private(entry.path):
+            return
         is_absent = advice.is_secret_name(entry.path) or entry.name.endswith(METADATA)
         # A folder that is not entered may hold anything.
         is_link = entry.is_symlink()
@@ -506,7 +551,7 @@ class Scan:
             self._listed.append((prefix, entry.path, ""))
         if is_closed:
             self._listed.append((prefix, entry.path, "/"))
-        elif is_link or self._is_hidden(entry.path):
+        elif is_link or self._is_hidden(entry.path) or not self._is_near(entry.path):
             self._hidden_folders.append(entry.path)
         else:
             self._absent_folders.append(entry.path)

@@ -40,16 +40,20 @@ class _BoundedReader(io.BufferedReader):
         return super().read(size)
 
 
-def unpack(tarball: Path, folder: Path) -> None:
+def unpack(tarball: Path, folder: Path) -> bool:
     """Replace `folder` with the tarball's contents, keeping the files' modes and times.
 
-    Raises RefusedError if the tarball is damaged or unsafe, and OSError if writing fails.
+    Return True if it has links. Raises RefusedError if the tarball is damaged or unsafe, and
+    OSError if writing fails.
     """
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
+    has_links = False
     with _damage_refused():
         for source, member in members(tarball):
             _extract(source, member, below(folder, member.name))
+            has_links |= member.issym()
+    return has_links
 
 
 def add_links(tarball: Path, folder: Path) -> None:

@@ -301,14 +301,14 @@ class _Builder:
         if self._sandbox_spec is not None or self._models is not None:
             self._links = data.links = HardLinks(self.folder / "lent", self._services.relinked)
         tarball = await data.path(spec.code.id, spec.code.size)
-        await trio.to_thread.run_sync(unpack, tarball, self._code)
+        has_links = await trio.to_thread.run_sync(unpack, tarball, self._code)
         if inherited is not None:
             layout = await data.read(inherited.layout)
             await trio.to_thread.run_sync(_apply_layout, self._code, layout)
         if spec.inputs is not None:
             data.manifest = await data.path(spec.inputs.id, spec.inputs.size)
             await self._place_inputs(data.manifest, leads=leads, replaces=inherited is not None)
-        if spec.linked:
+        if has_links:
             await trio.to_thread.run_sync(add_links, tarball, self._code)
 
     async def _place_inputs(self, manifest: Path, *, leads: bool, replaces: bool) -> None:

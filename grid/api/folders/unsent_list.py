@@ -136,6 +136,8 @@ class Names:
             for name, unsent in project_listing.read(setup.unsent).unsent_below():
                 kind = Kind.FOLDER if unsent.is_folder else Kind.FILE
                 self._add_path(f"{setup.code}/{name}", kind)
+            for entry in marked(setup, patterns.INNER_LINK):
+                self._add(entry)
         for entry in marked(setup, patterns.OUTSIDE):
             path = absolute(entry, setup)
             # A name above the job's folder may lead to one of this machine's own files.

@@ -56,6 +56,7 @@ from grid.packing import (
     imports,
     inputs,
     job_path,
+    project_settings,
     sent_line,
     tarball,
     typed_paths,
@@ -322,7 +323,9 @@ def _write_tarball(
     program = command.program
     collector = prepared.collector
     submission = prepared.submission
-    snapshot = _tarball_contents(prepared, files)
+    # A shell has no placeholders, and keeps only its own folder in step with the user's.
+    project = None if command.is_shell else project_settings.top_of(collector.cwd)
+    snapshot = _tarball_contents(prepared, files, project or collector.cwd)
     files.linked += database_copies.into_tarball(snapshot)
 
     outside_tarball = [*files.in_packs(), *database_copies.superseded]
@@ -337,6 +340,7 @@ def _write_tarball(
         folders=own_folders,
         logs=command.logs,
         links=links,
+        project=project,
     )
     if len(command.items or ()) > 1:
         scan.add_inputs({*files.own.files.values()}.difference(database_copies.superseded))
@@ -477,8 +481,8 @@ def calls_of(
         yield command.adjust(call) if command.adjust else call
 
 
-def _tarball_contents(prepared: Prepared, files: _SentFiles) -> tarball.FolderSnapshot:
-    """Return the tarball's contents, under a root that is above every file of any command.
+def _tarball_contents(prepared: Prepared, files: _SentFiles, top: Path) -> tarball.FolderSnapshot:
+    """Return the tarball's contents, under a root above `top` and every file of any command.
 
     The root lies above all folders in the first argument of `FolderSnapshot`. Files in packs, such
     as an item ../../in/a.fq, need a place below the root too, so `parents` adds their folders.
@@ -492,7 +496,7 @@ def _tarball_contents(prepared: Prepared, files: _SentFiles) -> tarball.FolderSn
         os.path.dirname(os.path.abspath(path)) for path in (*own_files.shared, *paths_above_cwd)
     }
     return tarball.FolderSnapshot(
-        [prepared.collector.cwd, *shared_folders, *prepared.found.path, *map(Path, parents)],
+        [prepared.collector.cwd, top, *shared_folders, *prepared.found.path, *map(Path, parents)],
         map(Path, files.in_tarball),
         shared_folders,
         "after" in prepared.submission.options,

@@ -397,6 +397,45 @@ def test_a_linked_folder_has_placeholders(peer):
     assert_stopped(submit(peer, "script", "cat @link/data/a"), "link/data/a")
 
 
+@pytest.mark.parametrize("way", WAYS)
+def test_a_link_within_the_project_stays_a_link(peer, way):
+    for name, target in {"latest": "data/sub", "last": "log", "gone": "data"}.items():
+        (peer.folder / name).symlink_to(target)
+    assert_stopped(submit(peer, way, "cat @latest/b"), "data/sub/b")
+    line = "find . -name b | wc -l; echo row >> @last; ln -sfn @data @latest; rm @gone"
+    runs(submit(peer, way, line), "1\n")
+    links = {path.name: os.readlink(path) for path in peer.folder.iterdir() if path.is_symlink()}
+    assert links == {"latest": "data", "last": "log"}
+    assert (peer.folder / "log").read_text() == "old\nrow\n"
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_the_project_has_placeholders_above_the_working_folder(peer, way):
+    subprocess.run(["git", "init", "-q"], cwd=peer.folder, check=True)
+    peer.folder /= "analysis"
+    peer.folder.mkdir()
+    runs(submit(peer, way, "cd ..; ls @data; stat -c %s @log"), "a\nsub\n4\n")
+    assert_stopped(submit(peer, way, "cd ..; cat @data/a"), "../data/a")
+
+
+@pytest.mark.parametrize("options", [[], ["--file", "log"]])
+def test_a_resumed_sweep_adds_the_rows_of_its_finished_items_once(peer, options):
+    line = 'printf "begin\\n$1\\n" >> @log; [ $1 = 2 ] || cat @data/a; [ $1 != 1 ] || cat @big'
+    write_script(peer.folder, f"{{ {line}; }} > /dev/null")
+    reuse = []
+    for more in [], ["--file", "data"], ["--file", "data", "--file", "big"]:
+        done = peer("submit", *options, *more, *reuse, "--array", "1-3", "--", "bash", "run.sh")
+        reuse = ["--reuse", re.findall(r"^job (\w+)", done.err, re.M)[0], "--keep-results-of", "*"]
+    assert done.status == 0, done.err
+    assert (peer.folder / "log").read_text() == "old\nbegin\n2\nbegin\n3\nbegin\n1\n"
+
+
+def test_waiting_for_a_detached_job_names_the_file_that_it_needs(peer):
+    write_script(peer.folder, "cat @big")
+    job = peer("submit", "-d", "run.sh").out.strip()
+    assert "add --file big" in peer("wait", job).err
+
+
 def test_a_listing_of_a_closed_folder_fails_the_job(peer):
     (peer.folder / "link").symlink_to(peer.folder.parent)
     # The peer's own walks can hide a single listing.

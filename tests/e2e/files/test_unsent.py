@@ -196,6 +196,14 @@ def test_python_guards_the_inputs_of_other_commands_without_placeholders(unwatch
     assert (done.status, "the job needs out/b" in done.err) == (1, True), done.err
 
 
+def test_python_guards_a_link_that_leads_nowhere_without_placeholders(unwatched):
+    (unwatched.folder / "latest").symlink_to("runs/1")
+    (unwatched.folder / "last").symlink_to("notes")
+    for name in "tp.ledom/tsetal", "tsal":
+        done = submit(unwatched, "script", caught(f"open(n({name!r}))"))
+        assert (done.status != 0, "the job needs la" in done.err) == (True, True), done.err
+
+
 def test_a_lookup_below_a_descriptor_is_answered_as_at_home(peer):
     body = """
         folder = os.open(n("snur"), os.O_RDONLY)
