@@ -254,16 +254,14 @@ def test_ending_the_workers_of_an_executor_ends_its_calls(one, ending):
     assert (done.status, done.out) == (0, "BrokenProcessPool\n"), done.err
 
 
-def test_job_that_looks_for_an_unsent_dotfile_is_told(one):
+def test_library_finds_unsent_dotfiles_without_a_warning(one):
     one.script("6", ".padrc")
     one.script("PASSWORD=1", ".env.local")
     library = "import os\nprint([os.path.isfile(name) for name in ('.padrc', '.env.local')])"
     script = "import sys; sys.path.append('site-packages'); import library"
     done = with_library(one, script, library)
     assert done.out == "[True, True]\n", done.err
-    assert re.findall(r"the job looked for (\S+),", done.err) == [".padrc", ".env.local"]
-    assert "--file .padrc" in done.err
-    assert "to send it anyway, add --file .env.local" in done.err
+    assert "--file" not in done.err
 
 
 def test_library_that_refers_to_numpys_generator_uses_the_grid(one):
