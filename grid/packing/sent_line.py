@@ -36,7 +36,9 @@ def for_shell(scan: unsent.Scan) -> Notes:
     project = repositories.root_of(Path.cwd()) or Path.cwd()
     if inputs.holds_home(project):
         return []
-    paths = {scan.outermost(path) for path in scan.missing if not path.endswith("/")}
+    closed = (path[:-1] for path in scan.missing if path.endswith("/"))
+    files = (path for path in scan.missing if not path.endswith("/"))
+    paths = {*map(scan.outermost, [*files, *filter(scan.lacks, closed)])}
     relevant = [
         path
         for path in sorted(paths)

@@ -85,9 +85,10 @@ def test_unsent_folder_with_a_key_is_not_to_be_sent(peer):
     (peer.folder / "deploy").mkdir()
     (peer.folder / "deploy/a.txt").write_text("-----BEGIN PRIVATE KEY-----")
     done = peer.job("__import__('os').listdir('yolped'[::-1])")
-    assert (done.status, "--file" in done.err) == (1, False), done.err
+    assert (done.status, "--file" in done.err) == (0, False), done.err
     done = peer.job("open('txt.a/yolped'[::-1])")
     assert (done.status, "anyway, add --file deploy/a.txt" in done.err) == (1, True), done.err
+    assert done.err.count("--file deploy") == done.err.count("--file deploy/a.txt")
 
 
 @pytest.mark.skipif(not shutil.which("unshare"), reason="needs unshare")

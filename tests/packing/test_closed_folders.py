@@ -62,7 +62,7 @@ def test_shell_needs_no_answer_and_a_dry_run_only_warns(home):
 
 
 def test_folder_beyond_the_bound_is_sent_or_gone_without(desk, monkeypatch):
-    monkeypatch.setattr(unsent, "NAMES_MAX", 10)
+    monkeypatch.setattr(unsent, "PLACEHOLDERS_MAX", 10)
     fill(desk, *(f"big/{n}" for n in range(20)))
     write(desk, "run.sh", "true")
     with pytest.raises(UnsentError) as refusal:

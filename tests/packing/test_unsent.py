@@ -57,8 +57,8 @@ def test_every_script_gets_the_list(desk: Path) -> None:
     (desk / "link").symlink_to("data")
     (desk / "loop").symlink_to(".")
     assert names(packed(desk, "open('data/a.csv')")) == {
-        *("data/b.csv", "data/deep", "data/deep/c.csv", "old.dat", "link", "loop", "loop/"),
-        *("link/a.csv", "link/b.csv", "link/deep", "link/deep/c.csv", "link/.zattrs"),
+        *("data/b.csv", "data/deep", "data/deep/c.csv", "old.dat"),
+        *(f".///link/{name}" for name in ("link", "link/", "loop", "loop/")),
         *("data/.zattrs", ".env", ".///withheld/.env"),
     }
 
@@ -80,7 +80,7 @@ def test_a_placeholder_has_the_size_mode_and_time_of_its_file(desk: Path) -> Non
     (desk / "data/a").chmod(0o751)
     os.utime(desk / "data/a", ns=(0, 123_456_789_000))
     listing = listing_of(packed(desk, ""))
-    assert listing.unsent("desk/data/a") == (0o100751, 5, 123_456_789_000)
+    assert listing.unsent("desk/data/a") == (0o100751, 5, 123_456_789_000, False)
 
 
 def test_the_order_names_only_what_the_job_knows_of(desk: Path) -> None:
@@ -94,9 +94,13 @@ def test_a_list_that_an_earlier_release_has_stored_opens() -> None:
     assert (listing.entries, listing.count) == (["desk/a.csv", "desk/data/"], 0)
 
 
-def test_own_files_of_commands_count_as_sent(desk: Path) -> None:
+def test_own_files_of_commands_are_marked_as_inputs(desk: Path) -> None:
     fill(desk, "in/a.bam", "in/a.bam.bai", "in/b.bam", "all/c.bam", "results.dat")
-    assert names(of_command(read("cat", "{}", each="*/*.bam"))) == {"in/a.bam.bai", "results.dat"}
+    listing = listing_of(of_command(read("cat", "{}", each="*/*.bam")))
+    assert {name.removeprefix("desk/"): each.is_input for name, each in listing.unsent_below()} == {
+        **dict.fromkeys(["in/a.bam", "in/b.bam", "all/c.bam"], True),
+        **dict.fromkeys(["in/a.bam.bai", "results.dat"], False),
+    }
 
 
 @pytest.mark.skipif(not shutil.which("make"), reason="needs make")

@@ -28,6 +28,10 @@ class Submission:
     needs: tuple[str, ...] = ()
     models: tuple[str, ...] = ()
     lock: str | None = None
+    cwd: str = ""
+    script: str = ""
+    in_place: Any = None
+    checkout: Any = None
 
 
 def pack(
