@@ -47,6 +47,7 @@ COMMANDS = {
     "long-tasks": "benchmarks.long_tasks --kills 4",
     "resuming": "benchmarks resuming --saves 2",
     "resubmitting": "benchmarks resubmitting",
+    "unsent": "benchmarks unsent --slots 2 --rounds 2",
     "shell": "benchmarks shell",
     "live-edits": "benchmarks live-edits",
     "instructions": "benchmarks counts --only round_trip small_maps eff_1ms --counts instructions",
