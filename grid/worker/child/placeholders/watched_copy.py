@@ -148,11 +148,12 @@ class WatchedCopy:
         """Follow the removal or renaming of a file, or its replacement by a renamed one."""
         use = self._uses.get(name, _Use())
         is_needed = use.is_read or (mask & MOVED_AWAY and entry.size)
-        is_overwritten = is_needed and use.is_written and self._is_logged_as_overwritten(name)
-        if is_needed and self._is_guarded(name) and not is_overwritten:
-            raise MissedError(name)
-        if entry.size and not self.pauses and self._is_guarded(name):
-            self._unlinked[name] = entry
+        is_overwritten = use.is_written and self._is_logged_as_overwritten(name)
+        if self._is_guarded(name) and not is_overwritten:
+            if is_needed:
+                raise MissedError(name)
+            if entry.size and not self.pauses:
+                self._unlinked[name] = entry
         # A command reports the removal of its own input by itself.
         if mask & (DELETE | MOVED_AWAY) and not entry.is_input:
             self._deleted[name] = not self.pauses
