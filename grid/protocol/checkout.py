@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from grid.ipc.reuse import book
+from grid.ipc import exposure_flags
 
 NAMED_CHANGES_MAX: Final = 100
 """The number of changed files whose names are recorded. The record is part of the job's spec, which
@@ -61,10 +61,10 @@ class Checkout(msgspec.Struct, array_like=True, frozen=True):
 
 
 def same_answers(old: Checkout | None, new: Checkout | None) -> int:
-    """Return the flags of `book.OUTSIDE` for the answers that Git gives alike in two jobs."""
+    """Return the flags of `exposure_flags` for the answers that Git gives alike in two jobs."""
     if old is None or new is None:
         return 0
-    flags = book.GIT_HEAD if old.head == new.head else 0
+    flags = exposure_flags.GIT_HEAD if old.head == new.head else 0
     if (old.changes, old.shows_untracked) == (new.changes, new.shows_untracked):
-        flags |= book.GIT_CHANGES
+        flags |= exposure_flags.GIT_CHANGES
     return flags

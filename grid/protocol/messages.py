@@ -428,7 +428,7 @@ class Completed(Message, tag=20, frozen=True):
     signed: Signed
     exposure: int = 1
     """Bit flags for what the helper's tasks could reach outside the job, such as the network.
-    `--reuse` needs them (see `grid.ipc.reuse.book.OUTSIDE`). The default 1 is the flag
+    `--reuse` needs them (see `grid.ipc.exposure_flags`). The default 1 is the flag
     `UNREPORTED`.
     """
 

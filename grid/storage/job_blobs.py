@@ -60,8 +60,8 @@ from dht.core.identity import PeerId, peer_from_hex, short_hash
 from grid import msgpack
 from grid.ipc import frames, wire
 from grid.ipc.attempts import Cause
+from grid.ipc.exposure_flags import GRID_FILES
 from grid.ipc.phrases import command, format_limit
-from grid.ipc.reuse.book import GRID_FILES
 from grid.protocol import limits
 from grid.protocol.errors import BlobLostError, NoRoomError, RefusedError
 from grid.protocol.job import BlobRef, JobId

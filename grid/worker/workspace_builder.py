@@ -44,9 +44,8 @@ import msgspec
 import trio
 
 from dht.core.identity import short_id
-from grid.ipc import patterns, wire
+from grid.ipc import exposure_flags, patterns, wire
 from grid.ipc.phrases import command
-from grid.ipc.reuse import book
 from grid.platform import executables, notifications, open_filter, resources
 from grid.platform.stubs import Table, can_exist_in
 from grid.protocol.env_encryption import decrypt_env
@@ -650,9 +649,9 @@ def _stores_results(services: Services, spec: JobSpec) -> bool:
 def _exposure(spec: JobSpec, sandbox_spec: SandboxSpec | None) -> int:
     """Return the flags for what a job's tasks can reach on this machine, outside the job."""
     if sandbox_spec is None:
-        return book.UNSANDBOXED
-    shared = book.SHARED if sandbox_spec.sandbox.shares or sandbox_spec.cache else 0
-    network = book.NETWORK if spec.options.network else 0
+        return exposure_flags.UNSANDBOXED
+    shared = exposure_flags.SHARED if sandbox_spec.sandbox.shares or sandbox_spec.cache else 0
+    network = exposure_flags.NETWORK if spec.options.network else 0
     return shared | network
 
 

@@ -23,9 +23,9 @@ class Feature(NamedTuple):
 
 FEATURES = {
     "actors": Feature("actors?", 29),
-    "checkpoints": Feature("checkpoint(s|ed)?", 27),
+    "checkpoints": Feature("checkpoint(s|ed)?", 26),
     "gpus": Feature("gpus?", 62),
-    "reuse": Feature("reus(e|er|able)", 29),
+    "reuse": Feature("reus(e|er|able)", 27),
     "tracing": Feature("trac(es?|er|ed|ing)", 40),
     "verification": Feature("verif(y|ying|ier|ication)", 38),
 }

@@ -35,21 +35,6 @@ ACTOR: Final = "could have called an actor"
 UNFINISHED: Final = "failed or never ran"
 NOT_KEPT: Final = "result not kept"
 
-# These flags say what the tasks on one machine could reach, apart from the job's own files.
-UNREPORTED, UNSANDBOXED, SHARED, NETWORK, GRID_FILES = 1, 2, 4, 8, 16
-# These say that a task there has asked Git for the job's commit, or for its uncommitted changes.
-GIT_HEAD, GIT_CHANGES = 32, 64
-OUTSIDE: Final = {
-    GRID_FILES: "could have seen grid://",
-    NETWORK: "could have seen the network",
-    SHARED: "could have seen a shared folder",
-    UNSANDBOXED: "ran without a sandbox",
-    UNREPORTED: "ran on an earlier release",
-    GIT_HEAD: "could have seen another commit, branch or tag",
-    GIT_CHANGES: "could have seen another git status",
-}
-
-
 EVERY_PROGRAM: Final = "*"
 """In `Book.kept`, this keeps the finished commands whatever program they run."""
 
@@ -92,7 +77,7 @@ class Results(_Row, frozen=True):
     peer: bytes
     elapsed_us: int
     outside: int
-    """The flags of `OUTSIDE` for these tasks, and for the tasks that they started."""
+    """The flags of `exposure_flags` for these tasks, and for the tasks that they started."""
 
 
 class Stage(_Row, frozen=True):
@@ -160,7 +145,7 @@ class Book(_Row, frozen=True):
     one runs again.
     """
     unchanged: int = 0
-    """The flags of `OUTSIDE` for what is known to be the same in both jobs."""
+    """The flags of `exposure_flags` for what is known to be the same in both jobs."""
 
 
 class Segment(_Row, frozen=True):

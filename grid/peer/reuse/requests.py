@@ -42,6 +42,7 @@ from msgspec.structs import replace
 
 from dht.core.identity import PeerId, peer_from_hex, short_id
 from dht.core.membership import Membership
+from grid.ipc import exposure_flags
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import command
 from grid.ipc.reuse import book
@@ -366,7 +367,7 @@ class ReuseRequests:
             input_change = book.FILES
         elif new.options.network:
             # Whatever a call reads from the network may have changed.
-            input_change = book.OUTSIDE[book.NETWORK]
+            input_change = exposure_flags.OUTSIDE[exposure_flags.NETWORK]
         elif (basename(old.script), old.argv) != (basename(new.script), new.argv):
             input_change = book.ARGV
         return replace(

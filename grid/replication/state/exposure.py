@@ -3,7 +3,7 @@
 `--reuse` must know whether a result may depend on outside data, such as the network, grid:// or a
 shared folder, because that data may have changed. Such access is called *exposure*.
 
-A machine reports its exposure with its results, as the flags of `book.OUTSIDE`. They describe all
+A machine reports its exposure with its results, as the flags of `exposure_flags`. They describe all
 of the job's processes there, because a task may cache what it has read for later tasks. For each
 machine and flag, a note in the log holds the lowest stage that has a result with that flag. The
 note precedes that result, and a job writes only a few notes however many tasks it has.
@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from grid.ipc.reuse import book
+from grid.ipc import exposure_flags
 from grid.replication.state.events import JobEvent, Noted, Notes
 from grid.replication.state.job_state import TOLD_MAX
 
@@ -43,7 +43,7 @@ class Exposure:
 
     def add(self, peer: bytes, stage: int, flags: int) -> None:
         """Note that `peer` has a result of `stage`. Call this before the result is recorded."""
-        for flag in book.OUTSIDE if flags else ():
+        for flag in exposure_flags.OUTSIDE if flags else ():
             if flags & flag and stage < self._lowest_stages.get((peer, flag), stage + 1):
                 self._lowest_stages[peer, flag] = stage
                 if stage < _stage_in_note(self._notes.get(_key(peer, flag)), stage + 1):
@@ -70,7 +70,7 @@ def flags_of(notes: Notes, peer: bytes, stage: int) -> int:
     """Return the flags for the results that `peer` has contributed to a stage."""
     return sum(
         flag
-        for flag in book.OUTSIDE
+        for flag in exposure_flags.OUTSIDE
         if _stage_in_note(notes.get(_key(peer, flag)), stage + 1) <= stage
     )
 

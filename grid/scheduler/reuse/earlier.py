@@ -18,6 +18,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Iterable, Iterator
 
+from grid.ipc import exposure_flags
 from grid.ipc.progress import notes_in
 from grid.ipc.reuse import book
 from grid.protocol import codec
@@ -51,7 +52,7 @@ def extract(job: bytes, state: JobState, epochs: Iterable[int]) -> book.Earlier:
     # A result's flags say what its task could reach outside the job, such as the network. Leaders
     # log them as notes, and `flags_of(peer, stage)` reads them. If one of the leaders was of a
     # release that logs none, nothing is known, and every result is marked `UNREPORTED`.
-    job_flags = 0 if exposure.is_complete(state.notes, epochs) else book.UNREPORTED
+    job_flags = 0 if exposure.is_complete(state.notes, epochs) else exposure_flags.UNREPORTED
     flags_of = functools.cache(functools.partial(exposure.flags_of, state.notes))
     # For each stage, this lists the stages that its tasks opened, as (task, entry).
     children_by_parent: dict[int, list[tuple[int, book.Stage]]] = {}

@@ -49,6 +49,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc import exposure_flags
 from grid.ipc.phrases import plural
 from grid.ipc.ranges import RangeSet, TaskRange, size_of
 from grid.ipc.reuse import book
@@ -302,7 +303,9 @@ class Reuser:
                     # `row.outside` has a flag for each kind of outside data that those tasks could
                     # reach. The first flag's phrase is the reason, and "" means reuse.
                     flags = 0 if is_safe else row.outside & ~self.known.unchanged
-                    reason = next((text for flag, text in book.OUTSIDE.items() if flags & flag), "")
+                    reason = next(
+                        (text for flag, text in exposure_flags.OUTSIDE.items() if flags & flag), ""
+                    )
                     self._reasons[reason] += earlier_hi - earlier_lo
                     if not reason:
                         matches.append(

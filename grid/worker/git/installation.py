@@ -11,8 +11,7 @@ from typing import Final
 
 from msgspec.structs import asdict
 
-from grid.ipc import terminal
-from grid.ipc.reuse import book
+from grid.ipc import exposure_flags, terminal
 from grid.platform import overlays
 from grid.protocol.job import JobSpec
 from grid.worker.sandbox import sandbox
@@ -24,13 +23,13 @@ VARIABLE: Final = "GRID_GIT"
 
 
 def marks(workspace: Path) -> dict[str, int]:
-    """Return the files that the stand-in may create, each with its flag of `book.OUTSIDE`.
+    """Return the files that the stand-in may create, each with its flag of `exposure_flags`.
 
     Such a file shows that a task has had an answer, which `--reuse` must know.
     """
     return {
-        f"{workspace}/work/.git-head": book.GIT_HEAD,
-        f"{workspace}/work/.git-changes": book.GIT_CHANGES,
+        f"{workspace}/work/.git-head": exposure_flags.GIT_HEAD,
+        f"{workspace}/work/.git-changes": exposure_flags.GIT_CHANGES,
     }
 
 
