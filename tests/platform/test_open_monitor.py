@@ -21,7 +21,7 @@ from grid.platform.features import libc
 from grid.platform.open_monitor import OpenMonitor
 
 poll, server = select.poll(), os.getpid()
-monitor = OpenMonitor(poll, (), print)
+monitor = OpenMonitor(poll, (), print, refuses=lambda *_: False)
 answers, answer = os.pipe()
 orders, order = os.pipe()
 

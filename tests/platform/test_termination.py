@@ -32,7 +32,7 @@ from grid.platform.open_monitor import OpenMonitor
 from grid.platform.termination import Termination
 
 poll = select.poll()
-monitor = OpenMonitor(poll, (), print)
+monitor = OpenMonitor(poll, (), print, refuses=lambda *_: False)
 
 if (worker := monitor.fork()) == 0:
     os.setsid()
