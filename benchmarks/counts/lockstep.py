@@ -117,7 +117,7 @@ def samples(
         listener.listen()
         stopped = f"{clocks.VARIABLE}={','.join(clocks.CLOCKS)}"
         launcher = probe.launcher("lockstep", folder, [sys.executable, "-P"])
-        grid.wrapper = ["env", "GRID_SANDBOX=off", stopped, *launcher]
+        grid.wrapper = ["env", "GRID_SANDBOX=off", "GRID_SHARE=", stopped, *launcher]
         peer = grid.found(slots=1)
         job = submit(peer)
         for gate in _arrivals(listener):

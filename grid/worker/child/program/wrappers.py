@@ -18,6 +18,8 @@ from collections.abc import Iterable, Iterator
 from io import FileIO
 from typing import Final
 
+from grid.api.patches import exists
+
 SCRIPT_BYTES_MAX: Final = 256 << 10
 SCRIPTS_MAX: Final = 64
 """Larger files and further ones are not read."""
@@ -84,7 +86,7 @@ def _read(name: str) -> Iterator[str]:
     is_sought = name.endswith((".sh", ".mk", "akefile")) and not os.path.isfile(name)
     for path in glob.glob(f"**/{os.path.basename(name)}", recursive=True) if is_sought else [name]:
         with contextlib.suppress(OSError, ValueError):
-            if os.path.isfile(path) and os.path.getsize(path) <= SCRIPT_BYTES_MAX:
+            if exists(path) and os.path.isfile(path) and os.path.getsize(path) <= SCRIPT_BYTES_MAX:
                 with FileIO(path) as file:
                     data = file.readall()
                 yield "" if b"\0" in data else os.fsdecode(data)
