@@ -326,6 +326,8 @@ class _Download:
         self._into = into
         self._staging = staging
         self._history = history
+        self._results: list[str] = []
+        """The paths of the written files that hold only what the job had."""
         self._left: list[str] = []
         """The files that only the user has changed."""
         self._local = local
@@ -390,8 +392,7 @@ class _Download:
             if not self.lost:
                 planner.new_folders.clear()
         self._report(names)
-        # The next job with `--as-is` gets these files.
-        downloads.record(os.path.join(into, name) for name in self.written)
+        downloads.record(self._results, os.fspath(self._client.home))
         # 4. A fetched job may expire, so the peer is told only once every file has been written.
         if is_complete:
             # If this fails, the job is merely kept for longer.
@@ -499,6 +500,8 @@ class _Download:
             if self._take(step, name, file):
                 self._planner.done()
                 self.written.append(name)
+                if step.result == step.version:
+                    self._results.append(path)
                 self.size += step.result.size
             else:
                 self._planner.revise(step, None)

@@ -752,6 +752,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
             partial(_stored_packs, client),
             partial(_peers_index, client),
             partial(_members, client),
+            os.fspath(client.home),
         )
     if "dry-run" not in job.options:
         _settle_downloads()

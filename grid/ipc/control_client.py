@@ -203,7 +203,7 @@ class Client:
     """A connection to the control socket of this machine's peer."""
 
     def __init__(self, connection: socket.socket, home: StrPath, any_release: bool = False) -> None:
-        self._home = home
+        self.home = home
         self._any_release = any_release
         self._socket = connection
         self._channel = Channel(connection, from_peer_decoder)
@@ -256,7 +256,7 @@ class Client:
     def reopen(self) -> None:
         """Connect again, as after a restart of the peer. Raises NoPeer."""
         self.close()
-        new = Client.open(self._home)
+        new = Client.open(self.home)
         self._socket, self._channel, self._version = new._socket, new._channel, ""
 
     def call(self, method: str, /, **params: Any) -> Any:
@@ -347,7 +347,7 @@ class Client:
         try:
             return self._channel.receive()
         except ChannelClosed:
-            _check_membership(self._home)
+            _check_membership(self.home)
             raise ConnectionLost from None
         except frames.FrameError as error:
             raise ConnectionLost(

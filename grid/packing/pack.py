@@ -45,6 +45,7 @@ from grid.packing import (
     checks,
     credentials,
     databases,
+    downloads,
     dry_run,
     implied,
     imports,
@@ -151,6 +152,7 @@ def pack(
         submission.options_with_env,
         links=links,
         project=project_settings.top_of(collector.cwd),
+        outputs=downloads.recorded(recipient.home) if "as-is" in submission.options else (),
     )
     links.add_to(tarball_contents)
     notes += prepared.folders.notes(collector, scan)

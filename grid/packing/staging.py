@@ -69,6 +69,8 @@ class Recipient:
     """
     members: Callable[[JobOptions], Members] = lambda options: Members([], shows_all=True)
     """Returns what the grid's members show to a job with these options."""
+    home: str = ""
+    """The peer's home folder, or "" if the job stays on this machine."""
 
 
 NOBODY: Final = Recipient()

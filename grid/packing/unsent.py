@@ -46,7 +46,7 @@ import os
 import re
 import stat
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import filterfalse, islice
 from pathlib import Path
 from typing import Final
@@ -91,7 +91,7 @@ list is read, but counts towards neither of the other limits.
 """
 SALT_BYTES: Final = 16
 OUTPUTS_BYTES_MAX: Final = 16 << 20
-"""With `--as-is`, earlier jobs' output is sent again up to this total, the smallest files first."""
+"""Earlier jobs' output is sent again up to this total, the smallest files first."""
 GRID_OUTPUT: Final = re.compile(r"grid-([0-9a-f]{8}(-\d+)?|versions|outside)|slurm-[\d_]+\.out")
 """Matches the names of the folders and logs that the grid itself leaves beside the user's files."""
 TOOLS_OWN: Final = re.compile(
@@ -141,6 +141,7 @@ class Scan:
         logs: str = "",
         links: SharedLinks,
         project: Path | None = None,
+        outputs: Container[str] = (),
     ) -> None:
         """Scan the folders, beginning with those in which a job most likely looks.
 
@@ -148,6 +149,7 @@ class Scan:
         working folder and the script's. `files` and `folders` are those that the job gets outside
         the tarball. The regular expression `logs` matches the job's own logs, which are ignored.
         `links` is offered each unsent link. `project` is the top of the project, except in a shell.
+        `outputs` has the keys of the earlier results that are sent again (see `downloads.py`).
         """
         self.sent = {*map(str, snapshot.files), *files}
         self.missing: list[str] = []
@@ -194,8 +196,8 @@ class Scan:
         # All of the job's own files lie below `top`. It is also the tarball's root,
         # `snapshot.root`, except in a job with dependencies, whose root is "/".
         self._run(str(snapshot.top))
-        if "as-is" in options:
-            self._send_earlier_output()
+        if outputs:
+            self._send_earlier_output(outputs)
 
     def add_inputs(self, paths: set[str]) -> None:
         """Give the files of single commands placeholders for the others, if all have room."""
@@ -399,13 +401,13 @@ class Scan:
             if suffix == "/" and not self._is_hidden(path)
         ]
 
-    def _send_earlier_output(self) -> None:
+    def _send_earlier_output(self, outputs: Container[str]) -> None:
         """Move the files that earlier jobs have written from the list into the tarball.
 
         A tool's second run reads what its first has left, such as an index or a dotfile with its
-        state. Git usually ignores those files, but the grid has seen them already.
+        state, and `make` finds its targets up to date and then uses them. The grid has seen those
+        files already.
         """
-        outputs = downloads.recorded()
         gate = credentials.Gate()
         sizes = tarball.sizes_of(
             path

@@ -39,7 +39,7 @@ def offered(files: dict[str, bytes], mode: int, fails_at: str = "") -> tuple[Any
         return [("", {}, files[name])]
 
     entries = [file(name, data, mode=mode) for name, data in files.items()]
-    return SimpleNamespace(stream=stream, call=mock.Mock()), JOB, entries
+    return SimpleNamespace(home="", stream=stream, call=mock.Mock()), JOB, entries
 
 
 def warnings(capfd: pytest.CaptureFixture[str]) -> list[str]:

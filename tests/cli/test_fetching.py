@@ -35,6 +35,7 @@ def peer_with(page: bytes) -> tuple[Any, str, list[File]]:
     """
     blobs = {PACK.id.hex(): b"0123456789", PAGE.hex(): page}
     client = SimpleNamespace(
+        home="",
         stream=lambda _, job, name, blob, start, size, whole: [
             ("", {}, blobs[blob][start : start + size])
         ],
@@ -156,6 +157,7 @@ def fetch_contents(into: Path, contents: dict[str, bytes], mode: int = 0o666, hi
     """Fetch files that each have a blob of their own."""
     blobs = {name: BlobRef(blake3(data).digest(), len(data)) for name, data in contents.items()}
     client: Any = SimpleNamespace(
+        home="",
         stream=lambda _, name, **place: [("", {}, contents[name])], call=mock.Mock()
     )
     files = [OutputFile(name, blob, mode, 0, blob.size) for name, blob in blobs.items()]

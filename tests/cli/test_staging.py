@@ -48,6 +48,7 @@ class Machine:
     """Acts as the user's client and peer. The peer A has nothing, and B has the job's blobs."""
 
     def __init__(self, home: Path) -> None:
+        self.home = home
         self.disk = FaultyDisk()
         self.store = BlobStore(home, GIB, disk=self.disk)
         self.held = dict(CONTENTS)

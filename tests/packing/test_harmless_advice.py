@@ -59,7 +59,7 @@ def test_large_folder_with_a_key_is_not_offered(desk, monkeypatch):
 def test_empty_folder_from_an_earlier_job_does_not_fail_the_next(desk, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(desk.parent / "cache"))
     (desk / "out").mkdir()
-    downloads.record(["out"])
+    downloads.record(["out"], "home")
     assert "out" not in names(packed(desk, "", **{"as-is": True}))
 
 

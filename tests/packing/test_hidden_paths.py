@@ -187,7 +187,7 @@ def test_large_output_of_an_earlier_run_is_needed_only_before_any_program(monkey
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     with open("model.pt", "wb") as file:
         file.truncate(tarball.BYTES_MAX + 1)
-    downloads.record(["model.pt"])
+    downloads.record(["model.pt"], "home")
     assert packed(script("set -e; train; ls -l model.pt")).linked == []
     with pytest.raises(PackError, match=r"reads model\.pt"):
         packed(script("[ -f model.pt ] && wc model.pt; train"))

@@ -51,6 +51,7 @@ from grid.packing import (
     checks,
     credentials,
     databases,
+    downloads,
     dry_run,
     editable,
     imports,
@@ -106,6 +107,7 @@ from grid.protocol.job import JobKind
 from grid.protocol.traits import Trait
 
 MAKEFILES: Final = "GNUmakefile", "makefile", "Makefile"
+BUILD_TOOLS: Final = re.compile(r"(?<![\w.-])([cg]?make|ninja|scons|snakemake)(?![\w.-])")
 SCRIPT: Final = ".grid/commands.py"
 """The job's script in the tarball. It is above the working folder, out of the commands' sight."""
 SOURCE: Final = "from grid.api.commands.driver import main\n\nraise SystemExit(main())\n"
@@ -186,8 +188,10 @@ def pack_command(
     plan_files = write_plan(command, calls, submission, staging)
 
     links = SharedLinks(prepared.collector, submission, recipient.members)
+    takes_outputs = "as-is" in submission.options or _builds(command.program)
+    outputs = downloads.recorded(recipient.home) if takes_outputs else ()
     snapshot, scan = _write_tarball(
-        command, prepared, files, database_copies, plan_files, links, staging
+        command, prepared, files, database_copies, plan_files, links, outputs, staging
     )
     if not command.program.is_python:
         hidden_paths.check(calls, prepared, links, scan.lacks)
@@ -207,6 +211,11 @@ def pack_command(
     submission.lay_out = True
     add_inputs(submission, database_copies.among_inputs(input_paths), staging, recipient)
     return submission
+
+
+def _builds(program: Program) -> bool:
+    """Return whether a command runs a tool that skips the steps whose results exist."""
+    return any(map(BUILD_TOOLS.search, [*program.words, *shell_scripts_of(program)]))
 
 
 def _find_shared_files(
@@ -313,6 +322,7 @@ def _write_tarball(
     database_copies: databases.Copies,
     plan_files: InputPaths,
     links: SharedLinks,
+    outputs: Container[str],
     staging: Path,
 ) -> tuple[tarball.FolderSnapshot, unsent.Scan]:
     """Write the tarball and the list of the files that stay here, and tell the user what is sent.
@@ -341,6 +351,7 @@ def _write_tarball(
         logs=command.logs,
         links=links,
         project=project,
+        outputs=outputs,
     )
     if len(command.items or ()) > 1:
         scan.add_inputs({*files.own.files.values()}.difference(database_copies.superseded))

@@ -234,3 +234,26 @@ with InterpreterPoolExecutor(1) as pool:
     print(pool.submit(eval, "open('gol'[::-1]).read()", {}).result())
 """
     assert_stopped(peer.job(text), "log")
+
+
+MAKEFILE = """
+test: greet ; @./greet
+greet: ; @printf '#!/bin/sh\\necho hello\\n' >$@; chmod +x $@; echo row >> `echo gol | rev`
+"""
+
+
+@pytest.mark.skipif(not shutil.which("make"), reason="needs make")
+def test_a_second_build_gets_the_results_of_the_first_and_nothing_else(peer):
+    (peer.folder / "Makefile").write_text(MAKEFILE)
+    runs(peer("submit", "--", "make", "test"), "hello\n")
+    runs(peer("submit", "--", "make", "test"), "hello\n")
+    assert (peer.folder / "log").read_text() == "old\nrow\n"
+    listed = peer("submit", "--dry-run", "--", "make", "test").err
+    assert ("  greet  (" in listed, "  log  (" in listed) == (True, False)
+
+
+@pytest.mark.skipif(not shutil.which("make"), reason="needs make")
+def test_a_grid_is_not_sent_the_results_of_a_local_one(peer):
+    (peer.folder / "Makefile").write_text(MAKEFILE)
+    runs(peer("submit", "--local", "1", "--", "make", "test"), "hello\n")
+    assert_stopped(peer("submit", "--", "make", "test"), "greet")

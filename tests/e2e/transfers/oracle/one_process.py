@@ -118,6 +118,8 @@ class _Reply(list[tuple[str, dict[str, Any], bytes]]):
 class _Peer:
     """Stands for the `Client` of the user's peer."""
 
+    home = ""
+
     def __init__(self) -> None:
         self.attempts: dict[str, _Attempt] = {}
         self._blobs: dict[str, bytes] = {}
