@@ -261,8 +261,10 @@ def _close(record: Record, folder: str, plan: Plan) -> None:
     plan.steps = []
     if folder in record.plans():
         record.set_plan(folder, _encoder.encode(plan) if plan.new_folders else b"")
-    record.save()
+        record.save()
+    # Only a saved plan can need the rows, so they go even if the record can't be written.
     _delete([os.path.join(folder, ROWS)])
+    record.save()
 
 
 def _open_privately(path: str, flags: int) -> int:
