@@ -25,8 +25,13 @@ PLANTED = "madeupswordfish"
 GIVEN = "madeupbarracuda"
 """The user passes this token on purpose, so processes may have it, but it may not be stored."""
 KEY = f"-----BEGIN OPENSSH PRIVATE KEY-----\n{PLANTED}\n-----END OPENSSH PRIVATE KEY-----\n"
-SEARCH = "cat data/rows.csv; env | grep sword.ish; grep -rl 'upsword[f]ish' . || true"
-"""This shell code prints the ordinary input, and any secret that it can find."""
+SEARCH = (
+    "cat data/rows.csv; env | grep sword.ish; find . -type f -printf '%b %p\\n' | grep -v '^0 '"
+    " | cut -d ' ' -f 2 | xargs grep -l 'upsword[f]ish' || true"
+)
+"""This shell code prints the ordinary input, and any secret that it can find. It passes over the
+placeholders, which have no blocks, because reading one would stop the job.
+"""
 LOOK = f"""
 import os, subprocess, sys
 def look():
