@@ -21,6 +21,8 @@ import os
 import subprocess
 import sys
 from collections import defaultdict
+from collections.abc import Container
+from itertools import chain
 from pathlib import Path
 
 from cli.commands.results import logs, point_to_results
@@ -37,8 +39,9 @@ from cli.submitting.missed import Missed
 from cli.submitting.pipeline import Pipeline, check, label
 from cli.submitting.submit_options import environment
 from grid.ipc.answers.following import Ending
-from grid.ipc.answers.jobs import Description
+from grid.ipc.answers.jobs import Description, Retryable
 from grid.ipc.control_client import Client, plain
+from grid.ipc.inherited_variables import Code, divide
 from grid.ipc.phrases import command, first_few
 from grid.peer.home import Home
 from grid.protocol.traits import Trait
@@ -81,6 +84,8 @@ class _Retrier:
         self._env, self._detach, self._keep_finished = env, detach, keep_finished
         self._values = environment(env) or {}
         self._pipeline = Pipeline(selection.client, selection.jobs, warns=True)
+        self._inherited: dict[str, dict[str, str]] = {}
+        """The variables that each checked job has had without `--env`."""
         self._retries: dict[str, list[str]] = defaultdict(list)
         """For each selected job, the ids of the new jobs for it and for its dependents."""
 
@@ -107,9 +112,11 @@ class _Retrier:
             if self._selection.is_many:
                 console.say(f"{self._selection.label(old_job.id)}:", "bold")
             dependencies = pipeline.dependencies_of(old_job)
+            inherited, typed = self._inherited[old_job.id], variables[old_job.id]
             submission = {
                 "retry": old_job.id,
-                "env": {name: self._values[name] for name in variables[old_job.id]},
+                "env": inherited | typed,
+                "inherited": [name for name in inherited if name not in typed],
                 "after": plain(dependencies),
                 # For a retry, any non-empty list keeps the finished results of all functions.
                 "kept": ["*"] if self._keep_finished else [],
@@ -128,29 +135,34 @@ class _Retrier:
         # Without `--detach`, `follow` supplies the exit status.
         return status if self._detach else 0
 
-    def _variables(self, jobs: list[Description], *, is_anew: bool) -> dict[str, list[str]]:
-        """Check the jobs, and return the names of each one's variables. Raises UsageError.
+    def _variables(self, jobs: list[Description], *, is_anew: bool) -> dict[str, dict[str, str]]:
+        """Check the jobs, and return each one's variables that are not kept. Raises UsageError.
 
         All jobs are checked before any is submitted, so that a missing variable or an edited file
         doesn't leave half a pipeline running. With `is_anew`, the first gets the edited files.
         """
         variables = {}
+        missing: set[str] = set()
         for job in jobs:
             if is_anew and job is jobs[0]:
-                variables[job.id] = check(self._client, job).variables
+                answer = check(self._client, job)
             else:
-                has_later = job is not jobs[-1]
-                variables[job.id] = _check(self._home, self._client, job, has_later_jobs=has_later)
-        needed_names = {name for names in variables.values() for name in names}
-        if missing := sorted(needed_names - self._values.keys()):
+                answer = _check(self._home, self._client, job, has_later_jobs=job is not jobs[-1])
+            self._inherited[job.id] = answer.inherited
+            known = reruns.agreed_secrets(self._home, self._client, job.id) | self._values
+            names = [*answer.variables, *(answer.inherited.keys() & self._values.keys())]
+            variables[job.id] = {name: known[name] for name in names if name in known}
+            missing.update(name for name in names if name not in known)
+        if missing:
             # A value that is taken from the environment stays out of the shell's history.
-            words = (name if name in os.environ else f"{name}=VALUE" for name in missing)
+            words = (name if name in os.environ else f"{name}=VALUE" for name in sorted(missing))
             options = " ".join(command("--env", word) for word in words)
             raise UsageError(
                 "the values of the jobs' --env variables are not stored", f"add: {options}"
             )
         # Variables that none of the old jobs had go to the first job only.
-        variables[jobs[0].id] += self._values.keys() - needed_names
+        used = set(chain.from_iterable(variables.values()))
+        variables[jobs[0].id] |= {name: self._values[name] for name in self._values.keys() - used}
         return variables
 
     def _missed_by(self, job_id: str) -> Missed | None:
@@ -158,15 +170,20 @@ class _Retrier:
         may_ask = not self._detach and question.can_ask() and reruns.words_of(self._home, job_id)
         return Missed.of(self._home, self._client, job_id) if may_ask else None
 
-    def _submit_anew(self, missed: Missed, variables: list[str]) -> str:
+    def _submit_anew(self, missed: Missed, variables: Container[str]) -> str:
         """Repeat a job's `grid submit` line in its folder, and return the new job's id."""
         old_id = missed.job.id
         env = [word for word in self._env if word.partition("=")[0] in variables]
         kept = missed.kept(despite_edits=self._keep_finished)
         line = [sys.executable, "-Xpeergrid", "-Pm", "cli"]
         line += reruns.words_of(self._home, old_id, kept, env)
+        folder = missed.history.originals.folder
+        # The new job inherits what the old one did, and not this shell's variables.
+        own = divide(os.environ, Code([]), folder).sent
+        environ = {name: text for name, text in os.environ.items() if name not in own}
+        environ |= self._inherited[old_id]
         # Our stdout is for the job's output, and not for its id.
-        done = subprocess.run(line, cwd=missed.history.originals.folder, stdout=sys.stderr)
+        done = subprocess.run(line, cwd=folder, env=environ, stdout=sys.stderr)
         if done.returncode or not (new := reruns.newest_retry(self._client, old_id)):
             raise Exit(done.returncode or GRID_FAILED)
         if target := folders.target_of(self._home, old_id):
@@ -221,8 +238,8 @@ class _Retrier:
         return 0
 
 
-def _check(home: Home, client: Client, job: Description, *, has_later_jobs: bool) -> list[str]:
-    """Return the names of a job's `--env` variables, and warn if its files were edited here.
+def _check(home: Home, client: Client, job: Description, *, has_later_jobs: bool) -> Retryable:
+    """Return what a job's retry needs, and warn if its files were edited here.
 
     For a job with `--in-place`, an edited file raises UsageError instead.
     """
@@ -237,7 +254,7 @@ def _check(home: Home, client: Client, job: Description, *, has_later_jobs: bool
             f"{first_few(answer.edited, 3)}. To send those, cancel the new job and type: {line}"
             + (". Then grid retry repeats the later jobs" if has_later_jobs else "")
         )
-    return answer.variables
+    return answer
 
 
 def _submit(

@@ -208,6 +208,7 @@ def run(
                 options = {
                     "files": tables.files,
                     "env": env,
+                    "inherits-variables": False,
                     "name": " ".join(query.split())[:NAME_CHARS],
                 }
                 status = _run_on_grid(home, client, script, options | tables.options, deliver)

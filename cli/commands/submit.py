@@ -75,7 +75,14 @@ from grid.ipc.errors import PackError
 from grid.ipc.phrases import WarningNote
 from grid.packing.commands import gnu_parallel
 from grid.packing.commands.command import Command
-from grid.packing.terms import Notes, OptionValues, ReadersNote, UnsentError
+from grid.packing.terms import (
+    DotenvError,
+    Notes,
+    OptionValues,
+    ReadersNote,
+    UnsentError,
+    VariablesError,
+)
 from grid.peer.home import Home
 from grid.protocol.traits import Trait
 
@@ -168,6 +175,8 @@ class Job:
     """True if this command's stdin was sent with the job, although `--stdin` is absent."""
     originals: Originals = field(default_factory=Originals)
     """The user's files, once the job is packed."""
+    named_variables: list[str] = field(default_factory=list)
+    """The inherited variables that the job's code names, once the job is packed."""
     may_ask: bool = False
     """True if the user may be asked about unsent files, provided that there is a terminal."""
     ignores_answers: bool = False
@@ -190,6 +199,7 @@ class Job:
                 self.command,
                 self.last_job,
                 self.has_sent_stdin,
+                self.named_variables,
             )
 
     @property
@@ -356,11 +366,11 @@ class _Lacking(Exception):
 
 
 def _with_questions(job: Job, attempt: Callable[[Job], int]) -> int:
-    """Call `attempt` again after each answer about unsent files, and return the exit status."""
+    """Call `attempt` again after each answer about what it lacks, and return the exit status."""
     while True:
         try:
             return attempt(job)
-        except UnsentError as error:
+        except (UnsentError, VariablesError, DotenvError) as error:
             from cli.submitting.missed import ask_before
 
             if not (job.may_ask and question.can_ask() and ask_before(error, job.originals)):
@@ -765,7 +775,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     remembered = Answers(os.getcwd()).apply(options, job.originals.program) if has_answers else []
     # A shell's user sees at once what it lacks.
     if job.is_shell:
-        options["checks-variables"] = False
+        options["is-shell"] = True
     # 2. Pack the job. One that works in place uses the user's own folder instead of a copy.
     if job.in_place:
         from grid.packing.in_place import InPlacePacker
@@ -807,6 +817,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     # The versions of the user's files stay on this machine.
     job.originals.sent, job.originals.unsent = submission.versions, submission.unsent_stamps
     job.originals.closed = submission.closed
+    job.named_variables[:] = submission.named_variables
     if job.is_shell:
         job.originals.specs = [*job.options.get("files", ())]
         job.originals.needed = sorted(submission.versions.keys() - submission.project)

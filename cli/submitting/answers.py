@@ -1,7 +1,8 @@
-"""Remembers the user's answers about a project's unsent files, and applies them to later jobs.
+"""Remembers the user's answers about a project's files and variables, and applies them to jobs.
 
 What the user has agreed to send goes with every job of the project, unless it has grown greatly or
-a link has come to lead elsewhere. Going without something holds only for one script or command.
+a link has come to lead elsewhere. Going without something, and sending a secret, hold only for one
+script or command.
 
 Each project has a JSON file, with one object for each answer. A release ignores the kinds and keys
 that it doesn't know, and a file that it can't read only causes the questions to be asked again.
@@ -27,6 +28,7 @@ from blake3 import blake3
 from cli.display.console import console
 from grid.ipc import advice, phrases
 from grid.ipc.errors import PackError
+from grid.ipc.inherited_variables import short_name
 from grid.packing.terms import ConfinedSpec, Notes, OptionValues
 from grid.peer.home import Home
 from grid.storage.disk import write_file
@@ -38,7 +40,11 @@ if TYPE_CHECKING:
 FOLDER: Final = "answers"
 SEND: Final = "file"
 WITHOUT: Final = "without"
-"""These two kinds of answer are stored, and are named after the options that they stand for."""
+VARIABLE: Final = "env"
+SECRET: Final = "secret"
+WITHOUT_VARIABLE: Final = "without-env"
+DOTENV: Final = "dotenv"
+"""These kinds of answer are stored. The last four hold names, and never a value."""
 SLACK_BYTES: Final = 10 << 20
 SLACK_FILES: Final = 1_000
 """A path has grown greatly if it has doubled, and has gained one of these amounts besides."""
@@ -50,12 +56,12 @@ HOW_TO_CHANGE: Final = "To change your answers, add --ask-again"
 
 
 class Answer(msgspec.Struct, omit_defaults=True):
-    """An answer about one absolute path."""
+    """An answer about one absolute path, or about a variable."""
 
     kind: str
     name: str
     program: str = ""
-    """The script or command that goes without the path."""
+    """The script or command that goes without something, or that gets a secret."""
     target: str = ""
     """The real path of what is sent."""
     size: int = 0
@@ -63,6 +69,8 @@ class Answer(msgspec.Struct, omit_defaults=True):
     """The bytes and the files that the user was shown."""
     at_s: float = 0.0
     """The time at which the answer was given."""
+    entries: list[str] = []
+    """The names in a `.env` file that may be sent."""
 
     def differs_from(self, old: Answer) -> bool:
         """Return whether this is much more than the user has agreed to send, or something else."""
@@ -169,6 +177,7 @@ class Answers:
         ]
         if lacked := [each.name for each in answers if each.kind == WITHOUT]:
             options["without"] = [*options.get("without", ()), *lacked]
+        lacked_names = _apply_to_variables(answers, options)
         is_unwanted = Without(options).covers
         sent, notes = [], []
         for answer in answers:
@@ -183,6 +192,34 @@ class Answers:
                 options["files"] = [*options.get("files", ()), self._spec(answer)]
         if sent:
             notes.append(f"as you chose, the job gets {shown(sent, SHOWN_MAX)}. {HOW_TO_CHANGE}")
-        if lacked:
-            notes.append(f"as you chose, the job goes without {shown(lacked)}. {HOW_TO_CHANGE}")
+        if labels := phrases.series([*map(_label, lacked), *lacked_names]):
+            notes.append(f"as you chose, the job goes without {labels}. {HOW_TO_CHANGE}")
         return notes
+
+    def secrets(self, program: str) -> dict[str, str]:
+        """Return the present values of the secrets that the user has agreed to send."""
+        from grid.packing import dotenvs
+
+        values = {}
+        for answer in self.read(program):
+            if answer.kind == SECRET and answer.name in os.environ:
+                values[answer.name] = os.environ[answer.name]
+            elif answer.kind == DOTENV:
+                entries = dotenvs.entries_of(answer.name)
+                values |= {name: entries[name].value for name in entries if name in answer.entries}
+        return values
+
+
+def _apply_to_variables(answers: Sequence[Answer], options: OptionValues) -> list[str]:
+    """Add the answers about variables to a job's options, and return those that it lacks."""
+    lacked = [
+        short_name(each.name)
+        for each in answers
+        if each.kind == WITHOUT_VARIABLE and each.name not in options.get("env", ())
+    ]
+    if lacked:
+        options["without"] = [*options.get("without", ()), *(f"{name}=" for name in lacked)]
+    agreed = {each.name: False for each in answers if each.kind == VARIABLE}
+    options["agreed"] = agreed | {each.name: True for each in answers if each.kind == SECRET}
+    options["dotenvs"] = {each.name: each.entries for each in answers if each.kind == DOTENV}
+    return lacked

@@ -1,4 +1,4 @@
-"""Asks the user about the files that a job needs, but was not sent.
+"""Asks the user about the files and variables that a job needs, but was not sent.
 
     The job needs data/a.csv, which was not sent.
       1  send data/a.csv (1 file, 4 kB)
@@ -16,21 +16,34 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import chdir, suppress
 from dataclasses import dataclass
-from itertools import filterfalse, islice, takewhile
+from itertools import chain, filterfalse, islice, takewhile
 from typing import Final
 
 from cli.history import History, Originals
 from cli.submitting import question
-from cli.submitting.answers import HOW_TO_CHANGE, WITHOUT, Answer, Answers, amount, shown
+from cli.submitting.answers import (
+    DOTENV,
+    HOW_TO_CHANGE,
+    SECRET,
+    VARIABLE,
+    WITHOUT,
+    WITHOUT_VARIABLE,
+    Answer,
+    Answers,
+    amount,
+    shown,
+)
 from grid.ipc import advice, patterns
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, ControlError
+from grid.ipc.inherited_variables import is_secret, short_name
+from grid.ipc.phrases import series
 from grid.ipc.reuse.book import EVERY_PROGRAM
-from grid.packing import credentials, inputs
-from grid.packing.terms import UnsentError
+from grid.packing import credentials, dotenvs, inputs, variables
+from grid.packing.terms import DotenvError, UnsentError, VariablesError
 from grid.peer.home import Home
 from grid.protocol.job import FAILED
 from grid.protocol.traits import Trait
@@ -80,6 +93,10 @@ class Missed:
             problem = f"{self.job.name} needs {shown(self.needed)}, which stayed on this machine."
             choices = _Choices(originals)
             choices.add_sending(self.needed)
+            for path in filter(dotenvs.is_dotenv, self.needed):
+                choices.add_dotenv(
+                    path, dotenvs.needed(path, variables.code_of((), originals.sent))
+                )
             folders = choices.add_folders(self.needed)
             choices.add_rest(self.needed)
             choices.add_lacking(self.needed)
@@ -117,11 +134,18 @@ class Missed:
         return "/submit-" not in path
 
 
-def ask_before(error: UnsentError, originals: Originals) -> bool:
-    """Ask about the paths for which a job was refused. Return False if there is no answer."""
+def ask_before(error: UnsentError | VariablesError | DotenvError, originals: Originals) -> bool:
+    """Ask about what a job was refused for. Return False if there is no answer."""
     choices = _Choices(originals)
-    choices.add_sending([*error.paths])
-    choices.add_lacking([*error.paths.values()])
+    match error:
+        case UnsentError(paths=paths):
+            choices.add_sending([*paths])
+            choices.add_lacking([*paths.values()])
+        case VariablesError(names=names):
+            choices.add_variables(names)
+        case DotenvError(path=path, needed=needed):
+            choices.add_dotenv(path, needed)
+            choices.add_lacking([path])
     return choices.ask(f"{error.message}.")
 
 
@@ -166,6 +190,33 @@ class _Choices:
         answers = [Answer(WITHOUT, path, self._originals.program) for path in paths]
         if answers:
             self._choices[f"go without {shown(paths)}"] = answers
+
+    def add_variables(self, is_secret: Mapping[str, bool]) -> None:
+        """Add the choices about variables. A secret is sent only by one that calls it so."""
+        program = self._originals.program
+        secrets = [name for name in is_secret if is_secret[name]]
+        others = [name for name in is_secret if not is_secret[name]]
+        sending = [Answer(VARIABLE, name) for name in others]
+        if others:
+            rest = f", and go without {_listed(secrets)}" if secrets else ""
+            lacking = [Answer(WITHOUT_VARIABLE, name, program) for name in secrets]
+            self._choices[f"send {_listed(others)}{rest}"] = sending + lacking
+        if secrets:
+            text = f"send {_listed(is_secret)}, although {_listed(secrets)} may be secret"
+            self._choices[text] = sending + [Answer(SECRET, name, program) for name in secrets]
+        lacking = [Answer(WITHOUT_VARIABLE, name, program) for name in is_secret]
+        self._choices[f"go without {_listed(is_secret)}"] = lacking
+
+    def add_dotenv(self, path: str, needed: Sequence[str]) -> None:
+        """Add the choices that send the `needed` entries of a `.env` file, and all of them."""
+        entries = dotenvs.entries_of(path)
+        earlier = (each.entries for each in self._answers.read() if each.name == path)
+        agreed = {*needed, *chain.from_iterable(earlier)}
+        for names in filter(None, [[name for name in entries if name in agreed], [*entries]]):
+            text = f"send {_listed(names)} from {shown([path])}"
+            if secrets := [name for name in names if is_secret(name, entries[name].value)]:
+                text += f", although {_listed(secrets)} may be secret"
+            self._choices[text] = [Answer(DOTENV, path, entries=names)]
 
     def add_folders(self, needed: Sequence[str]) -> list[str]:
         """Add the choices that send the paths' own folders, and their highest unsent folders.
@@ -215,6 +266,10 @@ class _Choices:
         if chosen := question.choose(problem, self._choices, remark):
             self._answers.add(chosen)
         return bool(chosen)
+
+
+def _listed(variables: Iterable[str]) -> str:
+    return series([*map(short_name, variables)])
 
 
 def _outermost(paths: Sequence[str]) -> list[str]:

@@ -14,7 +14,7 @@ import time
 from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
-from itertools import pairwise
+from itertools import filterfalse, pairwise
 from typing import Final, NamedTuple
 
 from cli.display.console import console
@@ -164,11 +164,13 @@ class Pipeline:
             job = dependency
         return job
 
-    def command(self, job: Description, typed: Mapping[str, Sequence[str]]) -> RetryCommand:
+    def command(
+        self, job: Description, typed: Mapping[str, Sequence[str]], known: Container[str] = ()
+    ) -> RetryCommand:
         """Return the line that retries a job. Raises ControlError if no such line would work.
 
         `typed` has the words of each job's saved command line, by id. The line takes a variable's
-        value from those if all its jobs agree on it.
+        value from those if all its jobs agree on it. `grid retry` finds those in `known` by itself.
         """
         deadline_s = time.monotonic() + CHECK_S_MAX
         settings: dict[str, str] = {}
@@ -184,7 +186,7 @@ class Pipeline:
                 given = [word for option, word in words if option == "--env"]
                 # A later word may be an argument of the script, so the first one counts.
                 saved = {word.partition("=")[0]: word for word in reversed(given)}
-                for name in answer.variables:
+                for name in filterfalse(known.__contains__, answer.variables):
                     if settings.setdefault(name, saved.get(name, name)) != saved.get(name):
                         settings[name] = name
                 changed = changed or answer.changed

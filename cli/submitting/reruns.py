@@ -24,8 +24,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from cli.display.console import console
 from cli.display.jobs import retries_by_job
 from cli.display.text import clean, short
+from cli.history import History
 from cli.options import job_rows
 from cli.selection import UNSUCCESSFUL
+from cli.submitting.answers import Answers
 from cli.submitting.pipeline import Pipeline, label
 from dht.core.identity import short_id
 from grid.ipc import phrases
@@ -78,12 +80,14 @@ def remember(
     command: Command | None,
     last_job: str = "",
     has_sent_stdin: bool = False,
+    named_variables: Sequence[str] = (),
 ) -> None:
     """Save a job's command line for `offer`. Errors of the disk are ignored.
 
     `typed` are the words of the command line. The last `argument_count` belong to the job's script.
     `last_job` is the job that "last" meant in that line. `has_sent_stdin` is true if the command's
-    stdin was sent with the job without `--stdin`.
+    stdin was sent with the job without `--stdin`. The line gets `--env` for the inherited
+    `named_variables`, which may have been set for this one command.
     """
     if "submit" not in typed:
         return
@@ -93,7 +97,8 @@ def remember(
     options_end = len(typed) - argument_count - has_script
     # A batch job's finished items are kept even if the user edits its program.
     keep_option = ["--keep-results-of", command.program_name] if command and command.items else []
-    options, hidden = _repeatable(typed[options_start:options_end], last_job)
+    settings = [f"--env={name}={os.environ[name]}" for name in named_variables]
+    options, hidden = _repeatable([*settings, *typed[options_start:options_end]], last_job)
     stdin_option = ["--stdin", INPUT] if has_sent_stdin else []
     after = [*keep_option, *stdin_option, *options, *typed[options_end:]]
     with suppress(OSError):
@@ -217,7 +222,8 @@ def _offer_retry(home: Home, client: Client, job: Description) -> list[str]:
     try:
         pipeline = Pipeline(client, [job.id])
         first = pipeline.first_to_retry(job)
-        command = pipeline.command(first, {id_: each.after for id_, each in _offers(home).items()})
+        typed = {id_: each.after for id_, each in _offers(home).items()}
+        command = pipeline.command(first, typed, agreed_secrets(home, client, first.id))
     except ControlError as error:
         # Whoever looks at a colleague's job doesn't expect to retry it.
         if error.code != "not-owner":
@@ -237,6 +243,12 @@ def _offer_retry(home: Home, client: Client, job: Description) -> list[str]:
     _ask_for_variables(command.variables)
     console.raw_stderr(os.fsencode(f"To {purpose} with the files already sent: {command.line}\n"))
     return command.variables
+
+
+def agreed_secrets(home: Home, client: Client, job: str) -> dict[str, str]:
+    """Return the present values of the secrets that answers give a job. Raises ControlError."""
+    originals = History.of(home.path, client, job).originals
+    return Answers(originals.folder).secrets(originals.program) if originals.folder else {}
 
 
 def _ask_for_variables(names: Sequence[str]) -> None:

@@ -460,6 +460,9 @@ def environment(words: list[str]) -> dict[str, str] | None:
                 f"{word!r} is not a valid environment variable name",
                 "write --env NAME or --env NAME=VALUE",
             )
+        # bash exports a function in a variable with this name.
+        if not equals and name not in os.environ and f"BASH_FUNC_{name}%%" in os.environ:
+            name = f"BASH_FUNC_{name}%%"
         if not equals and name not in os.environ:
             raise UsageError(
                 f"the environment variable {name} is not set here",

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from grid.ipc.secrets import is_secret_variable
+from grid.ipc.secrets import may_be_secret_variable
 
 MASK: Final = "***"
 SECRET_CHARS_MIN: Final = 8
@@ -52,7 +52,7 @@ def forms_of(values: Iterable[str], chars_min: int = SECRET_CHARS_MIN) -> list[s
 
 def secret_forms(env: Mapping[str, str], names: Iterable[str]) -> list[str]:
     """Return the forms of those variables in `names` whose names mark them as secrets."""
-    values = (env[name] for name in filter(is_secret_variable, names))
+    values = (env[name] for name in filter(may_be_secret_variable, names))
     return forms_of(value for value in values if len(value) >= SECRET_CHARS_MIN)
 
 

@@ -31,6 +31,7 @@ _SECRET_WORD = re.compile(
     r"(api|access|secret|private)?key|\w*(secrets?|token|passw(or)?d|passphrase)|pass|pwd|pat|auth"
     r"|credentials?|cookie|dsn|webhook"
 )
+_DOUBTFUL_WORD = re.compile(r"\w*(pwd?|(?<!ask)pass)|pin|otp")
 
 
 def is_secret_variable(name: str) -> bool:
@@ -38,8 +39,22 @@ def is_secret_variable(name: str) -> bool:
 
     That holds for HF_TOKEN, apiKey and PGPASSWORD, but not for MAX_TOKENS or KEYBOARD.
     """
-    words = re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)
-    return name != "PWD" and any(_SECRET_WORD.fullmatch(word.lower()) for word in words)
+    return name != "PWD" and any(map(_SECRET_WORD.fullmatch, _words(name)))
+
+
+def may_be_secret_variable(name: str) -> bool:
+    """Return True also for names such as DBPW and OTP, at the price of some such as LOWPASS."""
+    is_doubtful = name not in ("PWD", "OLDPWD") and any(map(_DOUBTFUL_WORD.fullmatch, _words(name)))
+    return is_doubtful or is_secret_variable(name)
+
+
+def _words(name: str) -> list[str]:
+    return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)]
+
+
+def has_login(text: bytes) -> bool:
+    """Return True if a variable's value has a URL with a password, which may begin with "$"."""
+    return bool(re.search(URL_LOGIN, text.replace(b"$", b"_")))
 
 
 def folder(home: str | os.PathLike[str]) -> Path:

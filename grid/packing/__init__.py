@@ -12,8 +12,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `prepared.py` defines a job whose packages are known, but not yet its files.
 - `job_options.py` combines the options of the command line, the header and the project.
 - `project_settings.py` reads the project's, and keeps them from reaching beyond it.
-- `variables.py` refuses a job that would lack an environment variable which it reads, and
-  `environ_uses.py` finds those reads in Python code.
+- `variables.py` gives a job its user's environment variables, and `dotenvs.py` those of a `.env`.
 - `stdin.py` decides whether a Python job reads its stdin.
 - `imports.py` finds the local modules that a script imports, and the foreign ones.
 - `source_file.py` analyses one Python file, and remembers the result.

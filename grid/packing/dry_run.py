@@ -1,9 +1,10 @@
-"""Lists the files that a job would be sent, with the reason for each, for `--dry-run`."""
+"""Lists the files and variables that a job would be sent, for `--dry-run`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
+from grid.ipc.inherited_variables import short_name
 from grid.packing import inputs
 from grid.packing.prepared import Prepared
 from grid.packing.terms import ConfinedSpec, Notes
@@ -35,4 +36,6 @@ def listing(prepared: Prepared, sent: Iterable[str], own: Iterable[str], stdin: 
         reasons[stdin] = "the job's stdin"
     lines = sorted(f"  {collector.shown(path)}  ({reason})" for path, reason in reasons.items())
     lines += [f"  {url}  (a model)" for url in inputs.models(prepared.specs)]
-    return ["these files would be sent:", *lines] if lines else ["no file would be sent"]
+    files = ["these files would be sent:", *lines] if lines else ["no file would be sent"]
+    names = ", ".join(sorted(map(short_name, prepared.submission.env)))
+    return [*files, f"these variables would be sent: {names}"] if names else files

@@ -45,6 +45,7 @@ from grid.packing import (
     checks,
     credentials,
     databases,
+    dotenvs,
     downloads,
     dry_run,
     implied,
@@ -100,7 +101,7 @@ def pack(
     Raises PackError if the script can't be submitted as it is.
     """
     # 1. Find the imports, the packages, and the paths that the code and its arguments mention.
-    prepared = prepare(Path(script), args, options, staging, recipient, module, sends_files=True)
+    prepared = prepare(Path(script), args, options, staging, recipient, module)
     recipient.show("Finding the job's files")
     collector, source_files, specs = prepared.collector, prepared.code, prepared.specs
     submission, launcher = prepared.submission, prepared.launcher
@@ -129,12 +130,15 @@ def pack(
     is_unseeded = "seed" not in submission.options and "as-is" not in submission.options
     if is_unseeded and script_header.seeds_generator(prepared.text):
         notes.append(script_header.UNSEEDED)
-    checks.check_dotenv(collector, submission.options_with_env, input_sizes)
 
     sent_descriptions: list[str] = []
     tarball_contents, pack_files = _divide_files(
         collector, source_files, input_sizes, sent_descriptions, submission
     )
+    sent = [*map(str, sorted(tarball_contents.files)), *pack_files]
+    code = variables.code_of([*submission.argv, prepared.text], [*source_files, *sent])
+    dotenvs.pass_on(submission, code, collector.hidden, {*sent}, tarball_contents)
+    variables.inherit(submission, code)
     # 3. A SQLite file may be incomplete without its WAL, so send a consistent copy in place of
     # both. A copy that turns out too large moves from the tarball to the packs.
     database_copies = databases.Copies(
@@ -196,8 +200,6 @@ def prepare(
     staging: Path,
     recipient: Recipient,
     module: Runnable | None,
-    *,
-    sends_files: bool = False,
 ) -> Prepared:
     """Find a job's imports and packages. Raises PackError.
 
@@ -209,9 +211,6 @@ def prepare(
         -m mine.fit          set        False            mine/fit.py
         -m pytest            set        True             none
         --as-is -- pylint    set        True             its `launcher`, .venv/bin/pylint
-
-    What can be refused quickly is refused before the packages are chosen. With `sends_files`, that
-    includes a script whose `.env` would stay behind.
 
     Installed code reaches other machines as a package. Its `script_path` is only a label, such as
     "-m pytest" in the working folder, so it is left out of `source_files`.
@@ -236,14 +235,6 @@ def prepare(
     recipient.show("Choosing the job's packages")
     folders = NamedFolders(merged_options)
     inputs.check(specs, folders.walk)
-    # A file of requirements may be conda's, which can give variables too.
-    if sends_files and not merged_options.get("requirements"):
-        named = (
-            inputs.find(specs, script_path.parent, [], collector.gate).values()
-            if collector.hidden
-            else ()
-        )
-        checks.check_dotenv(collector, merged_options, {*named})
     source_files = (
         list(script_imports.files) if is_installed else [script_path, *script_imports.files]
     )
@@ -265,7 +256,6 @@ def prepare(
     script_imports.at_home = shipment.at_home
     name = str(merged_options.get("name") or (module or path).name)
     submission = assemble(name, str(script_path), list(args), merged_options, shipment, staging)
-    variables.check(submission.options_with_env, script_imports)
     submission.notes += script_imports.notes
     submission.uses_grid = script_imports.uses_grid
     if not (script_imports.may_call or "as-is" in options):

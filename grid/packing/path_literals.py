@@ -34,7 +34,6 @@ from itertools import product
 from pathlib import Path
 from typing import Protocol, TypeAlias
 
-from grid.packing.environ_uses import EnvironUses, is_main_block
 from grid.packing.terms import OrderedSet
 
 UNKNOWN, ROOTED = "\0", "\1"
@@ -158,12 +157,6 @@ class References:
         """
         self.search: OrderedSet = {}
         """The folders that the module adds to `sys.path`."""
-        self.reads: list[str] = []
-        """The environment variables that the module reads by name (see `environ_uses.py`)."""
-        self.sets: list[str] = []
-        """The environment variables that it sets without having read them."""
-        self.shell_code: list[str] = []
-        """The texts that it hands to a shell, which expands the variables in them."""
         self.answers: dict[str, bool] = {}
         """The answer to each question, which is its kind, a space and a path."""
 
@@ -243,10 +236,6 @@ class _Reader:
         self._known_elements: dict[str, Iterable[str]] = {}
         for node in ast.walk(tree):
             self._bind(node)
-        running = [node for node in tree.body if path == self._script or not is_main_block(node)]
-        uses = EnvironUses(running, self._values)
-        self.references.reads, self.references.sets = uses.reads, uses.sets
-        self.references.shell_code = uses.shell_code
         stack: list[ast.AST] = [tree]
         while stack:
             stack.extend(reversed(self._visit(stack.pop())))

@@ -32,7 +32,7 @@ from blake3 import blake3
 
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import command
-from grid.packing import environ_uses, path_literals
+from grid.packing import path_literals
 from grid.packing.hash_cache import HashCache
 from grid.packing.path_literals import Finder, References, last_name
 from grid.packing.tarball import BYTES_MAX
@@ -119,7 +119,7 @@ class SourceFile:
 
 @functools.cache
 def _analysis_id() -> bytes:
-    files = __file__, path_literals.__file__, environ_uses.__file__
+    files = __file__, path_literals.__file__
     sources = (Path(file).read_bytes() for file in files)
     return blake3(b"".join([sys.version.encode(), *sources])).digest()
 

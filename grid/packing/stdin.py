@@ -19,7 +19,6 @@ from itertools import filterfalse, pairwise
 from pathlib import Path
 
 from grid.packing import imports
-from grid.packing.environ_uses import is_main_block
 from grid.packing.own_code.runnable import Runnable
 
 READS = re.compile(
@@ -69,9 +68,17 @@ def is_read(script: Path, module: Runnable | None, arguments: Sequence[str]) -> 
         if not reads(text):
             texts.append(text)
             continue
-        for statement in filterfalse(is_main_block, imports.parse(path)[1].body):
+        for statement in filterfalse(_is_main_block, imports.parse(path)[1].body):
             texts.append(ast.unparse(statement))
             if reads(texts[-1]):
                 readers.append(getattr(statement, "name", ""))
     # Code outside any function or class has the empty name, and always runs.
     return not {"", *USED_NAME.findall("\n".join(texts))}.isdisjoint(readers)
+
+
+def _is_main_block(node: ast.AST) -> bool:
+    """Return True for `if __name__ == "__main__"`, which an imported module doesn't run."""
+    match node:
+        case ast.If(test=ast.Compare(left=ast.Name(id="__name__"), ops=[ast.Eq()])):
+            return True
+    return False

@@ -47,6 +47,8 @@ class Submission:
     packs that the peer lacks are in the same folder, under their hashes in hex.
     """
     env: dict[str, str] = field(default_factory=dict)
+    inherited: list[str] = field(default_factory=list)
+    """The names in `env` whose values are kept for a retry (see `variables.add`)."""
     options: OptionValues = field(default_factory=dict)
     """The options of `grid submit` by name. Durations are in seconds and sizes are in bytes."""
     notes: Notes = field(default_factory=list)
@@ -95,6 +97,8 @@ class Submission:
     unsent_stamps: Versions = field(default_factory=dict)
     closed: list[str] = field(default_factory=list)
     """The folders whose unsent files have no stamps (see `Scan.closed`)."""
+    named_variables: list[str] = field(default_factory=list)
+    """The plain variables that the job inherits, and that its code names."""
     project: list[str] = field(default_factory=list)
     """The files that are sent only because of `--as-is`."""
 

@@ -87,6 +87,25 @@ class UnsentError(PackError):
         """Maps each absolute path or pattern to the value of `--without` that settles it."""
 
 
+class VariablesError(PackError):
+    """A job can't start until the user sends certain variables, or agrees to do without them."""
+
+    def __init__(self, message: str, hint: str, names: Mapping[str, bool]) -> None:
+        super().__init__(message, hint)
+        self.names = names
+        """Maps the name of each variable to whether it seems to hold a secret."""
+
+
+class DotenvError(PackError):
+    """A job can't start until the user has decided about the `.env` file at an absolute `path`."""
+
+    def __init__(self, message: str, hint: str, path: str, needed: list[str]) -> None:
+        super().__init__(message, hint)
+        self.path = path
+        self.needed = needed
+        """The names of the entries that hold no secret, or that the job's code names."""
+
+
 @dataclass
 class ForeignImports:
     """A script's imports of modules that are not local, and that packages must provide."""

@@ -65,7 +65,7 @@ from grid.ipc.patterns import (
 from grid.ipc.project_listing import Unsent
 from grid.packing import credentials, downloads, named_paths, tarball, versions
 from grid.packing.auto_files import FileCollector
-from grid.packing.checks import is_passed_on
+from grid.packing.dotenvs import is_passed_on
 from grid.packing.inputs import holds_home
 from grid.packing.shared_links import SharedLinks
 from grid.packing.tarball import FolderSnapshot

@@ -1,154 +1,101 @@
-"""Refuses a job that would silently run without one of its user's environment variables.
+"""Gives a submitted job its user's environment variables, or refuses it for lack of one.
 
-A job doesn't inherit the user's environment, which may hold secrets. It is refused if its own code
-certainly reads a variable that is set here, unless the variable
-
-- was given to `--env` or `--without`,
-- is set by some of the job's code before that code reads it, or
-- describes the machine or the login, and not the job (`grid/ipc/ambient.py`).
-
-The job's own code is its Python script and the modules that this imports (see `environ_uses.py`),
-its shell code, and the scripts that this starts. Shell code is searched with patterns, for each of
-the few variables that are neither passed nor ambient.
+`grid.ipc.inherited_variables` has the rule. This module finds the job's code for it, and lets the
+user overrule it with `--env`, `--without` and remembered answers. The options have the answers
+under "agreed", which maps each name to whether the user knew it for a secret.
 """
 
 from __future__ import annotations
 
-import contextlib
-import glob
 import os
-import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import filterfalse, islice
 from pathlib import Path
+from typing import Final
 
-from grid.ipc.ambient import is_ambient
-from grid.ipc.errors import PackError
-from grid.ipc.phrases import command
-from grid.packing import imports
-from grid.packing.auto_files import text_of
-from grid.packing.own_code import runnable
-from grid.packing.path_literals import References
-from grid.packing.terms import JobOptions, top_level
+from grid.ipc import inherited_variables
+from grid.ipc.inherited_variables import Code, is_secret, short_name
+from grid.ipc.phrases import command, series
+from grid.packing import project_settings
+from grid.packing.submission import Submission
+from grid.packing.tarball import first_bytes
+from grid.packing.terms import JobOptions, VariablesError
 from grid.packing.without import Without
 
-SCRIPTS_MAX = 256
-"""At most this many started scripts are read, because a list of commands may name thousands."""
-INERT = re.compile(
-    r"""(?xms)
-    \\. | (?<![^\s;])\#[^\n]* | '[^']*'
-    | <<-?[ ]*['"\\](\w+)['"]?([^\n]*\n).*?^\t*\1$
-    | ("(?:\\.|[^"\\])*" | <<-?[ ]*([A-Za-z]\w*)[^\n]*\n.*?^\t*\4$)"""
+FILES_MAX: Final = 5_000
+TEXT_BYTES_MAX: Final = 1 << 20
+PROGRAM_BYTES_MAX: Final = 32 << 20
+CODE_BYTES_MAX: Final = 128 << 20
+"""These limit the files that are searched for names, and how much of one and of all is read."""
+NO_CODE: Final = frozenset(
+    {
+        *(".md", ".rst", ".txt", ".tex", ".bib", ".html", ".svg", ".log", ".out", ".lock"),
+        *(".csv", ".tsv", ".jsonl", ".dat", ".fa", ".fasta", ".fq", ".fastq", ".sam", ".vcf"),
+        *("README", "LICENSE", "COPYING", "AUTHORS", "CHANGES", "CHANGELOG", "NEWS", "PKG-INFO"),
+    }
 )
-"""Matches what a shell doesn't expand: an escaped character, a comment, single quotes, and a quoted
-here-document, of which group 2 is the rest of the first line. Group 3 is text in double quotes or
-another here-document, which is expanded, and in which `#` and `'` are ordinary characters.
-"""
-EMBEDDED = re.compile(
-    r"""(?:environ(?:\.get)?|getenv|ENVIRON|\$ENV)[\[({]['"\\]*(\w+)\b(?!['"\\]*[\]}] *=[^=])"""
-)
-"""Matches a read in code that a shell hands to another language, as with `python -c` or awk."""
-FUNCTION = re.compile(r"(?ms)^[ \t]*(function [\w-]+|[\w-]+ *\(\))[ ()\n]*\{([^\n]*\}$|.*?^\s*\})")
-"""Matches the definition of a shell function, whose reads happen only when it is called."""
-READ = r"""(?x)
-    (?<!\\)\$\{?\#?NAME\b | (?:\bprintenv|(?:[\[!&|]|\btest)[ ]+-v)[ ]+"?NAME\b
-    | \(\((?:[^()\n]*\W)?NAME\b(?![ ]*=[^=])"""
-"""Matches the shell code that reads the variable NAME, or tests whether it is set."""
-BRANCH = r"""(?xs)
-    (?: [;\n][ \t]*then\b (?:(?!\bif\b|\belse\s+NAME=|\$\{?NAME\b).)*? \bfi\b
-      | \bcase[ ]\S+[ ]in\b (?:(?!\*\)\s*NAME=|\$\{?NAME\b).)*? \besac\b
-      | (?:&&|\|\|)[ ]*(?:export[ ]+)?NAME=(?![^\n;]*\$\{?NAME\b)[^\n;|&]*(?=[\n;]) )
-    (?= .*? \$\{NAME:?[-=+?] )"""
-"""Matches shell code that may not run, above a read of NAME that has a default. An assignment in it
-doesn't count. Code that reads NAME, or assigns it as a last resort, doesn't match.
-"""
-ASSIGNMENT = r"""(?xm)
-    (?:^|[;&|({)]|\b(?:then|do|else|export|local|declare|typeset|readonly|env|let)\b)
-    [ \t]*(?:(?:-\w+|\w+=(?:"[^"]*"|[^\s"])*)[ \t]+)* NAME= (?:"[^"]*"|\$\([^)]*\)|[^\s;])*
-    | (?:^|[;&|({]|\b(?:then|do|while)\b)[ \t]*(?:IFS=\S*[ ]+)?
-      (?:read|local|unset|mapfile|readarray|getopts)[ ](?:[^\n;<|]*[ ])?NAME\b
-    | \b(?:for|foreach|select|setenv|set|printf[ ]-v)[ ]+NAME\b | \(\([ ]*NAME[ ]*=(?!=)"""
-"""Matches the shell code that assigns the variable NAME, up to the end of the value."""
-STARTED = re.compile(
-    r"""(?xm)
-    (?: (?<![^\s/;])(?:python[\d.]*|torchrun|(?:uv|poetry|pixi)[ ]run|launch|(?:ba|z|da)?sh|source)
-        [ ][^\n;|&<>]*?
-      | (?:^|[;&|(]|\b(?:then|do|exec|time|srun\b[^\n;|&]*?)[ ])[ \t]*(?:\.[ ]+|(?=\./)) )
-    (?: (?<=[ ])-m[ ]+([\w.]+) | (?:"?\$[^/\n]*/|(?<![\w./-])) ([\w./-]+\.(?:py|sh|bash|env))\b )"""
-)
-"""Matches shell code that runs or sources a module (group 1) or a script (group 2). A computed
-folder, as in `$(dirname $0)/fit.py`, is taken for the working folder.
-"""
+"""The suffixes and names of prose and data, in which a variable's name means nothing."""
 
 
-def check(options: JobOptions, found: imports.Imports, shell_code: Iterable[str] = ()) -> None:
-    """Raise PackError if the job reads a variable that is set here, and that it would lack.
+def code_of(words: Iterable[str], paths: Iterable[str | Path]) -> Code:
+    """Return the code of a job with this command and these files, the most important first."""
+    return Code(_texts(words, paths))
 
-    The job runs the Python code that was `found`, and the texts of `shell_code`.
-    """
-    if not options.get("checks-variables", True):
+
+def _texts(words: Iterable[str], paths: Iterable[str | Path]) -> Iterator[bytes]:
+    yield os.fsencode("\n".join(words))
+    room = CODE_BYTES_MAX
+    for path in islice(filterfalse(_is_no_code, dict.fromkeys(map(str, paths))), FILES_MAX):
+        # A compiled program has the names that it reads among its strings.
+        is_program = os.access(path, os.X_OK)
+        text = first_bytes(path, min(room, PROGRAM_BYTES_MAX if is_program else TEXT_BYTES_MAX))
+        room -= len(text)
+        if is_program or b"\0" not in text:
+            yield text
+
+
+def _is_no_code(path: str) -> bool:
+    name = os.path.basename(path)
+    return name != "CMakeLists.txt" and (os.path.splitext(name)[1].lower() or name) in NO_CODE
+
+
+def inherit(submission: Submission, code: Code) -> None:
+    """Add the user's variables to a submission. Raises VariablesError if it would miss one."""
+    options = submission.options_with_env
+    # Slurm's `--export` without ALL says that the script is meant to lack all other variables.
+    if not options.get("inherits-variables", True):
         return
-    modules = [*found.imported.values()]
-    texts = _with_started(
-        [*shell_code, *(text for module in modules for text in module.shell_code)], modules
-    )
-    names = []
-    for name, value in sorted(os.environ.items()):
-        if is_ambient(name, value) or is_settled(name, options):
-            continue
-        # Each piece of code says True if it reads the variable first, and False if it sets it.
-        uses = {_shell_reads_first(text, re.escape(name)) for text in texts if name in text}
-        uses |= {name not in each.sets for each in modules if name in each.reads + each.sets}
-        if True in uses and False not in uses:
-            names.append(name)
-    if names:
-        raise PackError(
-            f"the job reads variables that are set here, but are not passed: {', '.join(names)}",
+    unsettled = {name: text for name, text in os.environ.items() if not is_settled(name, options)}
+    project = str(project_settings.top_of(Path.cwd()))
+    sent, missed = inherited_variables.divide(unsettled, code, project)
+    secrets = {name for name in missed if is_secret(name, unsettled[name])}
+    agreed = options.get("agreed", {})
+    chosen = [name for name in missed if name in agreed and (agreed[name] or name not in secrets)]
+    lacking = [name for name in missed if name not in chosen]
+    if lacking and not options.get("is-shell"):
+        names = [*map(short_name, lacking)]
+        raise VariablesError(
+            f"the job may read variables that are set here, but are not sent: {', '.join(names)}",
             f"add {repeated('--env', names)}, or if it is meant to lack them, "
             + repeated("--without", names),
+            {name: name in secrets for name in lacking},
         )
+    add(submission, {name: unsettled[name] for name in (*sent, *chosen)})
+    submission.named_variables = [*filter(code.names, sent)]
+    if chosen:
+        submission.notes.append(f"as you chose, the job gets {series([*map(short_name, chosen)])}")
+
+
+def add(submission: Submission, variables: dict[str, str]) -> None:
+    """Give a job variables that the user has not typed. A retry gets all but secrets again."""
+    submission.env |= variables
+    submission.inherited += (name for name, text in variables.items() if not is_secret(name, text))
 
 
 def is_settled(name: str, options: JobOptions) -> bool:
     """Return whether the user has given this variable to `--env` or `--without`."""
-    return name in options["env"] or Without(options).has_variable(name)
+    return name in options["env"] or Without(options).has_variable(short_name(name))
 
 
-def repeated(option: str, names: list[str]) -> str:
+def repeated(option: str, names: Iterable[str]) -> str:
     return " ".join(command(option, name) for name in names)
-
-
-def _with_started(shell_code: list[str], modules: list[References]) -> list[str]:
-    """Return the expanded parts of `shell_code`, and of the shell scripts that it starts.
-
-    The Python code that it starts is appended to `modules`.
-    """
-    texts = []
-    started: set[tuple[str, str]] = set()
-    # The loop also reaches the texts that it appends.
-    for text in shell_code:
-        code = INERT.sub(r"\2\3", text)
-        texts.append("\n$".join([code, *EMBEDDED.findall(text)]))
-        for name, path in STARTED.findall(code):
-            if (name, path) in started or len(started) >= SCRIPTS_MAX:
-                continue
-            started.add((name, path))
-            # The job itself reports a script that is missing or invalid.
-            with contextlib.suppress(PackError, OSError):
-                # Other programs have an option -m too, and only local modules are of interest.
-                if name and glob.glob(f"{top_level(name)}*"):
-                    module = runnable.find(name)
-                    modules += imports.of_script(module.script, module).imported.values()
-                elif path.endswith(".py"):
-                    modules += imports.of_script(Path(path)).imported.values()
-                elif not os.path.isabs(path):
-                    shell_code.append(text_of(path))
-    return texts
-
-
-def _shell_reads_first(code: str, name: str) -> bool | None:
-    """Return True if shell code reads a variable first, False if it assigns it, and else None."""
-    code = re.sub(BRANCH.replace("NAME", name), "", code)
-    read = re.compile(READ.replace("NAME", name))
-    if assignment := re.search(ASSIGNMENT.replace("NAME", name), code):
-        return bool(read.search(FUNCTION.sub("", code[: assignment.end()])))
-    return True if read.search(code) else None

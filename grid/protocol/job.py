@@ -276,6 +276,10 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """
     checkout: Checkout | None = None
     """The state of the Git repository from which the job was submitted, if there was one."""
+    inherited: tuple[str, ...] = ()
+    """The names in `sealed_env` that the user has not typed, and that hold no secret. The machines
+    that keep the ended job keep their values too, so that a retry has them.
+    """
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

@@ -431,7 +431,7 @@ class _Builder:
             inputs=str(data.inputs.folder) if data.inputs else "",
             unsent=unsent,
             env=variables,
-            sealed=tuple(decrypted),
+            sealed=tuple(name for name in decrypted if name not in spec.inherited),
             traces=True,
             epoch=epoch,
             verify=bool(spec.options.verify),

@@ -36,8 +36,7 @@ def offered(contents: dict[str, tuple[int, str]]) -> tuple[Any, str, list[File]]
     """Return a client, a job and its files, which have these modes and texts by their names."""
     bodies = {name: text.encode() for name, (_, text) in contents.items()}
     client = SimpleNamespace(
-        home="",
-        stream=lambda _, job, name, **where: [("", {}, bodies[name])], call=mock.Mock()
+        home="", stream=lambda _, job, name, **where: [("", {}, bodies[name])], call=mock.Mock()
     )
     files = [
         File(name=name, size=len(body), mode=contents[name][0], blob=blake3(body).hexdigest())

@@ -157,8 +157,7 @@ def fetch_contents(into: Path, contents: dict[str, bytes], mode: int = 0o666, hi
     """Fetch files that each have a blob of their own."""
     blobs = {name: BlobRef(blake3(data).digest(), len(data)) for name, data in contents.items()}
     client: Any = SimpleNamespace(
-        home="",
-        stream=lambda _, name, **place: [("", {}, contents[name])], call=mock.Mock()
+        home="", stream=lambda _, name, **place: [("", {}, contents[name])], call=mock.Mock()
     )
     files = [OutputFile(name, blob, mode, 0, blob.size) for name, blob in blobs.items()]
     downloading.fetch(client, "job", [*map(listing.entry_of, files)], into, history=history)

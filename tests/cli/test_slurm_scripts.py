@@ -115,7 +115,7 @@ def sent(job: SimpleNamespace) -> tuple[set[str], list[Call], list[str]]:
             }.items()
         ),
         (" --dependency= --job-name=", {}),
-        (" --export=NONE", {"checks-variables": False}),
+        (" --export=NONE", {"inherits-variables": False}),
         (" --export=ALL,A=b", {"env": {"A": "b"}}),
     ],
 )  # fmt: skip

@@ -69,6 +69,7 @@ NEWER_MODULES = frozenset(
         "grid.ipc.blame",
         "grid.ipc.decoding",
         "grid.ipc.gpu_memory",
+        "grid.ipc.inherited_variables",
         "grid.ipc.masking",
         "grid.ipc.mentions",
         "grid.ipc.placeholder_layout",

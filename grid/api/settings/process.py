@@ -215,7 +215,7 @@ class Process:
         self._base |= dict.fromkeys(
             ("time zone", "umask", *PYTHON_SETTINGS, *LIBRARIES, "switches"), _UNSET
         )
-        self._base["environment"] = started_with(sent)
+        self._base["environment"] = started_with(sent.union(withheld.plain_inherited()))
         self._table["environment"] = TABLE["environment"]._replace(
             pack=functools.partial(pack_without_secrets, sent)
         )

@@ -38,7 +38,7 @@ from grid.api.settings import locales, warning_hooks, withheld
 from grid.api.settings.loggers import apply_logging, pack_logging, read_logging
 from grid.api.settings.warning_hooks import FORWARDED
 from grid.ipc import masking
-from grid.ipc.secrets import is_secret_variable
+from grid.ipc.secrets import has_login, is_secret_variable
 from grid.platform import processes
 
 Converter = Callable[[Any, Any], Any]
@@ -161,7 +161,7 @@ def started_with(sent: frozenset[str]) -> Environment:
         if not name.startswith((b"LANG", b"LC_", b"TZ"))
         and os.fsdecode(name) not in sent
         and not is_secret_variable(os.fsdecode(name))
-        and (not withheld.has_login(text) or withheld.is_per_machine(name, text))
+        and (not has_login(text) or withheld.is_per_machine(name, text))
     }
 
 

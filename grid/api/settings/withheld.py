@@ -4,9 +4,9 @@ A process that has called `grid.connect` sends its environment with its calls, a
 read those. In place of a secret it sends a *marker*, which is an entry with "=" before the name and
 with no value. No real variable can have such a name.
 
-The variables from the process's shell are not sent either. There are many, and every function
-carries the markers, so they share the marker `SHELL`. As under `grid submit`, only the job's own
-code is refused for reading one.
+Of the variables from the process's shell, only the plain ones are sent, as under `grid submit` (see
+`grid.ipc.inherited_variables`). The others are many, and every function carries the markers, so
+they share the marker `SHELL`. Only the job's own code is refused for reading one.
 
 A worker keeps the markers here, out of its real environment, so a task that copies the environment
 or starts a program sees nothing of them. `standard.py` counts them as part of the environment, so
@@ -18,18 +18,22 @@ has set is its own, and is found as usual.
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import inspect
 import os
-import re
 import sys
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
+from pathlib import Path
 from typing import Any, Final
 
 from grid.api import patches
 from grid.api.pickling.module_origin import is_installed
-from grid.ipc.ambient import is_ambient
+from grid.ipc.ambient import may_be_ambient
+from grid.ipc.inherited_variables import Code, divide
 from grid.ipc.masking import SECRET_CHARS_MIN
-from grid.ipc.secrets import URL_LOGIN, is_secret_variable
+from grid.ipc.secrets import has_login, is_secret_variable
+from grid.platform import processes
 
 MARK: Final = b"="
 SHELL: Final = b"=="
@@ -47,13 +51,25 @@ fail: Callable[[str], object] = sys.exit
 """Fails the current task with a message. A worker makes it fail the job too."""
 
 
-def has_login(text: bytes) -> bool:
-    """Return True if a variable's value has a URL with a password, which may begin with "$"."""
-    return bool(re.search(URL_LOGIN, text.replace(b"$", b"_")))
-
-
 def is_per_machine(name: bytes, text: bytes) -> bool:
-    return is_ambient(os.fsdecode(name), os.fsdecode(text))
+    return may_be_ambient(os.fsdecode(name), os.fsdecode(text))
+
+
+def plain_inherited() -> list[str]:
+    """Return the names of the variables from this process's shell that are sent unasked."""
+    inherited = processes.initial_environment().items()
+    variables = {os.fsdecode(name): os.fsdecode(text) for name, text in inherited}
+    return divide(variables, Code(_own_sources()), os.getcwd()).sent
+
+
+def _own_sources() -> Iterator[bytes]:
+    """Yield the source of each of the user's modules that is loaded."""
+    for name, module in [*sys.modules.items()]:
+        # An attribute's lookup would load a lazy module.
+        file = inspect.getattr_static(module, "__file__", None)
+        if isinstance(file, str) and not (name.startswith("grid.") or is_installed(file)):
+            with contextlib.suppress(OSError):
+                yield Path(file).read_bytes()
 
 
 def replace_secrets(variables: dict[bytes, bytes], sent: Container[str]) -> dict[bytes, bytes]:

@@ -412,6 +412,8 @@ class Retryable(Struct):
     """One of the files for which a job with `--in-place` needs `--keep-finished`, if any. It is
     looked for only if the request has a time limit.
     """
+    inherited: dict[str, str] = {}
+    """The job's other variables, which a retry gets again."""
 
 
 class Cancelled(Struct):

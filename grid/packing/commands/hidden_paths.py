@@ -30,7 +30,7 @@ from grid.ipc import patterns
 from grid.ipc.advice import contains
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import command
-from grid.packing import checks, credentials, dotfiles, file_servers, typed_paths
+from grid.packing import credentials, dotenvs, dotfiles, file_servers, typed_paths
 from grid.packing.auto_files import SHOWN_MAX, fixed_prefix
 from grid.packing.commands import shell_reads
 from grid.packing.shared_links import SharedLinks
@@ -104,8 +104,7 @@ def _must_be_sent(pattern: str, prepared: Prepared) -> bool:
     """Return whether shell code needs this relative path or pattern in the working folder."""
     options = prepared.submission.options_with_env
     # The user of `grid shell` sees at once what it lacks.
-    is_shell = not options.get("checks-variables", True)
-    if is_shell or checks.is_passed_on(os.path.abspath(pattern), options):
+    if options.get("is-shell") or dotenvs.is_passed_on(os.path.abspath(pattern), options):
         return False
     # A wildcard may stand for a variable, so it proves a read only below a dot folder.
     is_certain = os.path.isfile(pattern) or patterns.is_hidden(fixed_prefix(pattern), is_file=False)

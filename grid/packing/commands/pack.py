@@ -32,7 +32,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import shutil
 import stat
 from collections.abc import Callable, Container, Iterable, Iterator
@@ -51,6 +50,7 @@ from grid.packing import (
     checks,
     credentials,
     databases,
+    dotenvs,
     downloads,
     dry_run,
     editable,
@@ -177,11 +177,6 @@ def pack_command(
     _find_shared_files(command, template, prepared, option_names)
 
     files = _divide_shared_files(command, template, prepared)
-    # Another program may name a `.env` only to exclude it.
-    if command.program.is_python or shell_scripts_of(command.program):
-        sent_paths = [*files.in_tarball, *files.linked, *files.copied]
-        checks.check_dotenv(prepared.collector, submission.options_with_env, sent_paths)
-
     calls = _find_own_files(command, template, files, submission)
     _require_named(prepared, files.own)
     database_copies = _copy_databases(files, calls, staging)
@@ -336,6 +331,7 @@ def _write_tarball(
     # A shell has no placeholders, and keeps only its own folder in step with the user's.
     project = None if command.is_shell else project_settings.top_of(collector.cwd)
     snapshot = _tarball_contents(prepared, files, project or collector.cwd)
+    _give_variables(command, prepared, files, snapshot)
     files.linked += database_copies.into_tarball(snapshot)
 
     outside_tarball = [*files.in_packs(), *database_copies.superseded]
@@ -380,6 +376,34 @@ def _write_tarball(
         snapshot.hide_header_urls(collector.script, staging)
     submission.versions = snapshot.write(staging / TARBALL) | database_copies.versions
     return snapshot, scan
+
+
+def _give_variables(
+    command: Command, prepared: Prepared, files: _SentFiles, snapshot: tarball.FolderSnapshot
+) -> None:
+    """Add the user's variables and those of a `.env` to the submission. Raises PackError."""
+    sent = [*files.in_tarball, *files.in_packs()]
+    code = variables.code_of(words_of(command), [*prepared.code, *sent])
+    # An installed program may name a `.env` only to exclude it.
+    has_code = command.program.is_python or shell_scripts_of(command.program)
+    may_read = has_code or closed_folders.runs_own_code(command, {*sent})
+    mentioned = prepared.collector.hidden if may_read else ()
+    dotenvs.pass_on(prepared.submission, code, mentioned, {*sent}, snapshot)
+    variables.inherit(prepared.submission, code)
+
+
+def words_of(command: Command) -> list[str]:
+    """Return a command's words, and its lines of shell code if those are its items."""
+    lines = [line for (line,) in command.items or ()] if command.lines_file else []
+    return [*command.program.words, *lines]
+
+
+def mentions_of(command: Command) -> FileCollector:
+    """Return a new collector with the files that are mentioned by a command, or by those files."""
+    cwd = Path.cwd()
+    collector = FileCollector(cwd, Path(command.program.file or cwd / SCRIPT.replace("/", "-")))
+    _collect_mentions(command, collector, lambda word: False)
+    return collector
 
 
 def _notes_on_files(
@@ -568,9 +592,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
         package_request.whole_environment = True
         # If the user works in no environment, the packages are instead chosen from the imports of
         # the Python scripts that the command names.
-        mentions = FileCollector(cwd, script)
-        _collect_mentions(command, mentions, lambda word: False)
-        package_request.imports = python_files.foreign_imports(mentions.groups)
+        package_request.imports = python_files.foreign_imports(mentions_of(command).groups)
     shipment = pack_packages(
         package_request,
         staging,
@@ -584,11 +606,6 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     name = str(job_options.get("name") or command.name)
     submission = assemble(name, SCRIPT, required_programs, job_options, shipment, staging)
     submission.notes += [*script_imports.notes, *_about_environment(program, shipment.lock)]
-    # The words of an installed program, such as `env`, may set variables and start scripts.
-    shell_code = [*shell_scripts_of(program), "" if program.file else shlex.join(program.words)]
-    if command.lines_file:
-        shell_code += [line for (line,) in command.items or ()]
-    variables.check(submission.options_with_env, script_imports, shell_code)
     submission.kind = JobKind.COMMANDS
     source_words = [
         word for source, _ in command.sources for word in (source.option, *source.texts)

@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from grid.replication.replica import Replica
     from grid.storage.blobs.store import BlobStore
 
+INHERITED_DOMAIN: Final = b"inherited variables"
 KEY_DOMAIN: Final = "grid/reuse-env/1"
 log = logging.getLogger(__name__)
 
@@ -68,6 +69,8 @@ class Kept(msgspec.Struct, array_like=True, frozen=True):
     """The job's last snapshot and its leaders' Raft terms, or None if the job has no volumes.
     `earlier` lacks the compacted history in the volumes, and `whole` restores it from these.
     """
+    wrapped_inherited: bytes = b""
+    """The variables that `JobSpec.inherited` names, encrypted like `wrapped_key`."""
 
 
 def env_digest(env: Mapping[str, str], key: bytes) -> bytes:
@@ -78,6 +81,12 @@ def env_digest(env: Mapping[str, str], key: bytes) -> bytes:
 def env_key(kept: Kept, job: bytes, identity: Identity) -> bytes:
     """Return the key of `kept.env_digest`. Raises RefusedError if another peer has wrapped it."""
     return env_encryption.unwrap(kept.wrapped_key, job + KEY_DOMAIN.encode(), identity)
+
+
+def inherited(kept: Kept, job: bytes, identity: Identity) -> dict[str, str]:
+    """Return a job's inherited variables. Raises what `env_key` raises, or CodecError."""
+    data = env_encryption.unwrap(kept.wrapped_inherited, job + INHERITED_DOMAIN, identity)
+    return codec.decode(data, dict[str, str]) if data else {}
 
 
 def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -> list[bytes]:
@@ -97,7 +106,9 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     # check that every one of those leaders has logged the exposure.
     epochs = [epoch for _, epoch in recorded_leaders(replica, first_leader(spec))]
     variables = env_encryption.decrypt_env(spec, replica.key)
-    call_index = replace(earlier.extract(replica.job, state, epochs), variables=tuple(variables))
+    typed = tuple(name for name in variables if name not in spec.inherited)
+    untyped = {name: variables[name] for name in variables if name not in typed}
+    call_index = replace(earlier.extract(replica.job, state, epochs), variables=typed)
     has_succeeded = unpack_outcome(state.outcome).state == FINISHED
     if has_succeeded:
         call_index = replace(call_index, programs={})
@@ -109,6 +120,9 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
         env_digest(variables, key),
         env_encryption.wrap(key, replica.job + KEY_DOMAIN.encode(), identity),
         (encode_state(state), tuple(epochs)) if state.compacted_history.volumes else None,
+        env_encryption.wrap(
+            codec.encode(untyped) if untyped else b"", replica.job + INHERITED_DOMAIN, identity
+        ),
     )
     # 2. Collect the blobs to keep: for `--reuse`, for `grid retry`, and for the volumes.
     blobs: BlobSizes = {}

@@ -426,6 +426,7 @@ class Submissions:
             idle_s=min(float(options.get("idle-timeout") or 0), IDLE_S_MAX),
             linked=msgspec.convert(submission.get("linked") or (), tuple[str, ...]),
             checkout=msgspec.convert(submission.get("checkout"), Checkout | None),
+            inherited=msgspec.convert(submission.get("inherited") or (), tuple[str, ...]),
         )
         return spec, blobs
 

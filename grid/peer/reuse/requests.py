@@ -44,7 +44,7 @@ from dht.core.identity import PeerId, peer_from_hex, short_id
 from dht.core.membership import Membership
 from grid.ipc import exposure_flags
 from grid.ipc.control_client import ControlError
-from grid.ipc.phrases import command
+from grid.ipc.phrases import command, first_few
 from grid.ipc.reuse import book
 from grid.ipc.verification import parse_mode
 from grid.peer.archive import folders, keeping
@@ -70,7 +70,7 @@ T = TypeVar("T")
 
 
 class _Answer(NamedTuple):
-    """A holder's answer to the request "reusable". `Kept`, below, describes the last two fields.
+    """A holder's answer to the request "reusable". `Kept`, below, describes the last three fields.
 
     `signed` is the job's spec, and `earlier` is the blob with its encoded call index.
     """
@@ -79,6 +79,7 @@ class _Answer(NamedTuple):
     earlier: BlobRef
     env_digest: bytes
     env_key: bytes
+    inherited: dict[str, str] = {}
 
 
 class Kept(NamedTuple):
@@ -88,7 +89,8 @@ class Kept(NamedTuple):
     do with `Book.kept`, which lists the functions of `--keep-results-of`.
 
     `earlier` is the call index. The values of the job's `--env` variables are not stored, so they
-    are compared by `env_digest`, their hash under the key `env_key`.
+    are compared by `env_digest`, their hash under the key `env_key`. `inherited` has those of its
+    other variables.
     """
 
     job: JobId
@@ -97,6 +99,7 @@ class Kept(NamedTuple):
     earlier: book.Earlier
     env_digest: bytes
     env_key: bytes
+    inherited: dict[str, str]
 
 
 @dataclass
@@ -127,6 +130,7 @@ class ReuseRequests:
             reuse_record = codec.decode(folders.read(folder / folders.REUSABLE), keeping.Kept)
             signed = codec.decode(folders.read(folder / "spec"), SignedSpec)
             env_key = keeping.env_key(reuse_record, job, self.membership.identity)
+            inherited = keeping.inherited(reuse_record, job, self.membership.identity)
             # The record may index only the recent calls. `whole` adds the older ones.
             encoded_stages = await keeping.whole(reuse_record, job, self.store)
             blob = BlobRef(bytes(await self.store.put(encoded_stages)), len(encoded_stages))
@@ -135,7 +139,9 @@ class ReuseRequests:
             # record was ever written. `_ask` turns these codes into the user's message.
             code = "no-room" if (folder / folders.REUSABLE_BLOBS).exists() else "too-old"
             raise ControlError(code, f"the results of job {short_id(job)} are not kept") from None
-        return codec.encode(_Answer(signed, blob, reuse_record.env_digest, env_key))
+        answer = _Answer(signed, blob, reuse_record.env_digest, env_key, inherited)
+        # A peer of 0.15.0 rejects the last field.
+        return codec.encode(answer if inherited else answer[:-1])
 
     async def prepare(
         self, spec: JobSpec, submission: Mapping[str, Any], pins: str
@@ -150,7 +156,7 @@ class ReuseRequests:
         # 1. Find the results, and check that they may be reused. From here on, `job` is the job
         # that has them, which may be an earlier one than the user named.
         named_job = await self.find(job, pins)
-        job, holders, old_spec, earlier, env_digest, env_key = await self.with_results(
+        job, holders, old_spec, earlier, env_digest, env_key, inherited = await self.with_results(
             named_job, pins
         )
         # A job with `--in-place` works directly in the user's folder, and can only be retried.
@@ -167,7 +173,10 @@ class ReuseRequests:
         # 2. Look in the specs for a difference that affects every call. `global_change` is the
         # reason, or "" if there is none.
         global_change = ""
-        if old_spec.python != spec.python or not set(old_spec.wheels) <= set(spec.wheels):
+        if names := _changed_unasked(inherited, spec, submission, typed_before=earlier.variables):
+            # `--keep-results-of` vouches for edits, of which the user knows.
+            global_change, kept_functions = f"{book.ENVIRONMENT} ({first_few(names, 5)})", ()
+        elif old_spec.python != spec.python or not set(old_spec.wheels) <= set(spec.wheels):
             global_change = book.PACKAGES
         elif (
             old_spec.env != spec.env
@@ -193,8 +202,8 @@ class ReuseRequests:
             # all its calls only with `--keep-finished`. Without it, `names` is empty, and the calls
             # are judged one by one.
             is_commands = spec.is_batch
-            names = tuple(stage.name for stage in earlier.stages if kept_functions)
-            kept_functions = (book.EVERY_PROGRAM,) if is_commands else names
+            functions = tuple(stage.name for stage in earlier.stages if kept_functions)
+            kept_functions = (book.EVERY_PROGRAM,) if is_commands else functions
         else:
             _check_kept_functions(job, old_spec, spec, earlier, kept_functions)
         # 4. Compare the jobs' files, and store the book. `edited` lists the files that have changed
@@ -282,7 +291,7 @@ class ReuseRequests:
                     body = await self.answer(job, peer)
                 else:
                     _, body = await self.queries.request(peer, job, "reusable", {})
-                signed, ref, env_digest, env_key = codec.decode(body, _Answer)
+                signed, ref, env_digest, env_key, inherited = codec.decode(body, _Answer)
                 # A job's id is the hash of its spec, so this proves the spec to be genuine. The key
                 # is a 32-byte BLAKE3 key, or empty if the job had no `--env` variables.
                 if job_id(signed.payload) == job and len(env_key) in (0, 32):
@@ -295,6 +304,7 @@ class ReuseRequests:
                         codec.decode(data, book.Earlier),
                         env_digest,
                         env_key,
+                        inherited,
                     )
             except ControlError as error:
                 codes.append(error.code)
@@ -373,6 +383,20 @@ class ReuseRequests:
         return replace(
             new_book, inputs=input_change, sources=sources, has_more_files=has_more_files
         )
+
+
+def _changed_unasked(
+    old: Mapping[str, str],
+    spec: JobSpec,
+    submission: Mapping[str, Any],
+    typed_before: Sequence[str],
+) -> list[str]:
+    """Return the inherited variables that differ from the `old` ones, unless `--env` has them."""
+    env = submission.get("env") or {}
+    typed = {*typed_before, *(env.keys() - spec.inherited)}
+    return [
+        name for name in sorted({*old, *spec.inherited} - typed) if old.get(name) != env.get(name)
+    ]
 
 
 def _not_owner_error(job: JobId) -> ControlError:

@@ -81,7 +81,7 @@ class RetrySpecs:
             if not self.reuse.membership.roles & Role.SUBMIT:
                 text = "this machine's membership doesn't let it submit jobs"
                 raise ControlError("role", text, "use the machine that submitted the job")
-            answer = Retryable([*old.earlier.variables], [])
+            answer = Retryable([*old.earlier.variables], [], inherited=old.inherited)
             with trio.move_on_after(math.inf if timeout_s is None else timeout_s):
                 paths = await self._fetch(old, pins)
                 if folder := os.fsdecode(call.params["folder"]):
@@ -118,6 +118,7 @@ class RetrySpecs:
             created_s=time.time(),
             sealed_env=env_encryption.encrypt_env(submission["env"], key),
             after=msgspec.convert(submission["after"], Steps),
+            inherited=tuple(submission.get("inherited") or ()),
             reuse=None,
             reuses=old.job,
             # In place, the retry runs whatever is checked out by now.

@@ -19,9 +19,12 @@ from grid.api.channel.requests import Requests
 from grid.api.settings import withheld
 from grid.api.settings.standard import PER_MACHINE_VARIABLES
 from grid.ipc import terminal, wire
+from grid.ipc.ambient import is_ambient
 from grid.ipc.control_client import PLACE_VARIABLE
+from grid.ipc.inherited_variables import Code, is_plain, is_secret
 from grid.ipc.masking import SECRET_CHARS_MIN, forms_of, secret_forms
 from grid.ipc.phrases import format_size
+from grid.ipc.secrets import has_login
 from grid.platform.files import SHARED_MEMORY
 from grid.worker.child.shell.calls.orders import Entry, Listing, Process, Scan, StaysError
 from grid.worker.child.shell.layer import SITES
@@ -62,13 +65,13 @@ class Export:
         self._secrets = [
             *forms_of(value for value in sealed if len(value) >= SECRET_CHARS_MIN),
             *secret_forms(self._variables, self._variables),
-            *forms_of(
-                each for each in self._variables.values() if withheld.has_login(os.fsencode(each))
-            ),
+            *forms_of(each for each in self._variables.values() if has_login(os.fsencode(each))),
         ]
         self._later_secrets = Path(origin["shell"], terminal.SECRETS)
         self._archives: dict[str, tuple[Listing, wire.Fetch]] = {}
         """The latest archive of each folder, with the entries that it holds."""
+        self._withheld: list[str] = []
+        """The variables that stay in the shell because of their values, and not of their names."""
         self.process = Process(
             key=os.urandom(8).hex(),
             setup=_worker_setup(setup, origin),
@@ -93,10 +96,20 @@ class Export:
         changed: dict[bytes, bytes | None] = {}
         for name in map(os.fsencode, names):
             text = sendable.get(name)
-            changed[name] = None if text and self._has_secret(text) else text
+            is_withheld = text and (self._has_secret(text) or not self._may_send(os.fsdecode(name)))
+            changed[name] = None if is_withheld else text
             if name in present and changed[name] is None:
                 changed[withheld.MARK + name] = b""
         return changed
+
+    def _may_send(self, name: str) -> bool:
+        """Return whether an exported variable describes the shell's machine, or is plain."""
+        value = self._variables[name]
+        if is_ambient(name, value) or is_plain(name, value, self._root, self._origin["cwd"]):
+            return True
+        if not is_secret(name, value):
+            self._withheld.append(name)
+        return False
 
     def _has_secret(self, data: bytes | mmap.mmap) -> bool:
         secrets = [*map(os.fsencode, self._secrets)]
@@ -161,6 +174,11 @@ class Export:
                 if self._has_secret(data):
                     os.unlink(path)
                     raise StaysError("may need a module that holds a secret")
+                # A marker can't stop a library that copies the whole environment.
+                code = Code([bytes(data)] if self._withheld and folder == self._root else [])
+                if name := next(filter(code.names, self._withheld), ""):
+                    os.unlink(path)
+                    raise StaysError(f"may read the variable {name}")
             name = requests.ask(lambda number: wire.Put(number, path)).text
             self._archives[folder] = files, wire.Fetch(0, name, size, (self.process.host,))
         return self._archives[folder][1]

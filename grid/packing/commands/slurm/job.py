@@ -121,7 +121,7 @@ def as_batch(
         options["env"] = exported | options.get("env", {})
     # An `--export` without ALL says that the script is meant to lack all other variables.
     if not formats.has_all(sbatch_values.get("export", "ALL")):
-        options["checks-variables"] = False
+        options["inherits-variables"] = False
 
     # Step 3. The signal warns the script of its time limit.
     batch = Batch(variables)
