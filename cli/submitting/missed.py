@@ -42,7 +42,7 @@ from grid.ipc.control_client import Client, ControlError
 from grid.ipc.inherited_variables import is_secret, short_name
 from grid.ipc.phrases import series
 from grid.ipc.reuse.book import EVERY_PROGRAM
-from grid.packing import credentials, dotenvs, inputs, variables
+from grid.packing import credentials, dotenvs, inputs, job_code
 from grid.packing.terms import DotenvError, UnsentError, VariablesError
 from grid.peer.home import Home
 from grid.protocol.job import FAILED
@@ -94,9 +94,7 @@ class Missed:
             choices = _Choices(originals)
             choices.add_sending(self.needed)
             for path in filter(dotenvs.is_dotenv, self.needed):
-                choices.add_dotenv(
-                    path, dotenvs.needed(path, variables.code_of((), originals.sent))
-                )
+                choices.add_dotenv(path, dotenvs.needed(path, job_code.code_of((), originals.sent)))
             folders = choices.add_folders(self.needed)
             choices.add_rest(self.needed)
             choices.add_lacking(self.needed)

@@ -31,8 +31,8 @@ WORD_CHARS_MAX: Final = 7
 _NUMBER: Final = r"[-+]?(\d{1,15}(\.\d{0,20})?|\.\d{1,20})([eE][-+]?\d{1,3})?"
 """Matches a number. One with more digits may be a key, or that of a payment card."""
 _SETTINGS_LIBRARY: Final = (
-    rb"\b(pydantic_settings|BaseSettings|dynaconf|environs|decouple|typed_settings|confuse"
-    rb"|auto_envvar_prefix|auto_env_var_prefix|default_env)\b"
+    r"\b(pydantic_settings|BaseSettings|dynaconf|environs|decouple|typed_settings|confuse"
+    r"|auto_envvar_prefix|auto_env_var_prefix|default_env)\b"
 )
 """Matches code that has a library derive the names of variables from those of its settings."""
 _WINDOWS_HOST: Final = r"(DESKTOP|LAPTOP|WIN)-\w+"
@@ -51,12 +51,18 @@ class Code:
 
     @cached_property
     def _has_settings_library(self) -> bool:
-        return bool(re.search(_SETTINGS_LIBRARY, self._text))
+        return self.has(_SETTINGS_LIBRARY)
+
+    def has(self, pattern: str) -> bool:
+        return bool(re.search(os.fsencode(pattern), self._text))
+
+    def has_any(self, words: Iterable[str]) -> bool:
+        return any(map(self.has_word, words))
 
     def has_word(self, word: str) -> bool:
-        pattern = re.escape(os.fsencode(word))
-        # A pattern that begins with a literal is searched many times faster.
-        return bool(re.search(rb"%b(?<!\w%b)(?!\w)" % (pattern, pattern), self._text))
+        # The first test spares compiling a pattern, whose leading literal speeds up the search.
+        pattern = re.escape(word)
+        return os.fsencode(word) in self._text and self.has(rf"{pattern}(?<!\w{pattern})(?!\w)")
 
     def names(self, variable: str) -> bool:
         """Return whether the code has the name of a variable or of an exported function."""
@@ -67,7 +73,7 @@ class Code:
         # Such a library may read the setting `url` from APP_URL, or from DB__URL.
         prefix, _, setting = variable.partition("_")
         prefixes = prefix, f"{prefix}_", prefix.lower(), f"{prefix.lower()}_"
-        has_prefix = bool(setting.strip("_")) and any(map(self.has_word, prefixes))
+        has_prefix = bool(setting.strip("_")) and self.has_any(prefixes)
         return self.has_word(variable.lower()) or (
             has_prefix and self.has_word(setting.strip("_").lower())
         )

@@ -29,6 +29,8 @@ OFFER_CALLS: Final = 4
 """Hand the attached socket to the next process that makes calls (see `grid.peer.shell_calls`)."""
 CALLS: Final = "GRID_SHELL_CALLS"
 """In a shell job, this variable names a folder with the server's socket for such processes."""
+SCHEDULER_VARIABLE: Final = "GRID_SCHEDULER"
+"""In a job's command, this variable names the program that runs an embedded grid."""
 SCHEDULER: Final = "python"
 """In that folder, the program that starts the embedded grid's Python."""
 SECRETS: Final = "secrets"

@@ -13,6 +13,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `job_options.py` combines the options of the command line, the header and the project.
 - `project_settings.py` reads the project's, and keeps them from reaching beyond it.
 - `variables.py` gives a job its user's environment variables, and `dotenvs.py` those of a `.env`.
+- `job_code.py` reads the texts in which a job may name a variable, a program or a package.
 - `stdin.py` decides whether a Python job reads its stdin.
 - `imports.py` finds the local modules that a script imports, and the foreign ones.
 - `source_file.py` analyses one Python file, and remembers the result.

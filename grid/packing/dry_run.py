@@ -36,6 +36,6 @@ def listing(prepared: Prepared, sent: Iterable[str], own: Iterable[str], stdin: 
         reasons[stdin] = "the job's stdin"
     lines = sorted(f"  {collector.shown(path)}  ({reason})" for path, reason in reasons.items())
     lines += [f"  {url}  (a model)" for url in inputs.models(prepared.specs)]
-    files = ["these files would be sent:", *lines] if lines else ["no file would be sent"]
+    notes = ["these files would be sent:", *lines] if lines else ["no file would be sent"]
     names = ", ".join(sorted(map(short_name, prepared.submission.env)))
-    return [*files, f"these variables would be sent: {names}"] if names else files
+    return [*notes, f"these variables would be sent: {names}"] if names else notes

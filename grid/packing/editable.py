@@ -1,4 +1,4 @@
-"""Makes the project's own packages editable in a shell job.
+"""Makes the project's own packages editable in a shell, and in the commands that start Python.
 
 An editable install at home points to the user's folder in a way that differs for each build tool,
 and may not exist yet. We therefore build the ordinary wheel, and look for its files in the project:
@@ -27,14 +27,16 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from grid.ipc.errors import PackError
 from grid.ipc.terminal import FOLDER
-from grid.packing import auto_files, editable_hook, repositories, whole_project
+from grid.packing import auto_files, editable_hook, whole_project
 from grid.packing import project as projects
-from grid.packing.inputs import holds_home
-from grid.packing.packages import wheels
+from grid.packing.own_code.import_path import compiles
+from grid.packing.packages import provided, wheels
 from grid.packing.packages.choose import Choice
 from grid.packing.packages.pinned import Package
-from grid.packing.packages.resolver import Resolver
+from grid.packing.packages.resolver import Resolver, cache_key
+from grid.packing.tarball import first_bytes
 from grid.packing.terms import NamedFiles, OwnFiles, top_level
 from grid.packing.unsent import is_private
 
@@ -45,18 +47,45 @@ IMPORT: Final = re.compile(rb"(?m)^[ \t]*(?:from|import) (?:[^(\n]*\([^)]*|.*)")
 def convert(choice: Choice) -> OwnFiles:
     """Give the project's packages in `choice` editable wheels. Raises PackError.
 
-    Return the files that the shell needs in its folder for them.
+    Return the files that the job needs in its folder for them.
     """
-    cwd = Path.cwd()
-    project = projects.find(cwd / projects.PYPROJECT)
-    around = [each.root for each in project.outwards] if project else []
-    roots = [root for root in (cwd, repositories.root_of(cwd), *around) if root]
-    roots = [root for root in roots if not holds_home(root)]
-    own = [
-        package
-        for package in choice.packages
-        if package.folder and any(map(package.folder.is_relative_to, roots))
-    ]
+    return _convert(choice, _own_packages(choice))
+
+
+def convert_for_script(choice: Choice, foreign: Iterable[str]) -> OwnFiles:
+    """Give a script the wheels of `convert`, so that it shares the environment of other jobs.
+
+    The script is sent the modules that it imports, and so has no use for these wheels. They come
+    from the cache if possible, and are left out if they can't be built. A package that must provide
+    one of the `foreign` modules, or compiled code, keeps its ordinary wheel.
+    """
+    needed = set().union(*map(provided.candidates, foreign)) if _own_packages(choice) else set()
+    for package in _own_packages(choice):
+        if package.name in needed or (package.folder and compiles(package.folder)):
+            continue
+        if wheel := wheels.recall(_key(package)):
+            choice.packages[choice.packages.index(package)] = replace(package, wheel=wheel)
+            continue
+        try:
+            _convert(choice, [package])
+        except PackError:
+            choice.packages.remove(package)
+    return {}
+
+
+def _own_packages(choice: Choice) -> list[Package]:
+    return [each for each in choice.packages if each.folder and projects.is_own(each.folder)]
+
+
+def _key(package: Package) -> str:
+    """Return a key that changes with a package's metadata, and with the working folder."""
+    assert package.folder is not None
+    names = projects.PYPROJECT, "setup.py", "setup.cfg", "README.md", "README.rst"
+    texts = [first_bytes(package.folder / name, auto_files.TEXT_BYTES_MAX) for name in names]
+    return cache_key(("editable", str(package.folder), os.getcwd(), texts))
+
+
+def _convert(choice: Choice, own: list[Package]) -> OwnFiles:
     started_s = time.time()
     built = wheels.unpacked(choice.resolver, own)
     own_files: OwnFiles = {}
@@ -67,6 +96,7 @@ def convert(choice: Choice) -> OwnFiles:
             leftovers = _leftovers(package.folder, started_s)
             own_files |= _take_out(files, places, leftovers)
             wheel = _wheel(package, files, places, choice.resolver)
+            wheels.remember(_key(package), wheel)
             choice.packages[choice.packages.index(package)] = replace(package, wheel=wheel)
     return own_files
 

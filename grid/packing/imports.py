@@ -96,8 +96,8 @@ class Imports(ForeignImports):
     """The folders that contain `places`, in the order of the import path."""
     metadata: Texts = field(default_factory=dict)
     """The metadata of the user's own projects, as the text of each file by its relative path."""
-    at_home: Mapping[str, str] = field(default_factory=dict)
-    """With `--as-is`, the package of each top-level module in the user's environment."""
+    programs: Mapping[str, object] = field(default_factory=dict)
+    """For a command, the description that `grid.worker.child.programs` takes."""
     imported: dict[Path, path_literals.References] = field(default_factory=dict)
     """The script, and the local modules that an import statement leads to, with their analyses."""
     notes: Notes = field(default_factory=list)

@@ -6,7 +6,7 @@ machines have neither. This module therefore adds generated files to the job's t
 - a list of the folders to put on `sys.path`, which `grid.worker.child.import_path` reads;
 - a forwarding package for each package whose folder has another name (see `RENAMED`);
 - the metadata of the user's projects, for `importlib.metadata`;
-- with `--as-is`, the modules of the user's environment, for `grid.worker.child.missing_packages`.
+- for commands, what `grid.worker.child.programs` needs to know of the user's environment.
 
 The code itself keeps its position relative to the script, so paths built from `__file__` work.
 """
@@ -21,7 +21,7 @@ from typing import Final
 from grid.packing.auto_files import FileCollector
 from grid.packing.imports import Imports
 from grid.packing.tarball import FolderSnapshot
-from grid.worker.child.import_path import AT_HOME, DESCRIPTION
+from grid.worker.child.import_path import DESCRIPTION, PROGRAMS
 
 SITE: Final = ".grid/site"
 """The folder in the tarball for generated metadata and modules. It is on the job's import path."""
@@ -55,8 +55,8 @@ def add(
     if needs_import_path:
         folders = [snapshot.name(folder) for folder in found.path]
         texts[DESCRIPTION] = json.dumps({"path": [SITE, *folders], "module": collector.module})
-    if found.at_home:
-        texts[AT_HOME] = json.dumps(found.at_home, sort_keys=True)
+    if found.programs:
+        texts[PROGRAMS] = json.dumps(found.programs)
     for name, place in found.places:
         if name != place.name:
             relative = os.path.relpath(f"/{snapshot.name(place)}", f"/{SITE}/{name}/__init__.py")

@@ -33,11 +33,14 @@ from __future__ import annotations
 import ast
 import dataclasses
 import os
+import re
 from collections.abc import Container, Iterable
+from functools import partial
 from pathlib import Path
 
 from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
+from grid.ipc.inherited_variables import Code
 from grid.ipc.phrases import command
 from grid.packing import (
     auto_files,
@@ -48,9 +51,11 @@ from grid.packing import (
     dotenvs,
     downloads,
     dry_run,
+    editable,
     implied,
     imports,
     inputs,
+    job_code,
     job_path,
     libraries,
     project_settings,
@@ -61,6 +66,7 @@ from grid.packing import (
     whole_project,
 )
 from grid.packing.auto_files import FileCollector, Group
+from grid.packing.commands import own_python
 from grid.packing.job_options import with_header
 from grid.packing.named_folders import NamedFolders
 from grid.packing.own_code.runnable import Runnable
@@ -75,6 +81,8 @@ from grid.packing.without import Without
 
 __all__ = ["PackError", "Submission", "pack"]
 
+LOADERS = r"\b(import_module|__import__|entry_points|find_spec|resolve_name|run_module)\b"
+STARTERS = r"\b(subprocess|os\.(system|popen|exec\w+))\b"
 LAUNCHERS = ".grid/bin"
 """The folder in the tarball for the script of a Python tool."""
 
@@ -136,7 +144,7 @@ def pack(
         collector, source_files, input_sizes, sent_descriptions, submission
     )
     sent = [*map(str, sorted(tarball_contents.files)), *pack_files]
-    code = variables.code_of([*submission.argv, prepared.text], [*source_files, *sent])
+    code = job_code.code_of([*submission.argv, prepared.text], [*source_files, *sent])
     dotenvs.pass_on(submission, code, collector.hidden, {*sent}, tarball_contents)
     variables.inherit(submission, code)
     # 3. A SQLite file may be incomplete without its WAL, so send a consistent copy in place of
@@ -217,6 +225,7 @@ def prepare(
     """
     is_installed = module is not None and module.is_installed
     launcher = module.tool if module else None
+    argv = list(args)
     text, tree = (
         ("", ast.parse("")) if is_installed and not launcher else _read_script(launcher or path)
     )
@@ -247,15 +256,20 @@ def prepare(
     wanted = Wanted(
         path, header, options, script_imports, implied_packages, typed=typed, runs_script=True
     )
-    # We can't see what installed code will import, so it may need any of the user's packages.
-    wanted.whole_environment = is_installed and "as-is" in options
-    wanted.code = source_files
-    shipment = pack_packages(
-        wanted, staging, peers_index=recipient.peers_index, show=recipient.show
+    wanted.code = job_code.code_before_files(
+        [*argv, text], source_files, collector, specs, is_whole=is_installed and "as-is" in options
     )
-    script_imports.at_home = shipment.at_home
+    # We can't see what installed code will import, so it may need any of the user's packages.
+    wanted.loads_any = is_installed or loads_any(job_code.code_of([text], source_files))
+    shipment = pack_packages(
+        wanted,
+        staging,
+        peers_index=recipient.peers_index,
+        show=recipient.show,
+        make_editable=partial(editable.convert_for_script, foreign=script_imports.foreign),
+    )
     name = str(merged_options.get("name") or (module or path).name)
-    submission = assemble(name, str(script_path), list(args), merged_options, shipment, staging)
+    submission = assemble(name, str(script_path), argv, merged_options, shipment, staging)
     submission.notes += script_imports.notes
     submission.uses_grid = script_imports.uses_grid
     if not (script_imports.may_call or "as-is" in options):
@@ -272,6 +286,16 @@ def prepare(
         folders,
         launcher,
     )
+
+
+def loads_any(code: Code) -> bool:
+    """Return whether Python code loads modules by name, or may start a package's program."""
+    if code.has(LOADERS):
+        return True
+    if not code.has(STARTERS):
+        return False
+    names = "|".join(map(re.escape, sorted(own_python.programs_at_home())))
+    return bool(names) and code.has(rf"""["'](?:{names}|-m)["' ]""")
 
 
 def gate_for(options: JobOptions, specs: list[FileSpec], staging: Path) -> credentials.Gate:

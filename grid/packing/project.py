@@ -20,12 +20,16 @@ from pathlib import Path
 from typing import Final
 
 from grid.ipc.errors import PackError
+from grid.packing import repositories
+from grid.packing.inputs import holds_home
 from grid.packing.terms import TomlTable
 
 PYPROJECT: Final = "pyproject.toml"
 REQUIREMENTS: Final = "requirements.txt"
 MARKS: Final = (PYPROJECT, REQUIREMENTS, "uv.toml")
 """The files that make a folder a project."""
+OWN_ENVIRONMENTS: Final = ".venv", ".pixi/envs/default"
+"""The places in a project of the environments that count without being activated."""
 
 
 @dataclass(frozen=True)
@@ -102,6 +106,12 @@ class PythonEnvironment:
         """True if conda manages the environment."""
         return (self.prefix / "conda-meta").is_dir()
 
+    @property
+    def is_projects(self) -> bool:
+        """True if the user works in the environment, and it was not made for all kinds of work."""
+        is_made = self.is_conda or (self.prefix / "pyvenv.cfg").exists()
+        return is_made and is_users(self) and not _is_conda_base(self.prefix)
+
 
 def find(script: Path) -> Project | None:
     """Return the nearest project at or above the script's folder, or else the working folder's.
@@ -127,18 +137,14 @@ def environments(project: Project | None) -> list[PythonEnvironment]:
         sysconfig.get_python_version(),
         tuple(entry for entry in sys.path if entry.endswith(("site-packages", "dist-packages"))),
     )
-    prefixes = []
     active_prefix = os.environ.get("VIRTUAL_ENV") or os.environ.get("CONDA_PREFIX")
-    # If the activated environment has its own `grid`, and we are not that program, then the user
-    # has passed it over on purpose by typing the path of another.
-    is_passed_over = active_prefix != sys.prefix and os.path.exists(f"{active_prefix}/bin/grid")
-    if active_prefix and not is_passed_over:
-        prefixes.append(Path(active_prefix))
+    active = [Path(active_prefix)] if active_prefix else []
     owners = project.owners if project else {0, os.getuid()}
-    venv_folders = (
-        folder / ".venv" for folder in _upwards(project.root if project else Path.cwd())
-    )
-    prefixes += [prefix for prefix in venv_folders if _owner(prefix) in owners][:1]
+    folders = _upwards(project.root if project else Path.cwd())
+    own = (folder / name for folder in folders for name in OWN_ENVIRONMENTS)
+    nearest = [prefix for prefix in own if _owner(prefix) in owners][:1]
+    # Each new terminal activates conda's base, so that says nothing about the project.
+    prefixes = [*nearest, *active] if any(map(_is_conda_base, active)) else [*active, *nearest]
     prefixes.append(running_environment.prefix)
     candidates = (
         running_environment
@@ -147,6 +153,30 @@ def environments(project: Project | None) -> list[PythonEnvironment]:
         for prefix in prefixes
     )
     return list(dict.fromkeys(filter(None, candidates)))
+
+
+def is_own(folder: Path) -> bool:
+    """Return whether a folder lies in the working folder, its repository or a project around it."""
+    cwd = Path.cwd()
+    project = find(cwd / PYPROJECT)
+    around = [each.root for each in project.outwards] if project else []
+    roots = filter(None, (cwd, repositories.root_of(cwd), *around))
+    return any(folder.is_relative_to(root) and not holds_home(root) for root in roots)
+
+
+def is_users(environment: PythonEnvironment) -> bool:
+    """Return whether the user works in an environment, which is not just peergrid's own."""
+    prefix = environment.prefix
+    # The environment that runs peergrid counts only if it is activated, or is the project's .venv.
+    active = (os.environ.get("VIRTUAL_ENV"), os.environ.get("CONDA_PREFIX"))
+    is_near = Path.cwd().is_relative_to(prefix.parent) and prefix.name == ".venv"
+    return str(prefix) != sys.prefix or sys.prefix in active or is_near
+
+
+def _is_conda_base(prefix: Path) -> bool:
+    is_named_base = os.environ.get("CONDA_DEFAULT_ENV") == "base"
+    is_active = os.environ.get("CONDA_PREFIX") == str(prefix)
+    return (prefix / "condabin").is_dir() or (is_named_base and is_active)
 
 
 def environment_on_path() -> PythonEnvironment | None:

@@ -52,6 +52,8 @@ class Trait(StrEnum):
     """The job keeps `~/.cache` for its owner's later jobs. See `grid.worker.owner_caches`."""
     SHELLS = "shells"
     """The job is a shell. See `grid.peer.shells`."""
+    PYTHON = "python"
+    """The job's commands may start its Python. See `grid.worker.child.programs`."""
     PLACEHOLDERS = "placeholders"
     """The job runs the user's code in another language than Python, beside files that were not
     sent. Only placeholders can show that it misses one, so it prefers machines that can watch them.

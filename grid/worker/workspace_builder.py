@@ -378,6 +378,11 @@ class _Builder:
                 variables["GRID_SHELL_SCHEDULER"] = json.dumps(shell_calls.scheduler_files())
             if self._sandbox_spec is not None and not spec.options.network:
                 variables["GRID_OFFLINE_SHELL"] = short_id(self._job)
+        elif Trait.PYTHON in spec.needs:
+            # `grid.worker.child.programs` reads the first two.
+            variables["GRID_UV"] = uv_program()
+            variables["GRID_SHELL_SCHEDULER"] = json.dumps(shell_calls.scheduler_files())
+            variables["GRID_SLOTS"] = str(max(spec.options.cpus, 1))
         variables |= set_by_job
         # A job with `--in-place` works in the real repository.
         if spec.checkout and not spec.in_place:
@@ -711,7 +716,7 @@ async def _choose_sandbox(
     has_cache = Trait.CACHE in spec.needs and not spec.options.verify
     cache = services.caches.path_of(spec.owner) if has_cache and services.caches else None
     lent: tuple[str, ...] = ()
-    if sandbox_spec and Trait.SHELLS in spec.needs:
+    if sandbox_spec and (Trait.SHELLS in spec.needs or Trait.PYTHON in spec.needs):
         python, *packages = shell_calls.scheduler_files()
         lent = uv_program(), *visible.program(python), *packages
     sandbox_spec = sandbox_spec and sandbox_spec.extended(cache, lent)

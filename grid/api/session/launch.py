@@ -30,7 +30,7 @@ from grid.api.pickling.module_origin import script_path
 from grid.api.settings import process
 from grid.ipc import frames, terminal, wire
 from grid.ipc.channel import Channel, ChannelClosed
-from grid.platform import loader, progress
+from grid.platform import loader, processes, progress
 
 EXIT_HEADER = 2
 """The embedded grid exits with this status if the script's inline metadata header is invalid. It
@@ -69,6 +69,7 @@ def start() -> Embedded:
     # `-X peergrid` makes the child import our modules in preference to the user's.
     shell = shell_folder()
     python = os.path.join(shell, terminal.SCHEDULER) if shell else own_python()
+    python = os.environ.get(terminal.SCHEDULER_VARIABLE, python)
     command = [python, "-P", "-X", "peergrid", "-m", "grid.peer.embedded"]
     command += ["--fd", str(child_socket.fileno())]
     # This is `os.environ`, with the original values of the variables that Python needs to start.
@@ -105,6 +106,7 @@ def start() -> Embedded:
             "started_with": loader.started_with(),
             "shell": shell,
             "variables": dict(os.environ) if shell else {},
+            "from_shell": [*map(os.fsdecode, processes.initial_environment())] if shell else [],
             "inherited_elsewhere": process.PROCESS.inherit("environment").hex() if shell else "",
         }
     )

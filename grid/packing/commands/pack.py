@@ -36,12 +36,13 @@ import shutil
 import stat
 from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import filterfalse
 from pathlib import Path
 from typing import Final
 
 from grid.api.commands import plan
-from grid.ipc import advice, patterns, phrases, script_header
+from grid.ipc import advice, patterns, script_header
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import warning_note
 from grid.packing import (
@@ -56,6 +57,7 @@ from grid.packing import (
     editable,
     imports,
     inputs,
+    job_code,
     job_path,
     project_settings,
     sent_line,
@@ -68,6 +70,7 @@ from grid.packing.auto_files import FileCollector
 from grid.packing.commands import (
     closed_folders,
     hidden_paths,
+    own_python,
     placeholders,
     programs,
     python_files,
@@ -86,10 +89,11 @@ from grid.packing.pack import (
     add_project,
     gate_for,
     how_to_send,
+    loads_any,
     too_large_error,
 )
 from grid.packing.packages.choose import Wanted, declared_by
-from grid.packing.packages.shipment import pack_packages
+from grid.packing.packages.shipment import Shipment, pack_packages
 from grid.packing.path_literals import UNKNOWN
 from grid.packing.prepared import Prepared
 from grid.packing.shared_links import SharedLinks
@@ -101,7 +105,7 @@ from grid.packing.submission import (
     arguments_text,
     assemble,
 )
-from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes
+from grid.packing.terms import FileSpec, InputPaths, JobOptions, Notes, OrderedSet, Sizes
 from grid.packing.without import Without
 from grid.protocol.job import JobKind
 from grid.protocol.traits import Trait
@@ -383,7 +387,7 @@ def _give_variables(
 ) -> None:
     """Add the user's variables and those of a `.env` to the submission. Raises PackError."""
     sent = [*files.in_tarball, *files.in_packs()]
-    code = variables.code_of(words_of(command), [*prepared.code, *sent])
+    code = job_code.code_of(words_of(command), [*prepared.code, *sent])
     # An installed program may name a `.env` only to exclude it.
     has_code = command.program.is_python or shell_scripts_of(command.program)
     may_read = has_code or closed_folders.runs_own_code(command, {*sent})
@@ -541,9 +545,7 @@ def _tarball_contents(prepared: Prepared, files: _SentFiles, top: Path) -> tarba
 def prepare(command: Command, options: JobOptions, staging: Path, recipient: Recipient) -> Prepared:
     """Take the steps of `pack_command` that a job with `--in-place` needs too. Raises PackError.
 
-    A Python script brings its modules, and the packages, files and options in its header. Any other
-    program gets only the packages of `--with`, `-r` and the project's `[tool.grid]`, or with
-    `--as-is` those of the environment.
+    A Python script brings its modules, and the packages, files and options in its header.
     """
     program = command.program
     cwd = Path.cwd()
@@ -584,28 +586,17 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     folders = NamedFolders(job_options)
     inputs.check(specs, folders.walk)
     recipient.show("Choosing the job's packages")
-    package_request = Wanted(Path(os.path.relpath(script)), header, options, script_imports)
-    package_request.is_shell = command.is_shell
-    if program.is_python:
-        package_request.code = [script, *script_imports.files]
-    elif "as-is" in options:
-        package_request.whole_environment = True
-        # If the user works in no environment, the packages are instead chosen from the imports of
-        # the Python scripts that the command names.
-        package_request.imports = python_files.foreign_imports(mentions_of(command).groups)
-    shipment = pack_packages(
-        package_request,
-        staging,
-        peers_index=recipient.peers_index,
-        show=recipient.show,
-        make_editable=editable.convert if command.is_shell else None,
-    )
+    wanted = Wanted(Path(os.path.relpath(script)), header, options, script_imports)
+    wanted.is_shell = command.is_shell
+    shipment = _pack_packages(command, wanted, script_imports, collector, specs, staging, recipient)
 
     # The plan has the commands, so a batch job's `argv` is free to list the required programs.
-    required_programs = _required_by(command)
+    has_python = script_imports.programs.get("missing") == []
+    provided = (*own_python.PYTHONS, "uv") if has_python else ()
+    required_programs = [name for name in _required_by(command) if name not in provided]
     name = str(job_options.get("name") or command.name)
     submission = assemble(name, SCRIPT, required_programs, job_options, shipment, staging)
-    submission.notes += [*script_imports.notes, *_about_environment(program, shipment.lock)]
+    submission.notes += [*script_imports.notes, *_about_environment(program, shipment.has_conda)]
     submission.kind = JobKind.COMMANDS
     source_words = [
         word for source, _ in command.sources for word in (source.option, *source.texts)
@@ -614,6 +605,8 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     submission.arguments = arguments_text(arguments, job_options)
     submission.arguments_hash = arguments_hash(arguments, job_options)
     submission.needs.append(Trait.COMMANDS)
+    if has_python:
+        submission.needs.append(Trait.PYTHON)
     if "resumable" in options:
         submission.needs.append(Trait.RESUMABLE)
     code_files = [script, *script_imports.files] if program.file else []
@@ -628,6 +621,63 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
         folders,
         own_files=shipment.own_files,
     )
+
+
+def _pack_packages(
+    command: Command,
+    wanted: Wanted,
+    found: imports.Imports,
+    collector: FileCollector,
+    specs: list[FileSpec],
+    staging: Path,
+    recipient: Recipient,
+) -> Shipment:
+    """Choose a command's packages, and describe its programs in `found`. Raises PackError."""
+    program = command.program
+    is_whole = "as-is" in wanted.options
+    words = words_of(command)
+    make_editable = editable.convert
+    if program.is_python:
+        sources = [Path(program.file), *found.files]
+        wanted.code = job_code.code_before_files(words, sources, collector, specs, is_whole=False)
+        wanted.loads_any = loads_any(job_code.code_of((), sources))
+        wanted.is_python = True
+        make_editable = partial(editable.convert_for_script, foreign=found.foreign)
+    elif (at_home := own_python.programs_at_home()) or is_whole:
+        mentions = mentions_of(command)
+        files = [Path(program.file)] if program.file else []
+        wanted.code = job_code.code_before_files(words, files, mentions, specs, is_whole=is_whole)
+        # An installed program, such as gzip, runs none of the files that it is given.
+        has_code = closed_folders.runs_own_code(command, mentions.groups) or shell_scripts_of(
+            program
+        )
+        code = wanted.code if has_code else job_code.code_of(words, ())
+        # An installed program may be a script whose first line asks for the user's Python.
+        first_line = programs.first_line(shutil.which(program.words[0]) or "")
+        wanted.loads_any = (
+            is_whole or own_python.is_run(code, at_home) or b"env python" in first_line
+        )
+        if wanted.loads_any:
+            # Without an environment or a lock, the packages are chosen from the imports of the
+            # Python scripts that the command names.
+            wanted.imports = python_files.foreign_imports(mentions.groups)
+        if at_home and not command.is_shell and (wanted.loads_any or not _names_packages(wanted)):
+            missing = [] if wanted.loads_any else sorted(at_home)
+            lends_grid = wanted.loads_any and wanted.code.has(own_python.IMPORTS_GRID)
+            found.programs = {"missing": missing, "lends_grid": lends_grid}
+    return pack_packages(
+        wanted,
+        staging,
+        peers_index=recipient.peers_index,
+        show=recipient.show,
+        make_editable=make_editable,
+    )
+
+
+def _names_packages(wanted: Wanted) -> bool:
+    """Return whether the user or the project's settings give a job packages."""
+    options = wanted.header.options, wanted.options
+    return any(each.get(key) for each in options for key in ("with", "requirements"))
 
 
 def _collect_mentions(
@@ -691,17 +741,18 @@ def _about_conda(shell_code: str, has_conda: bool) -> Notes:
     ]
 
 
-def _about_environment(program: Program, lock: str | None) -> Notes:
-    """Return a warning if the program comes from a virtual environment that the job won't get."""
-    name = program.words[0]
-    path = None if program.file or lock or name.startswith("python") else shutil.which(name)
-    if path is None or not (root := Path(path).parent.parent).joinpath("pyvenv.cfg").exists():
+def _about_environment(program: Program, has_conda: bool) -> Notes:
+    """Return a warning if the program is one of conda's own, which the job won't get."""
+    name, prefix = program.words[0], os.environ.get("CONDA_PREFIX")
+    path = None if program.file or has_conda or name.startswith("python") else shutil.which(name)
+    if not (path and prefix and advice.contains(prefix, path)) or programs.is_python_script(path):
         return []
-    text = f"{name} is in your virtual environment, which is not sent: add --with PACKAGE"
-    if not advice.objection(str(root)):
-        share = phrases.command("grid", "set", "--share", root)
-        text += f", or give its full path and type on each machine: {share}"
-    return [warning_note(text)]
+    return [
+        warning_note(
+            f"each machine runs its own {name}, and not the one in {prefix}: to send yours, type "
+            "conda env export --from-history > environment.yml, and add -r environment.yml"
+        )
+    ]
 
 
 def _split_by_size(

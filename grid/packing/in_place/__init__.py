@@ -21,7 +21,7 @@ from pathlib import Path
 from grid.api.commands import plan
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import first_few
-from grid.packing import inputs, job_path, variables
+from grid.packing import inputs, job_code, job_path, variables
 from grid.packing.commands import hidden_paths
 from grid.packing.commands import pack as commands
 from grid.packing.commands.command import Command
@@ -60,8 +60,8 @@ class InPlacePacker:
         """Return the submission of a Python job. Raises PackError."""
         prepared = prepare(path, args, self.options, self.staging, self.recipient, module)
         prepared.submission.notes += _note_outside_code(prepared.code)
-        paths = [*prepared.code, *prepared.collector.groups]
-        variables.inherit(prepared.submission, variables.code_of([*args, prepared.text], paths))
+        paths = [*map(str, prepared.code), *prepared.collector.groups]
+        variables.inherit(prepared.submission, job_code.code_of([*args, prepared.text], paths))
         snapshot = _InPlaceSnapshot()
         # A job that runs an installed Python tool is started through that tool's script.
         if prepared.launcher:
@@ -74,8 +74,8 @@ class InPlacePacker:
         staging = self.staging
         prepared = commands.prepare(command, self.options, staging, self.recipient)
         submission = prepared.submission
-        paths = [*prepared.code, *commands.mentions_of(command).groups]
-        variables.inherit(submission, variables.code_of(commands.words_of(command), paths))
+        paths = [*map(str, prepared.code), *commands.mentions_of(command).groups]
+        variables.inherit(submission, job_code.code_of(commands.words_of(command), paths))
         calls = [*commands.calls_of(command)]
         links = SharedLinks(prepared.collector, submission, self.recipient.members)
         if not program.is_python:

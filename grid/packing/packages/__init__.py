@@ -16,7 +16,7 @@ The modules are:
 - `additions.py` chooses further packages for a shell that is running.
 - `sources.py` reads the packages of a project.
 - `conda.py` reads conda's environment files, and chooses their packages.
-- `optional.py` adds the plug-ins and optional imports that `sought.py` finds, for `--as-is`.
+- `optional.py` adds the installed packages that a job is not known to need.
 - `provided.py` checks that the packages provide the modules that a script imports.
 - `settings.py` collects the settings of uv in a script's header and in its project.
 - `resolver.py` runs uv to choose versions, and caches its answers.

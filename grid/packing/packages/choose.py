@@ -17,21 +17,22 @@ The rules are:
 2. A script without a header gets those of `--with` and `-r`, at the versions that its project pins.
    If they provide all that it imports, it gets nothing else. A plain script thus stays light, even
    beside a project with large packages.
-3. Otherwise it also gets all packages of the first of these that provides the missing modules:
-   `uv.lock`, `pyproject.toml`, `requirements.txt`. All are installed, as under `uv run`, because
-   libraries import each other in ways that the script's text doesn't show.
-4. If none of these files does, the imported packages and their dependencies are taken from the
-   environment in which the user works.
+3. Otherwise it also gets the *project's packages*, if they provide the missing modules. Those are
+   all that are installed in the user's virtual environment, or else the default groups of
+   `uv.lock`. Libraries load each other in ways that a script's text doesn't show, and every kind of
+   job in a project should share one environment. `optional.py` says what is left out.
+4. Without those, it gets all packages of `pyproject.toml` or of `requirements.txt`, unless the user
+   has other versions installed.
+5. Otherwise the imported packages and their dependencies are taken from the environment in which
+   the user works, such as conda's base.
 
 For example, a script without a header imports numpy and pandas, beside a `uv.lock` that has both.
 With `--with numpy`, rule 2 gives it the locked numpy. pandas is still absent, so rule 3 adds all of
 the lock. With `--with pandas`, which depends on numpy, rule 2 is enough.
 
-With `--as-is`, nothing shows what a command or a tool will import. Unless it has `-r`, it gets all
-packages of the environment in which the user works. A script gets the plug-ins and optional imports
-that it would find there (`optional.py`), unless a header, a lock or `-r` decides its packages. If
-there is no such environment, a shell gets what `uv sync` would install from the project's lock, or
-else the packages of the environment whose `python` is on the PATH.
+A job whose imports don't show what it loads gets the project's packages too, unless it has a header
+or `-r`. That is a command which starts Python, a tool, a shell, or a script that loads modules by
+name. Without such packages, all but the script take the environment whose `python` is on the PATH.
 
 A file of `-r` may also be a conda environment file. If its packages include Python, they replace
 the project and the user's environment, and only `--with`, `-r` and the header add to them.
@@ -51,6 +52,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from grid.ipc.errors import PackError
+from grid.ipc.inherited_variables import Code
 from grid.ipc.phrases import format_size, series, warning_note
 from grid.ipc.script_header import Header
 from grid.packing import project as projects
@@ -100,12 +102,19 @@ class Wanted:
     """The script as it is given to `grid submit`, if that is not its path."""
     runs_script: bool = False
     """True for a Python job, whose processes import peergrid. False for a batch job."""
-    whole_environment: bool = False
-    """True if the job may import any package of the user's environment."""
+    is_python: bool = False
+    """True for a batch job whose program is a Python script."""
+    loads_any: bool = False
+    """True if the job may load packages that its `imports` don't show."""
     is_shell: bool = False
-    """True for a shell job, which gets the project's lock if the user has no environment."""
-    code: Sequence[Path] = ()
-    """The files of the script and of the user's modules."""
+    """True for a shell job, from which no package is left out."""
+    code: Code = field(default_factory=lambda: Code([]))
+    """The job's code, whose words show which private or large packages it uses."""
+
+    @property
+    def is_script(self) -> bool:
+        """True if the job's own modules are found by following its imports."""
+        return self.runs_script or self.is_python
 
 
 def declared_by(header: Header, options: JobOptions) -> list[str]:
@@ -127,8 +136,6 @@ class Choice:
     conda: Solved | None = None
     variables: Variables = field(default_factory=dict)
     """The `variables:` of conda's environment files."""
-    at_home: Mapping[str, str] = field(default_factory=dict)
-    """With `--as-is`, the package of each top-level module in the user's environment."""
 
 
 def choose(wanted: Wanted, cache: Path | None = None, show: Show = lambda text: None) -> Choice:
@@ -182,10 +189,6 @@ class _Chooser:
         ]
         self._notes: Notes = []
         self._project = projects.find(self._script)
-        self._searched: Installed | None = None
-        """The environment that had the script's imports, once rule 3 or 4 has found them."""
-        self._is_beyond_lock = False
-        """True if those came from elsewhere than a lock, which then decides nothing."""
 
     @property
     def _named(self) -> list[str]:
@@ -203,7 +206,7 @@ class _Chooser:
             file for file in self._requirement_files if file.suffix.lower() in CONDA_SUFFIXES
         ]
         if not conda_files:
-            return self._without_conda()
+            return self._required()
         from grid.packing.packages import conda
 
         wanted = self._wanted
@@ -220,9 +223,7 @@ class _Chooser:
             self._requirement_files.append(resolver.temporary / "pip-section.txt")
             self._requirement_files[-1].write_text("\n".join(conda_spec.pip_options), "utf-8")
         solved = conda.solve(conda_spec, resolver, wanted.runs_script)
-        choice = (
-            self._for_conda(solved, conda_spec.names) if solved.python else self._without_conda()
-        )
+        choice = self._for_conda(solved, conda_spec.names) if solved.python else self._required()
         return replace(choice, conda=solved, variables=conda_spec.variables)
 
     def additions(self, present: Packages) -> Packages:
@@ -282,51 +283,6 @@ class _Chooser:
         ]
         return Choice(resolver, packages, notes)
 
-    def _without_conda(self) -> Choice:
-        """Return the packages for a Python that doesn't come from conda. Raises PackError."""
-        choice = self._required()
-        if "as-is" not in self._wanted.options or choice.absent:
-            return choice
-        environment = self._searched or next(
-            filter(_is_users_environment, self._environments), None
-        )
-        if environment is None:
-            return choice
-        modules = environment.modules
-        choice.at_home = {module: name for name in sorted(modules) for module in modules[name]}
-        if self._requirement_files or not self._wanted.whole_environment:
-            # The job can do without these packages, so no failure to get them is an error.
-            with contextlib.suppress(PackError):
-                self._add_optional(choice, environment)
-        return choice
-
-    def _add_optional(self, choice: Choice, environment: Installed) -> None:
-        """Add the packages that a job with `--as-is` may look for, or notes about them."""
-        from grid.packing.packages.optional import Additions
-
-        wanted, resolver = self._wanted, self._resolver
-        modules = self._imports.mentioned
-        additions = Additions(environment, resolver, choice.packages, modules, wanted.code)
-        if not additions.wanted:
-            return
-        if wanted.header.exists or self._requirement_files:
-            choice.notes = [*choice.notes, *additions.undeclared_plugins(choice.packages)]
-            return
-        if not choice.packages:
-            resolver.settings = self._settings()
-            self._choose_python(environment)
-        lock = next((each for each in self._project_files(environment, ()) if each.is_lock), None)
-        if lock is None or self._is_beyond_lock:
-            packages, notes = additions.from_environment()
-        else:
-            # Rule 2 may have kept the script from getting all of the lock.
-            names = set().union(*additions.wanted.values())
-            locked = filter(resolver.is_default, lock.read())
-            packages = [each for each in locked if each.name in names]
-            notes = additions.undeclared_plugins(packages)
-        choice.packages = [*choice.packages, *packages]
-        choice.notes = [*self._notes, *notes, *additions.about_size(packages)]
-
     def _required(self) -> Choice:
         """Apply the numbered rules in the module's docstring. Raises PackError.
 
@@ -347,18 +303,8 @@ class _Chooser:
         # Fail early if a requirements file is unreadable.
         for file in self._requirement_files:
             settings.text_of(file)
-        # `--as-is` without `-r` takes the user's whole environment.
-        if wanted.whole_environment and not self._requirement_files:
-            if _is_users_environment(self._environments[0]):
-                return self._all_of(self._environments[0])
-            locks = [each for each in self._project_files(None, ()) if each.is_lock]
-            if wanted.is_shell and locks:
-                # The last one includes the tools for development.
-                return self._all_locked(locks[-1])
-            if wanted.is_shell and (on_path := projects.environment_on_path()):
-                from grid.packing.packages.installed import Installed
-
-                return self._all_of(Installed(on_path))
+        if self._takes_all() and (choice := self._all()):
+            return choice
         has_named_packages = self._named or self._requirement_files
         if not has_named_packages and not self._imports.foreign:
             return Choice(resolver)
@@ -374,7 +320,7 @@ class _Chooser:
         # The job may run as it is if a named package might provide the absent modules, and none of
         # their imports is `eager` (sure to be executed). We then add no packages.
         may_run_as_is = not is_certain and absent.keys().isdisjoint(self._imports.eager)
-        # Rules 3 and 4: search the surroundings for the absent modules.
+        # Rules 3 to 5: search the surroundings for the absent modules.
         must_search = absent and not header.exists and not may_run_as_is
         for modules in self._module_sets_to_try(absent) if must_search else ():
             if modules and (providers := self._from_surroundings(modules, is_certain)):
@@ -586,7 +532,7 @@ class _Chooser:
         # A package is unexplained if its name fits no import. That includes every path or URL,
         # whose name is "".
         is_certain = not provided.has_unexplained(imported, declared_names)
-        # In doubt, trust the user if rules 3 and 4 could add nothing anyway: a header rules them
+        # In doubt, trust the user if rules 3 to 5 could add nothing anyway: a header rules them
         # out, or there is nothing to search. That saves fetching the wheels.
         if not is_certain and (
             self._wanted.header.exists or not (self._project or self._environment_with(absent))
@@ -601,43 +547,120 @@ class _Chooser:
 
     # ---- packages from the project or the environment ----
 
-    def _all_of(self, environment: Installed) -> Choice:
-        """Return all packages of an environment that other machines can get, and the named ones."""
-        resolver = self._resolver
-        resolver.settings = self._settings()
+    def _takes_all(self) -> bool:
+        """Return whether the job gets the project's packages even if its imports lack nothing."""
+        wanted, imports = self._wanted, self._imports
+        if self._requirement_files or wanted.header.exists or not wanted.any_python:
+            return False
+        if wanted.is_script:
+            # `--with` makes a script light, except with `--as-is`, whose libraries load plug-ins.
+            if self._declared and "as-is" not in wanted.options:
+                return False
+            modules = imports.mentioned - sys.stdlib_module_names - {"grid"}
+            if environment := self._projects_environment:
+                is_complete = all(map(environment.has, imports.foreign))
+                return is_complete and (wanted.loads_any or bool(environment.owners(*modules)))
+            # The other rules find the lock, and the extras that the imports call for.
+            return not imports.foreign and (wanted.loads_any or bool(modules))
+        return wanted.loads_any
+
+    def _all(self) -> Choice | None:
+        """Return the project's packages and the named ones, or None if it has none."""
+        wanted = self._wanted
+        environment = self._projects_environment
+        locks = [each for each in self._project_files(None, ()) if each.is_lock]
+        if wanted.is_shell and _is_users_environment(self._environments[0]):
+            environment = self._environments[0]
+        elif not (environment or locks or wanted.is_script):
+            on_path = projects.environment_on_path()
+            if on_path and (wanted.is_shell or not on_path.is_conda):
+                from grid.packing.packages.installed import Installed
+
+                environment = Installed(on_path)
+        if environment is None and not locks:
+            return None
+        self._resolver.settings = self._settings()
         self._choose_python(environment)
+        packages = self._installed(environment) if environment else self._locked(locks[0])
+        if packages is None:
+            return None
+        if self._named:
+            packages = self._resolve_named(packages, keep_all=True)
+        return Choice(self._resolver, packages, self._notes)
+
+    def _installed(self, environment: Installed) -> Packages | None:
+        """Return an environment's packages, or None if other machines can't get an imported one."""
+        from grid.packing.packages import optional
+
+        resolver, imports = self._resolver, self._imports
         names = environment.distributions.keys() - self._names_with_version
+        needed = self._needed_from(environment) - self._names_with_version
+        added, notes = optional.select(environment, resolver, needed, names)
+        names &= needed | added
         packages = environment.packages(names, resolver, required=False)
-        note: str = RoutineNote(
-            f"packages come from the environment {environment.environment.prefix}"
-        )
-        if (size := environment.size(names)) > WHOLE_BYTES_WARN:
-            largest = sorted(names, key=lambda name: -environment.size([name]))
-            note = (
-                f"each machine installs all {len(names)} packages of "
-                f"{environment.environment.prefix} ({format_size(size)}): {series(largest, 3)}. "
-                "To install fewer, list those that the job needs in a file, and add -r FILE"
-            )
-        self._notes.append(note)
-        if lacking := sorted(names - names_in(packages)):
+        lacking = sorted(names - names_in(packages))
+        required = [name for name in imports.foreign if name not in imports.conditional]
+        if self._wanted.is_script:
+            owners = environment.owners(*required)
+            is_unowned = any(not environment.owners(name) for name in required)
+            if is_unowned or set(lacking) & set().union(*map(environment.required_by, owners)):
+                return None
+        self._notes += [_about_size(environment, names), *notes]
+        if lacking:
             self._notes.append(
                 warning_note(
                     f"PyPI can't supply {series(lacking)} to the job; "
                     "if the job needs such a package, give its wheel or folder to --with"
                 )
             )
-        if self._named:
-            packages = self._resolve_named(packages, keep_all=True)
-        return Choice(resolver, packages, self._notes)
+        return optional.only_where_built(self._with_locked_sources(packages), added)
 
-    def _all_locked(self, lock: Source) -> Choice:
-        """Return all packages of a project's lock, and the named ones."""
-        self._resolver.settings = self._settings()
-        self._choose_python(None)
+    def _needed_from(self, environment: Installed) -> set[str]:
+        """Return the packages that the job imports, runs or names, with their dependencies."""
+        from grid.packing.packages import optional
+
+        wanted = self._wanted
+        names = environment.owners(*self._imports.foreign, *self._imports.mentioned)
+        names |= environment.distributions.keys() & map(name_of, self._declared)
+        for name in environment.distributions:
+            folder = environment.editable_folder(name)
+            modules = {*environment.modules[name], name.replace("-", "_")}
+            is_used = optional.is_used(wanted.code, modules, environment.programs(name))
+            # A script is sent the source of the editable packages that it imports.
+            is_source = folder and wanted.is_script
+            is_own = folder and projects.is_own(folder)
+            if wanted.is_shell or is_own or (is_used and not is_source):
+                names.add(name)
+        return set().union(*map(environment.required_by, names))
+
+    def _with_locked_sources(self, packages: Packages) -> Packages:
+        """Take private packages from where the lock says, which has them for other platforms."""
+        has_private = any(each.wheel for each in packages)
+        lock = next((each for each in self._project_files(None, ()) if each.is_lock), None)
+        locked = {}
+        with contextlib.suppress(PackError):
+            for each in lock.read() if lock and has_private else ():
+                if each.index and not self._resolver.is_default(each):
+                    locked[each.name, each.version] = each
+        return [locked.get((each.name, each.version), each) for each in packages]
+
+    def _locked(self, lock: Source) -> Packages:
+        """Return a lock's packages, except the unused tools that would have to be sent or built."""
+        from grid.packing.packages import optional
+
         packages = lock.read()
-        if self._named:
-            packages = self._resolve_named(packages, keep_all=True)
-        return Choice(self._resolver, packages, self._notes)
+        unused = {
+            each.name
+            for each in packages
+            if not (self._resolver.is_default(each) and "wheels" in each.entry)
+            and not optional.is_used(self._wanted.code, [each.name.replace("-", "_")], [each.name])
+            and not (self._wanted.is_shell or each.folder)
+        }
+        if unused and lock.read_main:
+            unused -= names_in(lock.read_main())
+        self._notes += optional.left_out(unused, "they are tools without a public wheel")
+        self._notes.append(RoutineNote(f"packages come from {os.path.relpath(lock.path)}"))
+        return [each for each in packages if each.name not in unused]
 
     def _from_surroundings(self, absent: ImportSites, is_certain: bool) -> Packages:
         """Return packages that provide the `absent` modules, or [] if none are found.
@@ -656,13 +679,18 @@ class _Chooser:
         return []
 
     def _search_surroundings(self, absent: ImportSites) -> Packages:
-        """Return the packages of the first project file that provides all `absent` modules.
+        """Return the packages of the first source that provides all `absent` modules, or [].
 
-        If none does, take them from the user's environment, or return []. This also chooses the
-        job's Python and adds notes, which the caller undoes if nothing is found. Raises PackError.
+        This also chooses the job's Python and adds notes, which the caller undoes if nothing is
+        found. Raises PackError.
         """
         environment = self._environment_with(absent)
         self._choose_python(environment)
+        # `grid run` sends nothing, and `-r` is the way to get less than all.
+        takes_all = self._wanted.any_python and not self._requirement_files
+        is_projects = environment is not None and environment.environment.is_projects
+        if environment and is_projects and takes_all and (packages := self._installed(environment)):
+            return packages
         candidate_names = set().union(*map(provided.candidates, absent if self._project else ()))
         failure: PackError | None = None
         # The names select the project's extras and groups that list them. They are passed only if
@@ -690,14 +718,15 @@ class _Chooser:
             with contextlib.suppress(PackError):
                 if self._absent_from(packages, absent, environment):
                     continue
+            if source.is_lock and takes_all:
+                return self._locked(source)
             if environment is not None and not source.is_lock:
+                if _is_users_environment(environment) and self._is_stale(packages, environment):
+                    continue
                 packages = self._as_installed(packages, environment)
             self._notes.append(RoutineNote(f"packages come from {os.path.relpath(source.path)}"))
-            self._searched, self._is_beyond_lock = environment, not source.is_lock
-            if environment is not None and _is_users_environment(environment):
-                self._warn_of_other_versions(packages, environment)
             return packages
-        # Rule 4. If a project file was broken, only an environment in which the user works may
+        # Rule 5. If a project file was broken, only an environment in which the user works may
         # stand in for it, and not the one in which peergrid happens to be installed.
         if environment is not None and (failure is None or _is_users_environment(environment)):
             return self._from_environment(environment, absent, failure)
@@ -711,33 +740,32 @@ class _Chooser:
         """Return the installed packages that the script imports, with their dependencies. `failure`
         says why the project's files could not be used. Raises PackError.
         """
+        from grid.packing.packages import optional
+
         # A module that is installed, but belongs to no package, can't be installed elsewhere.
         if unowned := {top_level(name) for name in absent if not environment.owners(name)}:
             raise environment.not_on_index(sorted(unowned))
         # `mentioned` adds the optional imports, so that the job has those that the user has.
         modules = (*self._imports.foreign, *self._imports.mentioned)
         names = environment.needed_by(environment.owners(*modules))
-        packages = environment.packages(names - self._names_with_version, self._resolver)
-        self._searched, self._is_beyond_lock = environment, True
+        plugins = optional.plugins(environment, names) if "as-is" in self._wanted.options else ()
+        added, notes = optional.select(environment, self._resolver, names, plugins)
+        packages = environment.packages((names | added) - self._names_with_version, self._resolver)
         self._notes.append(
             f"packages come from the environment {environment.environment.prefix}"
             + (f", because {failure.message}" if failure else "")
         )
-        return packages
+        self._notes += notes
+        return optional.only_where_built(packages, added)
 
-    def _warn_of_other_versions(self, packages: Sequence[Package], environment: Installed) -> None:
-        """Add a warning for each imported package that `python` would run in another version."""
+    def _is_stale(self, packages: Sequence[Package], environment: Installed) -> bool:
+        """Return whether `python` would run an imported package in another version."""
         owners = environment.owners(*self._imports.foreign) - self._names_with_version
         for installed in environment.versions():
             versions = [each.version for each in packages if each.name == installed.name]
             if installed.name in owners and any(versions) and installed.version not in versions:
-                self._notes.append(
-                    warning_note(
-                        f"the job gets {installed.name} {versions[-1]}, "
-                        f"but {environment.environment.prefix} has {installed.version}; "
-                        "if the job needs that version, change the project's dependencies"
-                    )
-                )
+                return True
+        return False
 
     def _as_installed(self, packages: Packages, environment: Installed) -> Packages:
         """Replace packages by installed ones that have the same names but other code.
@@ -777,7 +805,7 @@ class _Chooser:
         return {name: absent[name] for name in absent if top_level(name) not in modules}
 
     def _project_files(self, environment: Installed | None, names: Collection[str]) -> list[Source]:
-        """Return the project's files that list packages, in the order of rule 3."""
+        """Return the project's files that list packages, in the order of rules 3 and 4."""
         if self._project is None:
             return []
         preferred = environment.versions() if environment is not None else []
@@ -789,6 +817,12 @@ class _Chooser:
         from grid.packing.packages.installed import Installed
 
         return [*map(Installed, projects.environments(self._project))]
+
+    @property
+    def _projects_environment(self) -> Installed | None:
+        """The user's most likely environment, if it holds the project's packages."""
+        first = self._environments[0]
+        return first if first.environment.is_projects else None
 
     def _environment_with(self, modules: Collection[str]) -> Installed | None:
         """Return the first of the user's environments that has all of these modules."""
@@ -824,12 +858,20 @@ class _Chooser:
 
 
 def _is_users_environment(installed: Installed) -> bool:
-    """Return whether the user works in an environment, which is not just peergrid's own."""
-    prefix = installed.environment.prefix
-    # The environment that runs peergrid counts only if it is activated, or is the project's .venv.
-    active = (os.environ.get("VIRTUAL_ENV"), os.environ.get("CONDA_PREFIX"))
-    is_near = Path.cwd().is_relative_to(prefix.parent) and prefix.name == ".venv"
-    return str(prefix) != sys.prefix or sys.prefix in active or is_near
+    return projects.is_users(installed.environment)
+
+
+def _about_size(environment: Installed, names: Collection[str]) -> str:
+    """Return the note that names an environment, and says how to install less of a large one."""
+    prefix = environment.environment.prefix
+    if (size := environment.size(names)) <= WHOLE_BYTES_WARN:
+        return RoutineNote(f"packages come from the environment {prefix}")
+    largest = sorted(names, key=lambda name: -environment.size([name]))
+    return (
+        f"each machine installs {len(names)} packages of {prefix} once ({format_size(size)}): "
+        f"{series(largest, 3)}. To install fewer, list those that the job needs in a file, and "
+        "add -r FILE"
+    )
 
 
 def _requirements(texts: Sequence[str], folder: Path) -> list[str]:

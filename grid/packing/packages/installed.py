@@ -15,14 +15,16 @@ import contextlib
 import csv
 import email
 import filecmp
+import functools
 import json
 import os
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from functools import cached_property
 from importlib.metadata import Distribution, distributions
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote, urlsplit
 
 import msgspec
 
@@ -30,6 +32,7 @@ from grid.ipc.errors import PackError
 from grid.ipc.phrases import series
 from grid.packing.packages import provided, wheels
 from grid.packing.packages.pinned import OWN_NAME, Package, Packages, names_in
+from grid.packing.packages.provided import PIXI_EXPORT
 from grid.packing.packages.resolver import Request, Resolver, cache_key, is_fresh
 from grid.packing.project import PythonEnvironment
 from grid.packing.terms import Sizes, TomlTable, canonicalize_name, top_level
@@ -94,6 +97,9 @@ class Installed:
         self._requirements: dict[str, list[Requirement]] = {}
         """The parsed requirements of the packages that `requirements` was asked about."""
         self._files: dict[str, Sizes] = {}
+        # Choosing among all packages asks the same questions many times.
+        self.requirements = functools.cache(self._applicable_requirements)
+        self._stamp = functools.cache(self._new_stamp)
 
     @cached_property
     def distributions(self) -> dict[str, Distribution]:
@@ -176,7 +182,7 @@ class Installed:
                 queue += sorted(new_pairs)
         return {name for name, _ in seen}
 
-    def requirements(self, name: str, extra: str = "") -> list[Requirement]:
+    def _applicable_requirements(self, name: str, extra: str = "") -> list[Requirement]:
         """Return a package's requirements on installed packages, with normalized names."""
         marker_values = {"extra": extra, "python_version": self.environment.version}
         return [
@@ -314,7 +320,7 @@ class Installed:
             resolver.remember(msgspec.msgpack.encode(known), cache_file)
         return public | found
 
-    def _stamp(self, name: str) -> str:
+    def _new_stamp(self, name: str) -> str:
         """Return a hash that changes whenever one of a package's files does."""
         distribution = self.distributions[name]
         site = distribution.locate_file("")
@@ -377,7 +383,9 @@ class Installed:
         return PackError(
             f"the script needs {series(names)} from {installer} (in {self.environment.prefix}), "
             "which PyPI can't supply",
-            "name another version or source with --with, "
+            f"export it with `{PIXI_EXPORT}`, and add -r environment.yml"
+            if ".pixi" in self.environment.prefix.parts
+            else "name another version or source with --with, "
             "or list what the job needs in a requirements.txt",
         )
 
@@ -407,6 +415,16 @@ class Installed:
             self.distributions[name].read_text("direct_url.json")
         )
 
+    def editable_folder(self, name: str) -> Path | None:
+        """Return the folder to which a package points, if it is installed as editable."""
+        origin = json.loads(self.distributions[name].read_text("direct_url.json") or "{}")
+        is_editable = origin.get("dir_info") == {"editable": True}
+        return Path(unquote(urlsplit(origin["url"]).path)) if is_editable else None
+
+    def programs(self, name: str) -> set[str]:
+        """Return the names of the programs that a package has installed."""
+        return {file.rpartition("/")[2] for file in self.files(name) if "../bin/" in file}
+
     def _matches(self, name: str, folder: Path) -> bool:
         """Return whether an installed package is the one whose wheel is unpacked in `folder`."""
         distribution = self.distributions[name]
@@ -430,10 +448,9 @@ class Installed:
     def _own(self, name: str, resolver: Resolver) -> Package:
         """Return a package that is sent with the job, as a wheel of its installed files."""
         distribution = self.distributions[name]
-        origin: Mapping[str, object] = json.loads(distribution.read_text("direct_url.json") or "{}")
-        if origin.get("dir_info") == {"editable": True}:
+        if folder := self.editable_folder(name):
             # The installed files of an editable package only point to its folder, so use that.
-            return resolver.resolve(Request([f"{name} @ {origin['url']}"], complete=True))[0]
+            return resolver.resolve(Request([f"{name} @ {folder.as_uri()}"], complete=True))[0]
         files = {
             file.as_posix(): path
             for file in distribution.files or ()

@@ -64,6 +64,7 @@ DISTRIBUTIONS = {
     "zmq": "pyzmq",
 }
 """Maps common modules to the distributions that provide them, with the most usual one first."""
+PIXI_EXPORT = "pixi workspace export conda-environment environment.yml"
 
 
 def candidates(name: str) -> set[str]:
@@ -143,9 +144,14 @@ def undeclared(script: str, absent: ImportSites, private: Collection[str] = ()) 
     """
     modules = list(dict.fromkeys(map(top_level, absent)))
     with_options = " ".join(command("--with", suggestion(top)) for top in modules)
+    hint = f"grid submit {with_options} {script}"
+    if private:
+        hint = (
+            f"add {series(sorted(private))} to the script's header, with the index or source to use"
+        )
+    elif os.path.exists("pixi.toml") or os.path.exists("pixi.lock"):
+        hint = f"type `pixi install` first, or type `{PIXI_EXPORT}` and add -r environment.yml"
     return PackError(
         f"{next(iter(absent.values()))} imports {series(modules)}, which the job doesn't declare",
-        f"add {series(sorted(private))} to the script's header, with the index or source to use"
-        if private
-        else f"grid submit {with_options} {script}",
+        hint,
     )

@@ -24,7 +24,7 @@ import hashlib
 import os
 import shutil
 import sysconfig
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -58,9 +58,8 @@ class Shipment:
     notes: Notes = field(default_factory=list)
     has_conda: bool = False
     env: Variables = field(default_factory=dict)
-    at_home: Mapping[str, str] = field(default_factory=dict)
     own_files: OwnFiles = field(default_factory=dict)
-    """The files of a shell's editable packages."""
+    """The files of the project's editable packages."""
 
 
 def pack_packages(
@@ -98,7 +97,6 @@ def ship(choice: Choice, staging: Path, peers_index: PeersIndex = None) -> Shipm
     Raises PackError if a package can't be downloaded or built.
     """
     shipment = _ship_python_packages(choice, staging, peers_index)
-    shipment.at_home = choice.at_home
     if (conda := choice.conda) is not None:
         # One line at the start of the lock describes all conda packages.
         shipment.lock = conda.lock.line + (shipment.lock or "")

@@ -36,6 +36,8 @@ class Source:
     path: Path
     read: Callable[[], Packages]
     """A function that returns the packages with all of their dependencies. Raises PackError."""
+    read_main: Callable[[], Packages] | None = None
+    """For a lock, the same without the tools for development."""
 
     @property
     def is_lock(self) -> bool:
@@ -53,8 +55,8 @@ def of_project(
 
     The order is:
 
-    1. `uv.lock`, or `pyproject.toml` if there is no lock, without the tools for development.
-    2. The same file with those tools. `uv run` installs them, but few scripts need them.
+    1. `uv.lock` with its default groups, as `uv run` installs it.
+    2. Without a lock, `pyproject.toml`, first without the tools for development and then with them.
     3. The nearest `requirements.txt`.
 
     The inner functions become `Source.read`, so uv runs only for the sources that the caller tries.
@@ -116,8 +118,7 @@ def of_project(
     # A project's `files` are the names of the project files in its folder. `pyproject` is the
     # parsed file, and `name` is "" unless its table `[project]` gives one.
     if PYPROJECT in main_project.files and main_project.pyproject and lock.is_file():
-        yield Source(lock, partial(export_lock, "--no-default-groups"))
-        yield Source(lock, export_lock)
+        yield Source(lock, export_lock, partial(export_lock, "--no-default-groups"))
     elif main_project.name:
         yield Source(
             main_project.pyproject_path, partial(resolve_pyproject, preferred, *group_options)

@@ -103,9 +103,14 @@ class Export:
         return changed
 
     def _may_send(self, name: str) -> bool:
-        """Return whether an exported variable describes the shell's machine, or is plain."""
+        """Return False for a variable from the shell that is neither its machine's nor plain."""
         value = self._variables[name]
-        if is_ambient(name, value) or is_plain(name, value, self._root, self._origin["cwd"]):
+        is_own = name not in self._origin["from_shell"]
+        if (
+            is_own
+            or is_ambient(name, value)
+            or is_plain(name, value, self._root, self._origin["cwd"])
+        ):
             return True
         if not is_secret(name, value):
             self._withheld.append(name)

@@ -162,7 +162,6 @@ class Borrower:
         install. Raises EnvironmentFailed if neither the index nor a member supplies a package.
         """
         index = self.supplier.index
-        was_suspect = index.is_suspect
         # Step 1.
         if await self.try_index(partial(from_index, pins)):
             return []
@@ -188,9 +187,8 @@ class Borrower:
         if remaining_pins := [pin for pin in pins if pin not in supplied_pins]:
             try:
                 with index.watched():
-                    # A first failure may be chance, so the index gets uv's usual retries. If it was
-                    # already unreachable before this job, `IMPATIENT` turns them off again.
-                    await from_index(remaining_pins, IMPATIENT if was_suspect else {})
+                    # The index may only be slow, so it gets uv's usual time limits and retries.
+                    await from_index(remaining_pins, {})
             except IndexFailed as error:
                 # If only pins with a URL were left, members play no part in the error.
                 if not search.missing:

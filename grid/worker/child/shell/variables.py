@@ -41,9 +41,7 @@ def for_commands(
         path = f"{folder}{os.pathsep}{path}"
     changes = {
         "PATH": path,
-        "PYTHONPATH": os.pathsep.join(
-            filter(None, [os.environ.get("PYTHONPATH"), _lend_packages(folder)])
-        ),
+        "PYTHONPATH": path_with_lent_packages(folder),
         PLACE_VARIABLE: place,
         terminal.FOLDER: os.getcwd(),
         # Without a sandbox, bash would save keystrokes in the machine owner's own file.
@@ -75,8 +73,8 @@ def _path() -> str:
     return os.pathsep.join(folders)
 
 
-def _lend_packages(parent: str) -> str:
-    """Return a new folder with links to those of `LENT_PACKAGES` that the job lacks."""
+def path_with_lent_packages(parent: str) -> str:
+    """Return PYTHONPATH with a new folder that links to the `LENT_PACKAGES` which the job lacks."""
     # Under any other name, the packages would be taken for modules of the user's own.
     folder = os.path.join(parent, "site-packages")
     os.mkdir(folder)
@@ -84,4 +82,4 @@ def _lend_packages(parent: str) -> str:
         spec = importlib.util.find_spec(name)
         if spec and spec.origin and not PathFinder.find_spec(name):
             os.symlink(os.path.dirname(spec.origin), os.path.join(folder, name))
-    return folder
+    return os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), folder]))

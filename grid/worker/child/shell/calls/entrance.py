@@ -18,24 +18,30 @@ from grid.ipc.control_client import socket_address
 from grid.ipc.phrases import command
 
 
-class Entrance:
-    """The folder, which is created in `scratch_folder`.
+def write_scheduler(folder: Path, scheduler: str) -> Path:
+    """Write the program that runs an embedded grid into `folder`, and return its path.
 
     `scheduler` is a JSON list of the peer's own Python and the packages that the embedded grid
     imports. The job's Python may have other versions of those, or may be unable to load them.
     """
+    python, *packages = json.loads(scheduler)
+    site = folder / "site-packages"
+    site.mkdir()
+    for path in packages:
+        (site / os.path.basename(path)).symlink_to(path)
+    program = folder / terminal.SCHEDULER
+    line = command("env", "-u", "PYTHONHOME", f"PYTHONPATH={site}", python, "-S")
+    program.write_text(f'#!/bin/sh\nexec {line} "$@"\n')
+    program.chmod(0o755)
+    return program
+
+
+class Entrance:
+    """The folder, which is created in `scratch_folder`. `scheduler` is for `write_scheduler`."""
 
     def __init__(self, scratch_folder: str, scheduler: str) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="shell-", dir=scratch_folder))
-        python, *packages = json.loads(scheduler)
-        site = self.folder / "site-packages"
-        site.mkdir()
-        for path in packages:
-            (site / os.path.basename(path)).symlink_to(path)
-        program = self.folder / terminal.SCHEDULER
-        line = command("env", "-u", "PYTHONHOME", f"PYTHONPATH={site}", python, "-S")
-        program.write_text(f'#!/bin/sh\nexec {line} "$@"\n')
-        program.chmod(0o755)
+        write_scheduler(self.folder, scheduler)
         self._listener = socket.socket(socket.AF_UNIX)
         with socket_address(self.folder) as address:
             self._listener.bind(address)

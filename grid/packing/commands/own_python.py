@@ -1,0 +1,56 @@
+"""Decides whether a command runs a program of the user's Python environment, such as `pytest`.
+
+Such a command gets the project's packages, and its `python` is the job's. Any other installs
+nothing. The decision rests on the words of the command and of its code, so it may miss a computed
+name. The environment's programs are therefore replaced by ones that fail, and never by those of the
+machine (see `grid.worker.child.programs`).
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import sys
+from pathlib import Path
+from typing import Final
+
+from grid.ipc.inherited_variables import Code
+from grid.packing import project as projects
+from grid.packing.commands.programs import first_line
+from grid.packing.packages import settings, sources
+from grid.packing.tarball import first_bytes
+
+PYTHONS: Final = "python", "python3"
+LOCK_BYTES_MAX: Final = 16 << 20
+NO_PROGRAM: Final = re.compile(r"(de)?activate.*|Activate.ps1|grid|uvx?|.*\.bat")
+"""Matches the files among an environment's programs whose use doesn't call for its packages."""
+IMPORTS_GRID: Final = r"\b(import|from) +grid\b"
+
+
+def programs_at_home() -> set[str]:
+    """Return the names that mean a program of the user's environment, or of the project's lock."""
+    project = projects.find(Path.cwd() / projects.PYPROJECT)
+    environment = projects.environments(project)[0]
+    if not projects.is_users(environment):
+        lock = project and settings.workspace(sources.declaring(project)).root / "uv.lock"
+        if lock and lock.is_file():
+            # A package's program usually has its name.
+            text = first_bytes(lock, LOCK_BYTES_MAX).decode(errors="replace")
+            return {*PYTHONS, *re.findall(r'(?m)^name = "(.+)"', text)}
+        if not (on_path := projects.environment_on_path()):
+            # The user's Python may be the very one in which peergrid is installed.
+            python = shutil.which("python3")
+            is_ours = python and os.path.samefile(python, sys.executable)
+            return {*PYTHONS} if is_ours and sys.prefix == sys.base_prefix else set()
+        environment = on_path
+    paths = [each for each in (environment.prefix / "bin").iterdir() if each.is_file()]
+    if environment.is_conda:
+        paths = [each for each in paths if re.match(rb"#!.*python", first_line(str(each)))]
+    names = (each.name for each in paths if not NO_PROGRAM.fullmatch(each.name))
+    return {*PYTHONS, f"python{environment.version}", *names}
+
+
+def is_run(code: Code, programs: set[str]) -> bool:
+    """Return whether a command with this code may run one of the `programs`, also through uv."""
+    return bool(programs) and (code.has(r"\buv +run\b|\buv\nrun\b") or code.has_any(programs))
