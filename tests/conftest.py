@@ -24,8 +24,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # Some container images turn off Python's bytecode cache. The tests start hundreds of processes, and
 # each would then have to compile this project again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-# A shell would otherwise get all packages of the tests' environment, if that is on the PATH.
-os.environ.setdefault("VIRTUAL_ENV", "")
+# A job would otherwise get all packages of the tests' environment, if that is on the PATH.
+os.environ["VIRTUAL_ENV"] = ""
 sys.dont_write_bytecode = False
 
 # An example's duration depends on the machine's load, so Hypothesis must not limit it.

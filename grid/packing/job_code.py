@@ -63,7 +63,7 @@ def code_before_files(
 
 
 def _texts(words: Iterable[str], paths: Iterable[str | Path]) -> Iterator[bytes]:
-    yield os.fsencode("\n".join(words))
+    yield os.fsencode(" ".join(words))
     room = CODE_BYTES_MAX
     for path in islice(filterfalse(_is_no_code, dict.fromkeys(map(str, paths))), FILES_MAX):
         # A compiled program has the names that it reads among its strings.

@@ -250,6 +250,14 @@ def test_secret_variables_reach_tasks_only_if_they_are_named(peers, monkeypatch)
     assert done.out == "given shell 5 None\nFalse own own\n" + "True " * 6 + "None\n", done.err
 
 
+def test_plain_variables_of_the_shell_reach_tasks(peers, monkeypatch) -> None:
+    for name in "SEED", "WINDOW", "GROUP":
+        monkeypatch.setenv(name, "7")
+    text = "import grid, os\ngrid.connect()\nprint(*grid.map(os.getenv, ['SE' 'ED', 'WINDOW', 'GRO' 'UP']))"
+    done = session(peers[0], text)
+    assert done.out == "7 7 None\n", done.err
+
+
 def test_reading_a_withheld_variable_fails_even_if_the_task_catches_the_error(peers) -> None:
     done = session(peers[0], CAUGHT)
     assert done.status != 0
@@ -282,7 +290,7 @@ READER = "import os\ndef read():\n    return os.getenv('SCALE', '1')\n"
 def test_own_code_fails_if_it_reads_a_variable_of_the_shell(tmp_path, monkeypatch) -> None:
     with Grid(tmp_path) as grid:
         peer = grid.found()
-        monkeypatch.setenv("SCALE", "madeup")
+        monkeypatch.setenv("SCALE", "madeup-value")
         monkeypatch.setenv("DISPLAY", "madeup")
         write(peer.home.parent, {"site-packages/library.py": READER})
         write(peer.folder, {"scaled.py": READER})

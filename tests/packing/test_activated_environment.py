@@ -1,4 +1,4 @@
-"""An activated environment may have a `grid` of its own, and still be the project's."""
+"""An activated environment may have a `grid` of its own, and still be the user's."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import venv
 from grid.packing.project import environments
 
 
-def test_the_projects_environment_counts_although_another_grid_is_used(tmp_path, monkeypatch):
-    prefix = tmp_path / ".venv"
+def test_the_activated_environment_counts_although_another_grid_is_used(tmp_path, monkeypatch):
+    prefix = tmp_path / "env"
     venv.create(prefix)
     (prefix / "bin/grid").touch()
     monkeypatch.chdir(tmp_path)

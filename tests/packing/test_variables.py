@@ -1,8 +1,10 @@
-"""A job that certainly reads a variable which its user has, and hasn't passed, is refused."""
+"""Tests which of its user's variables a job gets, and for which it is refused."""
 
 import json
 import os
+import re
 import shlex
+import tarfile
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +14,14 @@ from cli.commands import submit as submitting
 from cli.submitting.command_jobs import command_of
 from cli.submitting.submit_options import SubmitFlags
 from grid.ipc import wire
+from grid.ipc.ambient import is_ambient
 from grid.ipc.errors import PackError
-from grid.packing import checks, imports, stdin, variables
+from grid.packing import dotenvs, stdin
 from grid.packing.commands.command import Command
 from grid.packing.commands.pack import pack_command
 from grid.packing.pack import pack
+from grid.packing.submission import Submission
+from tests.program import ROOT
 
 READER = "import os\nprint(os.getenv('RATE'))\n"
 HINT = "add --env RATE, or if it is meant to lack them, --without RATE"
@@ -27,7 +32,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "work").mkdir()
     (tmp_path / "staging").mkdir()
     monkeypatch.chdir(tmp_path / "work")
-    monkeypatch.setenv("RATE", "0.5")
+    monkeypatch.setenv("RATE", "one half")
 
 
 def write(name: str, text: str) -> Path:
@@ -36,148 +41,145 @@ def write(name: str, text: str) -> Path:
     return Path(name)
 
 
-def is_refused(python: str = "", shell: str = "") -> bool:
-    found = imports.of_script(write("job.py", f"import os\n{python}"))
-    try:
-        variables.check({"env": {}}, found, [shell])
-    except PackError as error:
-        return error.hint == HINT or pytest.fail(error.hint)
-    return False
-
-
-def submit(line: str, **options: Any) -> None:
+def submit(line: str, **options: Any) -> Submission:
     words = shlex.split(line)
     flags = SubmitFlags(resumable="resumable" in options)
     job = command_of(words, has_dashes=True, flags=flags, line=(), notes=[])
     staging = Path("../staging").resolve()
     if isinstance(job, Command):
-        pack_command(job, {"name": "job"} | options, staging)
-    else:
-        pack(job[0], job[1:], options, staging)
+        return pack_command(job, {"name": "job"} | options, staging)
+    return pack(job[0], job[1:], options, staging)
+
+
+def fate(monkeypatch, name, value, code=""):
+    """Return what becomes of one variable in a job whose script has `code` in a comment."""
+    write("job.py", f"# {code}")
+    with monkeypatch.context() as patch:
+        patch.setenv(name, value)
+        try:
+            return "sent" if submit("job.py").env.get(name) == value else "stays"
+        except PackError:
+            return "asked"
 
 
 @pytest.mark.parametrize(
-    "code",
-    [
-        "os.environ['RATE']",
-        "os.environ.get('RATE', 1)",
-        "os.getenv(key='RATE')",
-        "os.environb[b'RATE']",
-        "'RATE' not in os.environ",
-        "os.environ.setdefault('RATE', '1')",
-        "rate = os.environ.pop('RATE')",
-        "from os import getenv as look\nlook('RATE')",
-        "def f(): return env.get(KEY)\nenv = dict(os.environ)\nKEY = 'RA' + 'TE'",
-        "[os.getenv(name) for name in ('RATE', 'UNSET')]",
-        "def setting(name, default): return os.getenv(name, default)\nsetting('RATE', 1)",
-        "os.environ['RATE'] = os.environ.get('RATE', '1')",
-        "os.environ['RATE'] += '0'",
-        "if 'RATE' not in os.environ: os.environ['RATE'] = '1'",
-        "option('--rate', envvar='RATE')",
-        "os.system('fit $RATE')",
-        "os.path.expandvars('${RATE}')",
-        "import subprocess\nsubprocess.run('sh run.sh', shell=True)",
-        "import reader",
-        "try: import reader\nexcept ImportError: pass",
-    ],
+    "value", ["7", "-1.5e-3", ".5", "", "control", "größe", "data/a.csv", "data/new", "data", "."]
 )
-def test_python_that_reads_a_variable_is_refused(code: str) -> None:
-    write("reader.py", READER)
-    write("run.sh", "fit $RATE")
-    assert is_refused(code)
+def test_plain_value_is_sent_whether_or_not_the_code_names_it(monkeypatch, value):
+    write("data/a.csv", "")
+    assert fate(monkeypatch, "SEED", value) == fate(monkeypatch, "SEED", value, "SEED") == "sent"
 
 
 @pytest.mark.parametrize(
-    "code",
+    ("name", "value"),
     [
-        "print('RATE', '$RATE', os.getenv('UNSET'), {}.get('RATE'))  # os.getenv('RATE')",
-        "os.getenv(f'RA{input()}')",
-        "def f(): return os.environ['RATE']\nos.environ['RATE'] = '1'",
-        "os.environ.update(RATE='1')\nimport reader",
-        "os.environ.update({'RATE': '1'})\nos.system('fit $RATE')",
-        "os.environ.pop('RATE', None)",
-        "import subprocess\nsubprocess.run('fit $RATE', shell=True, env={'RATE': '1'})",
-        "import tool",
-        "import package.used",
+        *(
+            ("MODE", each)
+            for each in ("baseline", "hunter2", "/tmp", "../staging", "a b", "4" * 16)
+        ),
+        ("MODE", "absent/file"),
+        ("DATABASE", "postgres://me:pw@host/db"),
+        *((each, "letmein") for each in ("DBPW", "MYSQL_PWD", "dbPass", "API_KEY", "GITHUB_TOKEN")),
+        *((each, "493817") for each in ("OTP", "CARD_PIN")),
+        ("CFLAGS", "-O3"),
     ],
 )
-def test_python_that_does_not_depend_on_a_variable_is_accepted(code: str) -> None:
-    write("reader.py", READER)
-    write("tool.py", "import os\nif __name__ == '__main__': os.getenv('RATE')")
-    for name, text in ("__init__", ""), ("used", ""), ("unused", READER):
-        write(f"package/{name}.py", text)
-    assert not is_refused(code)
+def test_any_other_is_withheld_and_asked_about_only_if_it_is_named(monkeypatch, name, value):
+    assert fate(monkeypatch, name, value, f"{name}S X{name} {name.swapcase()}") == "stays"
+    assert fate(monkeypatch, name, value, f"${{{name}}}") == "asked"
+
+
+@pytest.mark.parametrize("name", ["GRID_SIZE", "SUDOKU", "MAPPING", "SPIN", "HIP", "TEMP", "ENV"])
+def test_name_that_only_resembles_another_is_sent(monkeypatch, name):
+    assert fate(monkeypatch, name, "64") == "sent"
+
+
+@pytest.mark.parametrize("name", ["GROUP", "WINDOW", "FC", "CI_LEVEL", "CI", "NAME", "LIPID"])
+def test_name_that_machines_use_too_is_sent_only_if_it_is_named(monkeypatch, name):
+    assert (fate(monkeypatch, name, "5"), fate(monkeypatch, name, "5", name)) == ("stays", "sent")
+
+
+def test_lower_case_counts_only_beside_a_library_for_settings(monkeypatch):
+    for name in "API_URL", "LAB_API_URL":
+        assert fate(monkeypatch, name, "http://a", "LAB_ api_url") == "stays"
+        assert fate(monkeypatch, name, "http://a", "LAB_ api_url pydantic_settings") == "asked"
+
+
+LOGINS = """
+    GDMSESSION=ubuntu XDG_SESSION_TYPE=wayland IM_CONFIG_PHASE=1 SYSTEMD_EXEC_PID=2231 SHLVL=1
+    GSM_SKIP_SSH_AGENT_WORKAROUND=true GJS_DEBUG_OUTPUT=stderr WINDOWPATH=2 MANAGERPID=1900
+    JOURNAL_STREAM=8:3345 EDITOR=vim OLDPWD=/ USERNAME=ann LESSOPEN=|lesspipe VTE_VERSION=7600
+    CONDA_PREFIX=/opt/conda CONDA_SHLVL=1 _CE_M= _CE_CONDA= CONDA_DEFAULT_ENV=base
+    CC=/opt/conda/bin/cc CFLAGS=-I/opt/conda/include AR=x86_64-conda-linux-gnu-ar
+    HOST=x86_64-conda-linux-gnu PROJ_DATA=/opt/conda/share/proj
+    TERM_PROGRAM=vscode GIT_ASKPASS=/code/askpass.sh VSCODE_INJECTION=1 CHROME_DESKTOP=code.desktop
+    ORIGINAL_XDG_CURRENT_DESKTOP=GNOME PYDEVD_DISABLE_FILE_VALIDATION=1
+    NAME=DESKTOP-4F2K9QX WSL_DISTRO_NAME=Ubuntu WSL2_GUI_APPS_ENABLED=1 WSLENV= HOSTTYPE=x86_64
+    WT_SESSION=0a1b-2c PULSE_SERVER=unix:/mnt/wslg MAILTO= JAX_PLATFORMS=cpu TEMP=/tmp
+    CUDA_VISIBLE_DEVICES=0 OMP_NUM_THREADS=4 SLURM_JOB_ID=7 BASH_FUNC_module%%=()
+"""
+
+
+def test_variables_of_the_machine_and_the_login_stay_and_cause_no_question(monkeypatch):
+    variables = dict(word.split("=", 1) for word in LOGINS.split())
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    write("job.py", f"# {' '.join(variables)} module")
+    assert submit("job.py").env.keys().isdisjoint(variables)
+
+
+def test_each_of_the_grids_own_variables_is_listed():
+    files = (path for top in ("grid", "cli") for path in Path(ROOT, top).rglob("*.py"))
+    names = {name for path in files for name in re.findall(r'"(GRID_\w+)"', path.read_text())}
+    assert names
+    assert [name for name in names if not is_ambient(name, "1")] == []
 
 
 @pytest.mark.parametrize(
-    "code",
+    ("line", "name"),
     [
-        "fit $RATE",
-        "echo \"it's # ${RATE:-1}, isn't it\"",
-        "# don't\nfit $RATE # won't",
-        "RATE=${RATE:-1}\nfit $RATE",
-        'export RATE="$RATE 1"',
-        'if [ -z "$RATE" ]; then RATE=1; fi',
-        "echo RATE=1; fit $RATE",
-        "echo $((2 * RATE))",
-        "cat <<END\nit's $RATE, isn't it\nEND",
-        "printenv RATE",
-        "if [[ -v RATE ]]; then fit; fi",
-        "[ ! -v RATE ] || fit",
-        'if [ "$1" = quick ]; then RATE=1; fi\necho "${RATE:-10}"',
-        "if quick\nthen\n  export RATE=1\nfi\nif true; then fit ${RATE-10}; fi",
-        "quick && RATE=1\nfit ${RATE:-10}",
-        "case $1 in -r) RATE=$2;; esac; fit ${RATE:-10}",
-        "python -c 'import os; print(os.environ[\"RATE\"])'",
-        "srun python -u reader.py",
-        'python "$SLURM_SUBMIT_DIR/reader.py"',
-        "python -m reader",
-        "./run.sh",
-        "true && bash run.sh",
+        ("awk -f fit.awk", "fit.awk"),
+        ("make", "Makefile"),
+        ("job.py", "conf.yaml"),
+        ("sh job.sh", "fit.R"),
     ],
 )
-def test_shell_code_that_reads_a_variable_is_refused(code: str) -> None:
-    write("reader.py", READER)
-    write("run.sh", "./run.sh $RATE")
-    assert is_refused(shell=code)
+def test_name_counts_in_code_and_settings_of_any_language(line, name):
+    write("job.py", "open('conf.yaml'), open('notes.md')")
+    write("job.sh", "Rscript fit.R")
+    write("notes.md", "Set RATE first.")
+    write(name, "")
+    submit(line)
+    write(name, "${oc.env:RATE}")
+    with pytest.raises(PackError) as refusal:
+        submit(line)
+    assert refusal.value.hint == HINT
 
 
-@pytest.mark.parametrize(
-    "code",
-    [
-        "echo '$RATE' \\$RATE \"\\$RATE\" $RATES RATE # $RATE",
-        "RATE=1\nfit $RATE",
-        "RATE=$1\nif quick; then RATE=1; fi\nfit ${RATE:-10}",
-        "if quick; then RATE=$1; else RATE=$2; fi; fit ${RATE:-10}",
-        "if quick; then RATE=$1; if a; then b; fi; fit ${RATE:-10}; fi",
-        "quick && RATE=$1 || RATE=$2\nfit ${RATE:-10}",
-        "grep -v RATE log; printf -v RATE 1",
-        "A=1 RATE=2 python reader.py",
-        "export A=1 RATE=2; python reader.py",
-        "for RATE in 1 2; do fit $RATE; done",
-        "while IFS=, read -r NAME RATE; do fit $RATE; done",
-        "case $1 in -r) RATE=$2;; esac; fit $RATE",
-        "show() {\n  echo $RATE\n}\nRATE=1\nshow",
-        "cat <<'END'\n$RATE\nEND",
-        ". ./settings.sh\nfit $RATE",
-        "wc -l reader.py ./reader.py",
-    ],
-)
-def test_shell_code_that_does_not_depend_on_a_variable_is_accepted(code: str) -> None:
-    write("reader.py", READER)
-    write("settings.sh", "RATE=1")
-    assert not is_refused(shell=code)
+def test_exported_function_is_known_by_its_own_name(monkeypatch):
+    monkeypatch.setenv("BASH_FUNC_tally%%", "() { wc -l; }")
+    write("job.sh", "tally <job.sh")
+    with pytest.raises(PackError, match="not sent: tally"):
+        submit("job.sh")
+    submit("job.sh", without=["tally"])
 
 
-def test_variables_of_the_machine_and_the_login_are_not_asked_for(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    names = "CUDA_VISIBLE_DEVICES USER CI PYTHONPATH HF_HOME SSH_TTY TMUX DISPLAY CONDA_PREFIX "
-    names += "LC_ALL https_proxy SLURM_JOB_ID OMP_NUM_THREADS TERM XDG_DATA_HOME TEMP"
-    for name in names.split():
-        monkeypatch.setenv(name, "/tmp")
-    assert not is_refused(f"[os.getenv(name) for name in {names.split()}]")
-    assert not variables.is_ambient("TEMP", "300")
+def test_without_and_slurms_export_keep_a_plain_variable_here(monkeypatch):
+    monkeypatch.setenv("SEED", "7")
+    write("job.py", "")
+    assert "SEED" not in submit("job.py", without=["SEED"]).env
+    assert submit("job.py", **{"inherits-variables": False}).env == {}
+    assert submit("job.py", env={"SEED": "8"}).env["SEED"] == "8"
+
+
+def test_answer_for_an_ordinary_value_does_not_send_a_password(monkeypatch):
+    write("job.py", READER)
+    assert "RATE" in submit("job.py", agreed={"RATE": False}).inherited
+    monkeypatch.setenv("RATE", "https://me:pw@host")
+    with pytest.raises(PackError):
+        submit("job.py", agreed={"RATE": False})
+    agreed = submit("job.py", agreed={"RATE": True})
+    assert ("RATE" in agreed.env, "RATE" in agreed.inherited) == (True, False)
 
 
 @pytest.mark.parametrize(
@@ -193,7 +195,7 @@ def test_variables_of_the_machine_and_the_login_are_not_asked_for(
 def test_either_printed_option_mends_the_refusal(line: str, options: dict[str, Any]) -> None:
     write("job.py", READER)
     write("job.sh", "echo ${RATE:-1}")
-    with pytest.raises(PackError, match="are not passed: RATE"):
+    with pytest.raises(PackError, match="are not sent: RATE"):
         submit(line, **options)
     submit(line, env={"RATE": "1"}, **options)
     submit(line, without=["RATE"], **options)
@@ -203,7 +205,7 @@ def test_either_printed_option_mends_the_refusal(line: str, options: dict[str, A
 def test_notebook_is_refused(source: str) -> None:
     cells = [{"cell_type": "code", "source": source}]
     write("job.ipynb", json.dumps({"metadata": {}, "cells": cells}))
-    with pytest.raises(PackError, match="are not passed: RATE"):
+    with pytest.raises(PackError, match="are not sent: RATE"):
         submit("job.ipynb")
 
 
@@ -244,9 +246,31 @@ def test_only_code_that_may_run_counts_as_reading_stdin(code: str, is_read: bool
 def test_dotenv_is_passed_on_once_each_name_is_passed_or_meant_to_be_absent(tmp_path: Path) -> None:
     path = tmp_path / ".env"
     path.write_text('# OLD=1\nexport A=1\nKEY = "first\nsecond=="\n')
-    assert checks.is_passed_on(str(path), {"env": {"A": "1"}, "without": ["KEY"]})
-    assert not checks.is_passed_on(str(path), {"env": {"A": "1"}})
-    assert not checks.is_passed_on(__file__, {"env": {}})
+    assert dotenvs.is_passed_on(str(path), {"env": {"A": "1"}, "without": ["KEY"]})
+    assert not dotenvs.is_passed_on(str(path), {"env": {"A": "1"}})
+    assert not dotenvs.is_passed_on(__file__, {"env": {}})
+
+
+def test_first_advice_for_a_dotenv_sends_no_password_that_the_code_does_not_name():
+    write(".env", "SEED=3\nAPI_KEY=abc123\nDB_PASSWORD=letmein")
+    write("job.py", "load_dotenv(); API_KEY")
+    with pytest.raises(PackError) as refusal:
+        submit("job.py")
+    assert "add --env SEED --env API_KEY --without DB_PASSWORD." in refusal.value.hint
+
+
+@pytest.mark.parametrize("start", ["", "\ufeff"])
+def test_stand_in_of_a_dotenv_has_only_plain_entries(start):
+    text = f"{start}SEED=3 # three\r\nexport API_KEY='abc 123'\r\nDB_PASSWORD=letmein\r\n"
+    answers = {str(write(".env", text).absolute()): ["SEED", "API_KEY"]}
+    write("job.py", "load_dotenv(); API_KEY")
+    submission = submit("job.py", dotenvs=answers)
+    with tarfile.open(submission.code) as tarball:
+        assert tarball.extractfile("work/.env").read() == b"SEED=3\n"
+    assert (submission.env["API_KEY"], "DB_PASSWORD" in submission.env) == ("abc 123", False)
+    write("job.py", "load_dotenv(); DB_PASSWORD")
+    with pytest.raises(PackError, match="which is not sent"):
+        submit("job.py", dotenvs=answers)
 
 
 def options_with_stdin(code: str) -> dict[str, Any]:

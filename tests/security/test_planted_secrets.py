@@ -24,9 +24,11 @@ pytestmark = pytest.mark.slow
 PLANTED = "madeupswordfish"
 GIVEN = "madeupbarracuda"
 """The user passes this token on purpose, so processes may have it, but it may not be stored."""
+ODD = {"DBPW": "letmein", "OTP": "493817", "STRIPE": PLANTED, "DB": f"pg://me:{PLANTED}@host"}
+"""Secrets with short values, or with names that mark none."""
 KEY = f"-----BEGIN OPENSSH PRIVATE KEY-----\n{PLANTED}\n-----END OPENSSH PRIVATE KEY-----\n"
 SEARCH = (
-    "cat data/rows.csv; env | grep sword.ish; find . -type f -printf '%b %p\\n' | grep -v '^0 '"
+    "cat data/rows.csv; env | grep -e sword.ish -e 'let.ein' -e '4938.7'; find . -type f -printf '%b %p\\n' | grep -v '^0 '"
     " | cut -d ' ' -f 2 | xargs grep -l 'upsword[f]ish' || true"
 )
 """This shell code prints the ordinary input, and any secret that it can find. It passes over the
@@ -58,7 +60,7 @@ import os, subprocess, grid
 os.environ["EARLY_TOKEN"] = os.environ["CLOUD_SECRET_KEY"]
 with grid.connect():
     os.environ["LATE_PASSWORD"] = os.environ["CLOUD_SECRET_KEY"]
-    print(grid.submit(subprocess.getoutput, "echo rowmarker; env | grep sword.ish").result())
+    print(grid.submit(subprocess.getoutput, "echo rowmarker; env | grep -e sword.ish -e let.ein -e 4938.7").result())
 """
 
 
@@ -110,15 +112,13 @@ def processes_with(peer: Peer, text: str) -> list[list[str]]:
         "connect",
     ],
 )
-def test_no_planted_secret_reaches_a_colleague(peers, way, tmp_path, monkeypatch) -> None:
+def test_no_planted_secret_reaches_a_colleague(peers, way, tmp_path) -> None:
     laptop, colleague = peers
     laptop.folder = tmp_path
-    # A shell and `--as-is` would otherwise send all packages of the tests' own environment.
-    monkeypatch.setenv("VIRTUAL_ENV", "")
     for name, text in FILES.items():
         write(tmp_path, name, text)
     token = GIVEN + way.replace(" ", "")
-    variables = {"CLOUD_SECRET_KEY": PLANTED, "GIVEN_TOKEN": token}
+    variables = {"CLOUD_SECRET_KEY": PLANTED, "GIVEN_TOKEN": token, **ODD}
     if way == "connect":
         words = [sys.executable, laptop.script(CONNECTED, "connected.py")]
         done = Command(words, laptop.environment(**variables), tmp_path).finish()
@@ -133,7 +133,7 @@ def test_no_planted_secret_reaches_a_colleague(peers, way, tmp_path, monkeypatch
     assert (done.status, [*logs, done.out][0]) == (0, "rowmarker\n"), done
 
     assert traces(colleague, "rowmarker")
-    assert traces(colleague, PLANTED) == []
+    assert traces(colleague, PLANTED) == traces(colleague, ODD["DBPW"]) == []
     # A notebook keeps its cells' stderr in a file of the user's, which is never altered.
     assert "ipynb" in way or traces(colleague, token) == []
     assert processes_with(colleague, PLANTED) == []

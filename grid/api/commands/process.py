@@ -80,8 +80,8 @@ SIGNALLED_STATUSES: Final = -signal.SIGTERM, -signal.SIGHUP
 FILES_LOOK_S: Final = 60.0
 """The interval at which a long command's folder is checked for files, until it has some."""
 GUARDS_FAILURE: Final = f"(?m)^grid: {outside_writes.FAILURE}".encode()
-"""Matches the line in a guarded program's stderr that makes its command fail."""
-WENT_ON: Final = "the program has gone on without files that it needs"
+"""Matches the line of a guard or of a program's stand-in that makes a command fail."""
+WENT_ON: Final = "the program has gone on without files or programs that it needs"
 """The `Ended.why` of a command that has exited with status 0 after such a line."""
 INHERITED_LOG: Final = "This log also has the earlier job's output"
 """In a resumable program's stderr, these words follow what it has printed in a reused job."""
@@ -435,7 +435,7 @@ def execute(
             status = TIMED_OUT
         elif status < 0:
             status, why = 128 - status, f"killed by signal {-status} ({signal.strsignal(-status)})"
-        elif guards and not status and re.search(GUARDS_FAILURE, said()):
+        elif not status and re.search(GUARDS_FAILURE, said()):
             status, why = 1, WENT_ON
         return Ended(status, why, out.take(), err.take())
 

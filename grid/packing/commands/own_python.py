@@ -53,4 +53,4 @@ def programs_at_home() -> set[str]:
 
 def is_run(code: Code, programs: set[str]) -> bool:
     """Return whether a command with this code may run one of the `programs`, also through uv."""
-    return bool(programs) and (code.has(r"\buv +run\b|\buv\nrun\b") or code.has_any(programs))
+    return bool(programs) and (code.has(r"\buv +run\b") or code.has_any(programs))

@@ -23,7 +23,7 @@ exit 127
 UV: Final = """#!/bin/sh
 # The job's environment is complete and read-only, and uv must look for no other.
 [ "$1" = sync ] && exit
-UV_NO_PROJECT=1 UV_NO_CONFIG=1 UV_NO_SYNC=1 UV_PYTHON={python} exec {uv} "$@"
+UV_PROJECT=/ UV_NO_PROJECT=1 UV_NO_CONFIG=1 UV_PYTHON={python} exec {uv} "$@"
 """
 
 
