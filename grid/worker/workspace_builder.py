@@ -156,7 +156,10 @@ async def open_workspace(
         spec = msgspec.structs.replace(spec, inputs=inherited.inputs, lay_out=True)
     # The script that leads a shell needs neither its packages nor its program. Only the job's first
     # start has to try them, so that a shell which can start nowhere fails instead of waiting.
-    is_bare = services.only_leads(spec) and services.has_calls(job)
+    # Nor does the script of other commands, unless this machine is alone and may yet get slots.
+    runs_elsewhere = not services.slots.total and any(each != services.me for each in spec.replicas)
+    is_unused = bool(spec.is_batch and spec.lock and runs_elsewhere)
+    is_bare = services.has_calls(job) if services.only_leads(spec) else is_unused
     if is_bare:
         spec = msgspec.structs.replace(spec, lock=None, wheels=(), argv=())
     decrypted = decrypt_env(spec, key)

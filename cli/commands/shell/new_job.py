@@ -11,9 +11,10 @@ from pathlib import Path
 
 from cli.commands.submit import Job, pack_job, staging_folder
 from cli.display.console import console
+from cli.display.progress import Transfer
 from cli.submitting import folders
 from grid.ipc import terminal
-from grid.ipc.answers.following import Accepted, Note
+from grid.ipc.answers.following import Accepted, Copying, Note
 from grid.ipc.control_client import Client, typed
 from grid.ipc.phrases import WarningNote
 from grid.packing.commands.command import Command
@@ -55,6 +56,7 @@ def submit(
         job.notes[:] = _opening_lines(job.notes)
         job.print_notes()
         console.busy("Handing the shell to the grid")
+        transfer = Transfer()
         for name, data, _body in client.stream("submit", submission=submission, detach=True):
             if name == "submitted":
                 job_id = typed(Accepted, data).job
@@ -62,6 +64,9 @@ def submit(
                 home.remember_job(job_id)
                 folders.remember(home, job_id)
                 job.remember_files(home, job_id)
+            elif name == "copying":
+                remaining = transfer.text(typed(Copying, data).missing)
+                console.busy(f"Copying the shell's files to other machines: {remaining}")
             elif name == "preparing":
                 console.busy("Waiting until another machine has installed the shell's packages")
             elif name == "note":

@@ -91,15 +91,19 @@ class Uploader:
         answer, _ = self._ask(terminal.Inspect(os.fsencode(name), version.size))
         return None if answer.backup_bytes < 0 else self._has(answer, version)
 
-    def send(self, name: str, path: str) -> None:
+    def send(
+        self, name: str, path: str, on_sent: Callable[[int], None] = lambda size: None
+    ) -> None:
         """Send an `announced` file. The shell keeps the old content, unless that was shared.
 
+        `on_sent` is told how many of its bytes have been sent so far.
         Raises ControlError if the shell can't write the file, and OSError if it can't be read.
         """
 
         def sending() -> Iterator[bytes]:
             while piece := file.read(READ_BYTES):
                 self._channel.send(terminal.Input(), piece)
+                on_sent(file.tell())
                 yield piece
 
         shared = self._shared[path]

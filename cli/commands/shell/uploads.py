@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from cli.commands.shell.uploader import Uploader
 from cli.commands.shell.visit import JobEnded, Visit
 from cli.display.console import console
+from cli.display.progress import Transfer
 from cli.display.text import clean, short
 from cli.errors import UsageError
 from cli.history import History
@@ -49,11 +51,15 @@ def send(visit: Visit, specs: Sequence[str]) -> None:
             with uploader.transferring(folder):
                 for path in uploader.announced([*names.values()]):
                     name = os.path.relpath(path, folder)
-                    console.busy(f"Sending {name}")
-                    uploader.send(name, path)
+                    size = os.path.getsize(path)
+                    uploader.send(name, path, partial(_show, name, size, Transfer(size)))
     except (ChannelClosed, JobEnded):
         text = "the shell has ended or can't be reached, and has not got all files"
         raise ControlError("unreachable", text, f"see: grid status {short(visit.job)}") from None
     console.say(
         f"Sent to the shell {short(visit.job)} on {clean(machine)}: {first_few([*names], 5)}"
     )
+
+
+def _show(name: str, size: int, transfer: Transfer, sent: int) -> None:
+    console.busy(f"Sending {name}: {transfer.text(max(size - sent, 0))}")
