@@ -13,6 +13,7 @@ import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
 
+from grid.ipc.inherited_variables import Code, divide
 from tests import clocks
 
 pytest_plugins = ["tests.tiers", "tests.ci"]
@@ -26,6 +27,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # A job would otherwise get all packages of the tests' environment, if that is on the PATH.
 os.environ["VIRTUAL_ENV"] = ""
+# Every job would otherwise inherit these from the shell that has started the tests.
+for name in divide(os.environ, Code([]), os.getcwd()).sent:
+    del os.environ[name]
 sys.dont_write_bytecode = False
 
 # An example's duration depends on the machine's load, so Hypothesis must not limit it.

@@ -129,10 +129,12 @@ def _give(
 def _refusal(path: str, unsettled: list[str], wanted: list[str]) -> DotenvError:
     shown = command(os.path.relpath(path))
     words = [command("--env" if name in wanted else "--without", name) for name in unsettled]
+    advice = f"export them and add {' '.join(words)}"
+    if not set(unsettled) & set(wanted):
+        advice = f"add {' '.join(words)}, or --env in its place for one that a library reads"
     return DotenvError(
         f"the job reads variables from {shown}, which is not sent: it may contain secrets",
-        f"export them and add {' '.join(words)}. Or add --file {shown}, "
-        f"which all members can then read, or --without {shown}",
+        f"{advice}. Or add --file {shown}, which all members can then read, or --without {shown}",
         path,
         wanted,
     )

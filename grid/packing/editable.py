@@ -21,7 +21,7 @@ import os
 import re
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -32,7 +32,7 @@ from grid.ipc.terminal import FOLDER
 from grid.packing import auto_files, editable_hook, whole_project
 from grid.packing import project as projects
 from grid.packing.own_code.import_path import compiles
-from grid.packing.packages import provided, wheels
+from grid.packing.packages import provided, sources, wheels
 from grid.packing.packages.choose import Choice
 from grid.packing.packages.pinned import Package
 from grid.packing.packages.resolver import Resolver, cache_key
@@ -52,16 +52,19 @@ def convert(choice: Choice) -> OwnFiles:
     return _convert(choice, _own_packages(choice))
 
 
-def convert_for_script(choice: Choice, foreign: Iterable[str]) -> OwnFiles:
-    """Give a script the wheels of `convert`, so that it shares the environment of other jobs.
+def convert_for_script(choice: Choice, foreign: Collection[str]) -> OwnFiles:
+    """Give a script the wheel of `convert`, so that it shares the environment of other jobs.
 
-    The script is sent the modules that it imports, and so has no use for these wheels. They come
-    from the cache if possible, and are left out if they can't be built. A package that must provide
-    one of the `foreign` modules, or compiled code, keeps its ordinary wheel.
+    The script is sent the modules that it imports, and so has no use for the project's own wheel.
+    That comes from the cache if possible, and is left out if it can't be built. It stays an
+    ordinary wheel if it must provide compiled code, or one of the `foreign` modules.
     """
-    needed = set().union(*map(provided.candidates, foreign)) if _own_packages(choice) else set()
+    project = projects.find(Path.cwd() / projects.PYPROJECT)
+    root = sources.declaring(project).root if project else None
     for package in _own_packages(choice):
-        if package.name in needed or (package.folder and compiles(package.folder)):
+        if root is None or package.folder != root or compiles(root):
+            continue
+        if any(package.name in provided.candidates(module) for module in foreign):
             continue
         if wheel := wheels.recall(_key(package)):
             choice.packages[choice.packages.index(package)] = replace(package, wheel=wheel)

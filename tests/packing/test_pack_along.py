@@ -243,8 +243,7 @@ def test_job_that_loads_an_unsent_dotenv_is_refused(home: Path) -> None:
     write(home, ".env", "KEY=1")
     with pytest.raises(PackError, match=r"reads variables from \.env, which is not sent") as error:
         packed(home, text)
-    assert "--env" in error.value.hint
-    assert error.value.hint.startswith("export them and add --env KEY. Or add --file .env")
+    assert error.value.hint.startswith("add --without KEY, or --env in its place for one that")
     assert ".env" in members(packed(home, text, files=[".env"]))
     assert packed(home, text, env={"KEY": "1"}).env == {"KEY": "1"}
 

@@ -117,7 +117,5 @@ def test_a_variable_that_is_assigned_from_itself_is_followed_once(desk):
 
 def test_refusals_come_before_the_packages_are_chosen(desk, monkeypatch):
     monkeypatch.setattr(packing, "pack_packages", None)
-    write(desk, ".env", "KEY=1")
-    assert "variables from .env" in str(refused(desk, "open('.env')"))
     assert "no file matches" in str(refused(desk, "", files=["missing"]))
     assert "--verify can't" in str(refused(desk, "", cache=True, verify="quorum:2"))

@@ -9,7 +9,6 @@ import pytest
 
 from grid.ipc.patterns import RECOVERY_KEY
 from grid.packing import auto_files, tarball
-from grid.worker.child.import_path import AT_HOME
 from tests.packing.test_commands import read
 from tests.packing.test_pack import desk, members, packed, refused, write
 from tests.packing.test_unsent import fill, of_command
@@ -26,9 +25,9 @@ def track(folder: Path, *names: str) -> None:
 
 
 def sent(desk: Path, text: str = "", *args: str) -> set[str]:
-    """Return the user's files that are sent, without the script and our list of packages."""
+    """Return the user's files that are sent, without the script."""
     names = members(packed(desk, text, args, as_is=True))
-    return {name for name in names if name != "job.py" and not name.endswith(AT_HOME)}
+    return {name for name in names if name != "job.py"}
 
 
 def test_tracked_files_and_unignored_ones_below_the_working_folder_go(desk: Path) -> None:

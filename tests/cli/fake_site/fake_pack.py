@@ -24,6 +24,7 @@ class Submission:
     versions: dict[str, Any] = field(default_factory=dict)
     unsent_stamps: dict[str, Any] = field(default_factory=dict)
     closed: list[str] = field(default_factory=list)
+    named_variables: list[str] = field(default_factory=list)
     project: list[str] = field(default_factory=list)
     needs: tuple[str, ...] = ()
     models: tuple[str, ...] = ()

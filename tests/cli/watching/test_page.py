@@ -251,8 +251,8 @@ def test_the_page_shows_the_states_and_reasons_of_grid_status(
             job = desk("status", name, "--json").json
             assert job["reasons"]
             for each in job["reasons"] + job.get("remarks", []):
-                # The age of a snapshot goes on growing.
-                words = map(re.escape, re.split(r"\d[\d.ms ]*(?= old)", each["text"]))
+                # The age of a snapshot, and the time for which a slot is held, go on growing.
+                words = map(re.escape, re.split(r"\d[\d.ms ]*(?= old|$)", each["text"]))
                 pattern = re.compile(".+".join(words), re.IGNORECASE)
                 expect(page.locator(".reasons")).to_contain_text(pattern)
             if name == "resumable":

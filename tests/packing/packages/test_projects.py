@@ -285,9 +285,7 @@ def test_environment_brings_what_its_packages_require_on_other_platforms(desk):
     for name in "runtime", "colours":
         wheel(desk.public.folder, name)
     environment(desk, "tensors")
-    found = choose.choose(
-        choose.Wanted(desk.write("job.py"), Header(exists=False), whole_environment=True)
-    )
+    found = choose.choose(choose.Wanted(desk.write("job.py"), Header(exists=False), loads_any=True))
     conditions = {package.name: package.condition for package in found.packages}
     only_there = f" ; sys_platform == '{elsewhere}'"
     assert conditions == {"tensors": "", "kernels": only_there, "runtime": only_there}
@@ -312,7 +310,7 @@ def test_package_that_only_a_mac_requires_and_can_install_goes_only_to_macs(desk
 def test_shell_gets_the_environment_on_the_path_unless_the_project_has_a_lock(desk, monkeypatch):
     def packages():
         script, header = desk.write("job.py"), Header(exists=False)
-        wanted = choose.Wanted(script, header, whole_environment=True, is_shell=True)
+        wanted = choose.Wanted(script, header, loads_any=True, is_shell=True)
         return [package.pin for package in choose.choose(wanted).packages]
 
     environment(desk, "tool==2.0", name="../elsewhere")
