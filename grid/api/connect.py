@@ -109,8 +109,9 @@ def connect(
     - `network=True` lets tasks use the network. They then run only on machines that have
       `--allow-network`.
     - `env` names variables that tasks get, as in `env=["HF_TOKEN"]`. Every member can read their
-      values. Tasks also get the other variables that this process sets, except secrets. A task
-      fails if it reads such a secret, or if its own code reads a variable from your shell.
+      values. Tasks also get your shell's numbers and short words, and the variables that this
+      process sets, except secrets. A task fails if it reads such a secret, or if its own code reads
+      another variable from your shell.
 
     Raises `GridError` if no peer runs on this machine, if no machine is allowed to run the tasks,
     if this process belongs to a submitted job, or if it has connected with different arguments.

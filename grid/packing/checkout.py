@@ -17,7 +17,6 @@ import time
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -65,6 +64,8 @@ def record(submission: Submission) -> Checkout | None:
     is_unwanted = Without(submission.options).covers
     if root is None or is_unwanted(str(root / ".git")):
         return None
+    from concurrent.futures import ThreadPoolExecutor  # This import is slow.
+
     deadline_s = time.monotonic() + PATIENCE_S
     with ThreadPoolExecutor(len(QUESTIONS)) as pool:
         outputs = pool.map(partial(_ask, root), QUESTIONS)

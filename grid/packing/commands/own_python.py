@@ -53,4 +53,7 @@ def programs_at_home() -> set[str]:
 
 def is_run(code: Code, programs: set[str]) -> bool:
     """Return whether a command with this code may run one of the `programs`, also through uv."""
-    return bool(programs) and (code.has(r"\buv +run\b") or code.has_any(programs))
+    # A path such as /usr/bin/python3 means the machine's program at home too.
+    names = (re.escape(name) for name in programs if code.has_word(name))
+    patterns = [r"uv +run", *names] if programs else []
+    return any(code.has(rf"(?<![\w/.])(?<!\w-){each}(?![\w-])") for each in patterns)

@@ -7,8 +7,6 @@ import sys
 import pytest
 
 from tests.e2e.gates import GATE, Gate
-from tests.packing.projects import environment
-from tests.packing.test_pack import write
 from tests.program import until
 
 pytestmark = pytest.mark.slow
@@ -203,32 +201,6 @@ def test_running_job_says_why_and_an_ordinary_one_does_not(three, tmp_path):
 
 def test_machine_without_company_says_nothing(one):
     assert "one machine" not in one.job("print(1)", "--as-is").err
-
-
-LOOKS = """# /// script
-# ///
-import importlib.metadata, importlib.util, multiprocessing
-def look(name):
-    return importlib.util.find_spec(name)
-if __name__ == "__main__":
-    print(look("first"), look("nowhere"), multiprocessing.Pool(2).map(look, ["second"] * 2))
-    try:
-        importlib.metadata.version("Lab_Third")
-    except ImportError:
-        print("missing")
-"""
-
-
-def test_job_that_looks_for_a_package_of_the_user_is_told(one, tmp_path):
-    site = environment(tmp_path / "env")
-    for module in ("first", "second", "third", "fourth"):
-        info = f"lab_{module}-1.dist-info"
-        write(site, f"{info}/METADATA", f"Name: lab-{module}\nVersion: 1\n")
-        write(site, f"{info}/RECORD", f"{module}.py,,\n")
-    done = one("submit", "--as-is", one.script(LOOKS), VIRTUAL_ENV=str(tmp_path / "env"))
-    assert done.out == "None None [None, None]\nmissing\n", done.err
-    told = re.findall(r"looked for the package (\S+),", done.err)
-    assert told == ["lab-first", "lab-second", "lab-third"]
 
 
 STUCK = """

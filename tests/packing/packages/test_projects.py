@@ -45,7 +45,8 @@ def test_versions_come_from_uv_lock_which_stays_unchanged(desk):
 
 def test_plain_script_beside_a_project_stays_light(desk):
     locked(desk, "acme", "tool")
-    assert desk.packages("try:\n    import acme\nexcept ImportError:\n    pass") == {}
+    assert desk.packages("import grid, json") == {}
+    assert desk.packages("try:\n    import acme\nexcept ImportError:\n    pass") == OLD
     assert desk.packages("import acme", with_=["acme"]) == {"acme": "public 1.0"}
     assert desk.packages("import acme", with_=["acme>1"]) == {"acme": "public 2.0"}
 
@@ -73,10 +74,9 @@ def test_broken_project_matters_only_for_its_own_packages(desk):
     assert "acme>9" in str(desk.refused("import acme"))
 
 
-def test_tools_for_development_come_only_if_they_are_imported(desk):
+def test_default_groups_of_the_lock_come_too(desk):
     locked(desk, "acme", more='[dependency-groups]\ndev = ["tool"]')
-    assert desk.packages("import acme") == {"acme": "public 1.0"}
-    assert desk.packages("import tool") == OLD
+    assert desk.packages("import acme") == desk.packages("import tool") == OLD
 
 
 def test_member_of_a_workspace(desk):
@@ -90,14 +90,14 @@ def test_member_of_a_workspace(desk):
 
 
 @pytest.mark.parametrize("name", ["pyproject.toml", "requirements.txt"])
-def test_file_without_exact_versions_gets_the_installed_ones(desk, name):
+def test_file_without_exact_versions_counts_until_there_is_an_environment(desk, name):
     desk.project("acme", "tool<2", "peergrid") if "toml" in name else desk.write(
         name, "acme\ntool<2"
     )
     assert desk.packages("import acme") == OLD | {"acme": "public 2.0"}
-    environment(desk, "acme==1.0")
-    assert desk.packages("import acme") == OLD
     assert told(desk.last) == [f"packages come from {name}"]
+    environment(desk, "acme==1.0")
+    assert desk.packages("import acme") == {"acme": "public 1.0"}
     assert not (desk.folder / "uv.lock").exists()
 
 
@@ -108,14 +108,13 @@ def test_module_is_found_in_a_package_of_another_name(desk):
     assert "job.py:1 imports nosuch" in str(desk.refused("import nosuch"))
 
 
-def test_active_environment_gives_the_imported_packages_and_what_they_need(desk, monkeypatch):
+def test_active_environment_gives_all_of_its_packages(desk, monkeypatch):
     wheel(desk.public.folder, "user", "user", requires=("acme",))
     environment(desk, "user", "acme==1.0", "tool==1.0", name="../active")
     monkeypatch.setenv("VIRTUAL_ENV", str(desk.folder.parent / "active"))
-    assert desk.packages("import user") == {"user": "user", "acme": "public 1.0"}
+    assert desk.packages("import user") == {"user": "user"} | OLD
     assert told(desk.last) == [f"packages come from the environment {desk.folder.parent}/active"]
     assert desk.travelling == []
-    assert "tool" in desk.packages("import user\ntry: import tool\nexcept ImportError: pass")
 
 
 @pytest.mark.parametrize("requirements", ["", "acme\ntool"])
@@ -198,14 +197,13 @@ def test_private_package_in_a_venv_without_a_project(desk, company):
     assert "--with" not in str(desk.refused("import acme", "dependencies = []"))
 
 
-def test_environment_completes_a_namespace_and_its_other_versions_are_named(desk):
+def test_environment_completes_a_namespace_and_its_versions_win(desk):
     for name in ("left", "right"):
         wheel(desk.public.folder, name, name, files={f"space/{name}.py": ""})
     environment(desk, "left", "right", "tool==1.0")
     desk.write("requirements.txt", "left\ntool==2.0")
     assert "right" in desk.packages("import space.right")
-    assert desk.packages("import tool")["tool"] == "public 2.0"
-    assert desk.last.notes[1].startswith("warning: the job gets tool 2.0, but ")
+    assert desk.packages("import tool")["tool"] == "public 1.0"
 
 
 def test_venv_that_sees_its_base_pythons_packages(desk):
