@@ -153,7 +153,7 @@ CHECKED_VALUES = {
     "cli/commands/join.py": {"option_text"},
     "grid/api/folders/sandbox_messages.py": {"share"},
     "grid/api/folders/unsent_messages.py": {"to_send"},
-    "grid/packing/checks.py": {"shown"},
+    "grid/packing/dotenvs.py": {"shown"},
     "grid/packing/own_code/misplaced.py": {"typed"},
     "grid/packing/packages/provided.py": {"with_options", "script"},
     "grid/worker/in_place/marker.py": {"options"},
