@@ -423,7 +423,8 @@ class Installed:
 
     def programs(self, name: str) -> set[str]:
         """Return the names of the programs that a package has installed."""
-        return {file.rpartition("/")[2] for file in self.files(name) if "../bin/" in file}
+        scripts = self.distributions[name].entry_points.select(group="console_scripts").names
+        return scripts | {file.rpartition("/")[2] for file in self.files(name) if "../bin/" in file}
 
     def _matches(self, name: str, folder: Path) -> bool:
         """Return whether an installed package is the one whose wheel is unpacked in `folder`."""
