@@ -327,9 +327,10 @@ def add_project(
     if "as-is" not in submission.options:
         return {}
     room = tarball.BYTES_MAX - sum(map(os.path.getsize, in_tarball))
-    files, lines = whole_project.choose(
-        collector, {*in_tarball, *pack_files}, room, is_dry_run="dry-run" in submission.options
-    )
+    stand_ins = filter(dotenvs.is_dotenv, submission.options.get("dotenvs", ()))
+    sent = {*in_tarball, *pack_files, *stand_ins}
+    is_dry_run = "dry-run" in submission.options
+    files, lines = whole_project.choose(collector, sent, room, is_dry_run=is_dry_run)
     submission.notes += lines
     submission.project = [*files]
     return files
