@@ -90,7 +90,7 @@ def divide(variables: Mapping[str, str], code: Code, project: str) -> Division:
     """Apply the rule. `project` is the folder that relative paths must stay in."""
     division = Division([], [])
     for name, value in sorted(variables.items()):
-        if _is_machines(name, value) or (may_be_ambient(name, value) and not code.names(name)):
+        if is_machines(name, value) or (may_be_ambient(name, value) and not code.names(name)):
             continue
         if is_plain(name, value, project):
             division.sent.append(name)
@@ -124,7 +124,7 @@ def _is_in_project(value: str, project: str, folder: str) -> bool:
     return exists and not os.path.isabs(value) and contains(project, path)
 
 
-def _is_machines(name: str, value: str) -> bool:
+def is_machines(name: str, value: str) -> bool:
     """Return whether a variable surely describes this machine or its software."""
     prefix = os.environ.get("CONDA_PREFIX")
     if is_ambient(name, value) or (prefix and f"{prefix}/" in value):

@@ -15,7 +15,9 @@ code in two ways:
 from __future__ import annotations
 
 import ast
+import os
 import re
+import tempfile
 import threading
 import urllib.request
 from collections.abc import Callable, Sequence
@@ -37,6 +39,14 @@ from grid.packing.terms import NamedFiles, Notes, canonicalize_name
 from grid.worker.processes.environment import REFUSED
 from grid.worker.processes.indexes import without_credentials
 
+STAND_IN = """\
+from grid.api.settings import withheld
+withheld.fail(
+    f"a task imports {__name__}, which seems to hold a secret and so stays on your machine. "
+    "Pass the task the values that it needs"
+)
+"""
+"""The source that replaces a withheld module. A task could catch the error for a missing one."""
 FOLDER = "session"
 """The name of the folder in the tarball that holds the modules."""
 UNKNOWN_MAX = 8
@@ -83,8 +93,9 @@ def pack(
     for distribution in to_send:
         _add_distribution(modules, distribution)
     _add_libraries(modules, notes)
-    _withhold_secrets(modules, notes)
-    _write(modules, target, notes)
+    with tempfile.TemporaryDirectory(dir=target.parent) as folder:
+        _withhold_secrets(modules, Path(folder), notes)
+        _write(modules, target, notes)
     return lock, notes
 
 
@@ -281,11 +292,18 @@ def _add_libraries(modules: NamedFiles, notes: Notes) -> None:
                 )
 
 
-def _withhold_secrets(modules: NamedFiles, notes: Notes) -> None:
-    """Remove the files that the gate withholds, and name them."""
+def _withhold_secrets(modules: NamedFiles, folder: Path, notes: Notes) -> None:
+    """Remove the files that the gate withholds, and name them. `folder` is for a stand-in."""
+    stand_in = folder / "stand_in.py"
+    stand_in.write_text(STAND_IN)
+    os.utime(stand_in, (0, 0))
     gate = credentials.Gate()
     for name, path in [*modules.items()]:
-        if not gate.admits(str(path)):
+        if gate.admits(str(path)):
+            continue
+        if name.endswith(".py"):
+            modules[name] = stand_in
+        else:
             del modules[name]
     if gate.withheld:
         notes.append(

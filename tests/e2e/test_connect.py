@@ -253,9 +253,34 @@ def test_secret_variables_reach_tasks_only_if_they_are_named(peers, monkeypatch)
 def test_plain_variables_of_the_shell_reach_tasks(peers, monkeypatch) -> None:
     for name in "SEED", "WINDOW", "GROUP":
         monkeypatch.setenv(name, "7")
-    text = "import grid, os\ngrid.connect()\nprint(*grid.map(os.getenv, ['SE' 'ED', 'WINDOW', 'GRO' 'UP']))"
+    line = "'echo $SE' 'ED $WINDOW ${GRO' 'UP-None}'"
+    text = (
+        f"import grid, subprocess\ngrid.connect()\nprint(*grid.map(subprocess.getoutput, [{line}]))"
+    )
     done = session(peers[0], text)
     assert done.out == "7 7 None\n", done.err
+
+
+WITHHELD_MODULE = """
+import grid
+grid.connect()
+def threshold(_):
+    try:
+        from local_settings import THRESHOLD
+    except ImportError:
+        THRESHOLD = 1
+    return THRESHOLD
+print(*grid.map(threshold, [0]))
+"""
+
+
+def test_task_that_catches_the_error_for_a_withheld_module_fails(tmp_path) -> None:
+    with Grid(tmp_path) as grid:
+        laptop = grid.home("laptop").start("--no-work")
+        grid.join(laptop)
+        write(laptop.folder, {"local_settings.py": f'THRESHOLD = 9\nTOKEN = "hf_{"xY" * 17}"'})
+        done = session(laptop, WITHHELD_MODULE)
+        assert (done.out, "a task imports local_settings" in done.err) == ("", True), done.err
 
 
 def test_reading_a_withheld_variable_fails_even_if_the_task_catches_the_error(peers) -> None:

@@ -29,8 +29,7 @@ from typing import Any, Final
 
 from grid.api import patches
 from grid.api.pickling.module_origin import is_installed
-from grid.ipc.ambient import may_be_ambient
-from grid.ipc.inherited_variables import Code, divide
+from grid.ipc.inherited_variables import Code, divide, is_machines
 from grid.ipc.masking import SECRET_CHARS_MIN
 from grid.ipc.secrets import has_login, is_secret_variable
 from grid.platform import processes
@@ -52,7 +51,7 @@ fail: Callable[[str], object] = sys.exit
 
 
 def is_per_machine(name: bytes, text: bytes) -> bool:
-    return may_be_ambient(os.fsdecode(name), os.fsdecode(text))
+    return is_machines(os.fsdecode(name), os.fsdecode(text))
 
 
 def plain_inherited() -> list[str]:
@@ -63,7 +62,8 @@ def plain_inherited() -> list[str]:
 
 
 def _own_sources() -> Iterator[bytes]:
-    """Yield the source of each of the user's modules that is loaded."""
+    """Yield the command line, and the source of each of the user's modules that is loaded."""
+    yield os.fsencode(" ".join(sys.orig_argv))
     for name, module in [*sys.modules.items()]:
         # An attribute's lookup would load a lazy module.
         file = inspect.getattr_static(module, "__file__", None)
