@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Final
 
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import warning_note
 from grid.ipc.terminal import FOLDER
 from grid.packing import auto_files, editable_hook, whole_project
 from grid.packing import project as projects
@@ -50,6 +51,18 @@ def convert(choice: Choice) -> OwnFiles:
     Return the files that the job needs in its folder for them.
     """
     return _convert(choice, _own_packages(choice))
+
+
+def convert_if_possible(choice: Choice) -> OwnFiles:
+    """Do what `convert` does, but leave out a package that can't be built, which may be unused."""
+    own_files: OwnFiles = {}
+    for package in _own_packages(choice):
+        try:
+            own_files |= _convert(choice, [package])
+        except PackError as error:
+            choice.packages.remove(package)
+            choice.notes.append(warning_note(f"the job lacks {package.name}: {error.message}"))
+    return own_files
 
 
 def convert_for_script(choice: Choice, foreign: Collection[str]) -> OwnFiles:

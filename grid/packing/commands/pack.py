@@ -36,13 +36,12 @@ import shutil
 import stat
 from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass
-from functools import partial
 from itertools import filterfalse
 from pathlib import Path
 from typing import Final
 
 from grid.api.commands import plan
-from grid.ipc import advice, patterns, script_header
+from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import warning_note
 from grid.packing import (
@@ -71,14 +70,13 @@ from grid.packing.commands import (
     closed_folders,
     hidden_paths,
     own_python,
-    placeholders,
+    packages,
     programs,
-    python_files,
     shell_lines,
     shell_reads,
-    shells,
 )
 from grid.packing.commands.command import Command
+from grid.packing.commands.mentions import NO_SCRIPT, collect_mentions, shell_scripts_of, words_of
 from grid.packing.commands.placeholders import Template
 from grid.packing.commands.programs import Program, is_shell_script
 from grid.packing.job_options import with_header
@@ -89,12 +87,10 @@ from grid.packing.pack import (
     add_project,
     gate_for,
     how_to_send,
-    loads_any,
     too_large_error,
 )
 from grid.packing.packages.choose import Wanted, declared_by
-from grid.packing.packages.shipment import Shipment, pack_packages
-from grid.packing.path_literals import UNKNOWN
+from grid.packing.packages.shipment import pack_packages
 from grid.packing.prepared import Prepared
 from grid.packing.shared_links import SharedLinks
 from grid.packing.staging import NOBODY, Recipient
@@ -105,18 +101,15 @@ from grid.packing.submission import (
     arguments_text,
     assemble,
 )
-from grid.packing.terms import FileSpec, InputPaths, JobOptions, Notes, OrderedSet, Sizes
+from grid.packing.terms import InputPaths, JobOptions, Notes, OrderedSet, Sizes
 from grid.packing.without import Without
 from grid.protocol.job import JobKind
 from grid.protocol.traits import Trait
 
-MAKEFILES: Final = "GNUmakefile", "makefile", "Makefile"
 BUILD_TOOLS: Final = re.compile(r"(?<![\w.-])([cg]?make|ninja|scons|snakemake)(?![\w.-])")
 SCRIPT: Final = ".grid/commands.py"
 """The job's script in the tarball. It is above the working folder, out of the commands' sight."""
 SOURCE: Final = "from grid.api.commands.driver import main\n\nraise SystemExit(main())\n"
-EXPANSION: Final = re.compile(r"\$(?:\{[^{}]*\}|\([^()]*\)|\w+)")
-"""Matches the parts of a shell script that are known only when it runs, such as `$1`."""
 ACTIVATES: Final = re.compile(
     r"(?m)(?:^|[;&])[ \t]*((?:conda|mamba|micromamba|source) +activate\b(?: +[^\s;&]+)?)"
 )
@@ -224,7 +217,7 @@ def _find_shared_files(
     notes = prepared.submission.notes
     # Without items, `{}` is ordinary text.
     has_placeholder = template.varies if command.items is not None else lambda word: False
-    shell_scripts = _collect_mentions(command, prepared.collector, has_placeholder)
+    shell_scripts = collect_mentions(command, prepared.collector, has_placeholder)
     _complete_folders(command.program, prepared)
     if command.lines_file:
         # With `--commands`, each item is itself a line of shell code.
@@ -387,27 +380,13 @@ def _give_variables(
 ) -> None:
     """Add the user's variables and those of a `.env` to the submission. Raises PackError."""
     sent = [*files.in_tarball, *files.in_packs()]
-    code = job_code.code_of(words_of(command), [*prepared.code, *sent])
-    # An installed program may name a `.env` only to exclude it.
-    has_code = command.program.is_python or shell_scripts_of(command.program)
-    may_read = has_code or closed_folders.runs_own_code(command, {*sent})
-    mentioned = prepared.collector.hidden if may_read else ()
+    has_code = command.program.is_python or packages.has_code(command, {*sent})
+    # An installed program takes its items for data, and may name a `.env` only to exclude it.
+    paths = [*prepared.code, *(sent if has_code else files.in_tarball)]
+    code = job_code.code_of(words_of(command), paths)
+    mentioned = prepared.collector.hidden if has_code else ()
     dotenvs.pass_on(prepared.submission, code, mentioned, {*sent}, snapshot)
     variables.inherit(prepared.submission, code)
-
-
-def words_of(command: Command) -> list[str]:
-    """Return a command's words, and its lines of shell code if those are its items."""
-    lines = [line for (line,) in command.items or ()] if command.lines_file else []
-    return [*command.program.words, *lines]
-
-
-def mentions_of(command: Command) -> FileCollector:
-    """Return a new collector with the files that are mentioned by a command, or by those files."""
-    cwd = Path.cwd()
-    collector = FileCollector(cwd, Path(command.program.file or cwd / SCRIPT.replace("/", "-")))
-    _collect_mentions(command, collector, lambda word: False)
-    return collector
 
 
 def _notes_on_files(
@@ -549,9 +528,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     """
     program = command.program
     cwd = Path.cwd()
-    # The collector needs a script, and may send files from its folder. An installed program such as
-    # `gzip` has no file to send, so a made-up name in the working folder stands in.
-    script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
+    script = Path(program.file) if program.file else cwd / NO_SCRIPT
     collector = FileCollector(cwd, script, show=recipient.show, is_command=True)
     script_imports = imports.Imports()
     text = ""
@@ -588,7 +565,18 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     recipient.show("Choosing the job's packages")
     wanted = Wanted(Path(os.path.relpath(script)), header, options, script_imports)
     wanted.is_shell = command.is_shell
-    shipment = _pack_packages(command, wanted, script_imports, collector, specs, staging, recipient)
+    if program.is_python:
+        make_editable = packages.of_script(command, wanted, script_imports, collector, specs)
+    else:
+        script_imports.programs = packages.of_command(command, wanted, specs)
+        make_editable = editable.convert if command.is_shell else editable.convert_if_possible
+    shipment = pack_packages(
+        wanted,
+        staging,
+        peers_index=recipient.peers_index,
+        show=recipient.show,
+        make_editable=make_editable,
+    )
 
     # The plan has the commands, so a batch job's `argv` is free to list the required programs.
     has_python = script_imports.programs.get("missing") == []
@@ -596,7 +584,10 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     required_programs = [name for name in _required_by(command) if name not in provided]
     name = str(job_options.get("name") or command.name)
     submission = assemble(name, SCRIPT, required_programs, job_options, shipment, staging)
-    submission.notes += [*script_imports.notes, *_about_environment(program, shipment.has_conda)]
+    submission.notes += [
+        *script_imports.notes,
+        *packages.about_environment(program, shipment.has_conda),
+    ]
     submission.kind = JobKind.COMMANDS
     source_words = [
         word for source, _ in command.sources for word in (source.option, *source.texts)
@@ -623,112 +614,6 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     )
 
 
-def _pack_packages(
-    command: Command,
-    wanted: Wanted,
-    found: imports.Imports,
-    collector: FileCollector,
-    specs: list[FileSpec],
-    staging: Path,
-    recipient: Recipient,
-) -> Shipment:
-    """Choose a command's packages, and describe its programs in `found`. Raises PackError."""
-    program = command.program
-    is_whole = "as-is" in wanted.options
-    words = words_of(command)
-    make_editable = editable.convert
-    if program.is_python:
-        sources = [Path(program.file), *found.files]
-        wanted.code = job_code.code_before_files(words, sources, collector, specs, is_whole=False)
-        wanted.loads_any = loads_any(job_code.code_of((), sources))
-        wanted.is_python = True
-        make_editable = partial(editable.convert_for_script, foreign=found.foreign)
-    elif (at_home := own_python.programs_at_home()) or is_whole:
-        mentions = mentions_of(command)
-        files = [Path(program.file)] if program.file else []
-        wanted.code = job_code.code_before_files(words, files, mentions, specs, is_whole=is_whole)
-        # An installed program, such as gzip, runs none of the files that it is given.
-        has_code = closed_folders.runs_own_code(command, mentions.groups) or shell_scripts_of(
-            program
-        )
-        code = wanted.code if has_code else job_code.code_of(words, ())
-        # An installed program may be a script whose first line asks for the user's Python.
-        first_line = programs.first_line(shutil.which(program.words[0]) or "")
-        wanted.loads_any = (
-            is_whole or own_python.is_run(code, at_home) or b"env python" in first_line
-        )
-        if wanted.loads_any:
-            # Without an environment or a lock, the packages are chosen from the imports of the
-            # Python scripts that the command names.
-            wanted.imports = python_files.foreign_imports(mentions.groups)
-        if at_home and not command.is_shell and (wanted.loads_any or not _names_packages(wanted)):
-            missing = [] if wanted.loads_any else sorted(at_home)
-            lends_grid = wanted.loads_any and wanted.code.has(own_python.IMPORTS_GRID)
-            found.programs = {"missing": missing, "lends_grid": lends_grid}
-    return pack_packages(
-        wanted,
-        staging,
-        peers_index=recipient.peers_index,
-        show=recipient.show,
-        make_editable=make_editable,
-    )
-
-
-def _names_packages(wanted: Wanted) -> bool:
-    """Return whether the user or the project's settings give a job packages."""
-    options = wanted.header.options, wanted.options
-    return any(each.get(key) for each in options for key in ("with", "requirements"))
-
-
-def _collect_mentions(
-    command: Command, collector: FileCollector, has_placeholder: Callable[[str], bool]
-) -> list[str]:
-    """Find the shared files, by passing all text that is the same for each item to `collector`.
-
-    That text comes from three places: the command's words, the further paths in `command.named`,
-    and its shell scripts, which are those after `sh -c` and the program if it is one. Return the
-    texts of these scripts.
-
-    A word for which `has_placeholder` is true names own files, and is skipped.
-    """
-    program = command.program
-    shell_scripts = shell_scripts_of(program)
-    # The first word is a path only if the program is sent. Otherwise it is an installed program.
-    fixed_words = [
-        word for word in program.words[0 if program.file else 1 :] if not has_placeholder(word)
-    ]
-    for word in (
-        shell_lines.shared_paths(command.items or []) if command.lines_file else fixed_words
-    ):
-        collector.take_argument(word)
-    # Without its file, `make test` would take a folder test/ for a finished target, and succeed.
-    for name in MAKEFILES if os.path.basename(program.words[0]) in ("make", "gmake") else ():
-        collector.take(name, collector.cwd)
-    for path in command.named:
-        if not has_placeholder(path):
-            collector.take(path, collector.cwd)
-    for shell_script in shell_scripts:
-        # Expansions become wildcards, so `data/$1.csv` mentions all CSV files in `data`.
-        text = EXPANSION.sub(UNKNOWN, shell_script)
-        # In a Slurm script (the only kind with `adjust`), the targets of `>` don't count as inputs.
-        text = placeholders.without_outputs(text) if command.adjust else text
-        for word in dict.fromkeys(placeholders.paths_in(text)):
-            if has_placeholder(word):
-                continue
-            # Most words of a script are no paths. Take those that look like one or name a file.
-            if "." in word or "/" in word or os.path.isfile(word.replace(UNKNOWN, "*")):
-                collector.take(word, collector.cwd)
-    return shell_scripts
-
-
-def shell_scripts_of(program: Program) -> list[str]:
-    """Return the texts after `sh -c`, and that of the program if it is a shell script."""
-    texts = [*shells.scripts(program.words)]
-    if is_shell_script(program) and os.path.getsize(program.file) <= auto_files.TEXT_BYTES_MAX:
-        texts.append(Path(program.file).read_text("utf-8", "replace").replace("\0", ""))
-    return texts
-
-
 def _about_conda(shell_code: str, has_conda: bool) -> Notes:
     """Return a warning if a shell script activates a conda environment that the job won't get."""
     if has_conda or not (line := ACTIVATES.search(shell_code)):
@@ -736,20 +621,6 @@ def _about_conda(shell_code: str, has_conda: bool) -> Notes:
     return [
         warning_note(
             f"`{line[1]}` needs conda on each machine: to send the packages with the job, type "
-            "conda env export --from-history > environment.yml, and add -r environment.yml"
-        )
-    ]
-
-
-def _about_environment(program: Program, has_conda: bool) -> Notes:
-    """Return a warning if the program is one of conda's own, which the job won't get."""
-    name, prefix = program.words[0], os.environ.get("CONDA_PREFIX")
-    path = None if program.file or has_conda or name.startswith("python") else shutil.which(name)
-    if not (path and prefix and advice.contains(prefix, path)) or programs.is_python_script(path):
-        return []
-    return [
-        warning_note(
-            f"each machine runs its own {name}, and not the one in {prefix}: to send yours, type "
             "conda env export --from-history > environment.yml, and add -r environment.yml"
         )
     ]

@@ -22,9 +22,11 @@ from grid.api.commands import plan
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import first_few
 from grid.packing import inputs, job_code, job_path, variables
+from grid.packing.auto_files import FileCollector
 from grid.packing.commands import hidden_paths
 from grid.packing.commands import pack as commands
 from grid.packing.commands.command import Command
+from grid.packing.commands.mentions import mentions_of, words_of
 from grid.packing.commands.programs import is_shell_script
 from grid.packing.own_code.runnable import Runnable
 from grid.packing.pack import add_inputs, add_launcher, prepare
@@ -60,8 +62,7 @@ class InPlacePacker:
         """Return the submission of a Python job. Raises PackError."""
         prepared = prepare(path, args, self.options, self.staging, self.recipient, module)
         prepared.submission.notes += _note_outside_code(prepared.code)
-        paths = [*map(str, prepared.code), *prepared.collector.groups]
-        variables.inherit(prepared.submission, job_code.code_of([*args, prepared.text], paths))
+        _inherit_variables(prepared, [*args, prepared.text], prepared.collector)
         snapshot = _InPlaceSnapshot()
         # A job that runs an installed Python tool is started through that tool's script.
         if prepared.launcher:
@@ -74,8 +75,7 @@ class InPlacePacker:
         staging = self.staging
         prepared = commands.prepare(command, self.options, staging, self.recipient)
         submission = prepared.submission
-        paths = [*map(str, prepared.code), *commands.mentions_of(command).groups]
-        variables.inherit(submission, job_code.code_of(commands.words_of(command), paths))
+        _inherit_variables(prepared, words_of(command), mentions_of(command))
         calls = [*commands.calls_of(command)]
         links = SharedLinks(prepared.collector, submission, self.recipient.members)
         if not program.is_python:
@@ -125,6 +125,12 @@ class InPlacePacker:
         if files or submission.models:
             add_inputs(submission, files, self.staging, self.recipient)
         return submission
+
+
+def _inherit_variables(prepared: Prepared, words: list[str], mentions: FileCollector) -> None:
+    """Give a job its user's variables. Its code is what it would be sent. Raises PackError."""
+    code = job_code.code_before_files(words, prepared.code, mentions, [], is_whole=False)
+    variables.inherit(prepared.submission, code)
 
 
 def named_by_commands(manifest: Path, packs: Mapping[bytes, Path], folder: str) -> set[str]:

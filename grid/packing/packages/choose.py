@@ -567,7 +567,7 @@ class _Chooser:
     def _all(self) -> Choice | None:
         """Return the project's packages and the named ones, or None if it has none."""
         wanted = self._wanted
-        environment = self._projects_environment
+        environment, is_whole = self._projects_environment, True
         locks = [each for each in self._project_files(None, ()) if each.is_lock]
         if wanted.is_shell and _is_users_environment(self._environments[0]):
             environment = self._environments[0]
@@ -577,25 +577,38 @@ class _Chooser:
                 from grid.packing.packages.installed import Installed
 
                 environment = Installed(on_path)
+            elif self._is_used_by_command(self._environments[0]):
+                environment, is_whole = self._environments[0], False
         if environment is None and not locks:
             return None
         self._resolver.settings = self._settings()
         self._choose_python(environment)
-        packages = self._installed(environment) if environment else self._locked(locks[0])
+        if environment is None:
+            packages: Packages | None = self._locked(locks[0])
+        else:
+            packages = self._installed(environment, is_whole=is_whole)
         if packages is None:
             return None
         if self._named:
             packages = self._resolve_named(packages, keep_all=True)
         return Choice(self._resolver, packages, self._notes)
 
-    def _installed(self, environment: Installed) -> Packages | None:
-        """Return an environment's packages, or None if other machines can't get an imported one."""
+    def _is_used_by_command(self, environment: Installed) -> bool:
+        """Return whether a command names a package of conda's base, or of the system's Python."""
+        is_general = _is_users_environment(environment) or sys.prefix == sys.base_prefix
+        return is_general and not self._wanted.is_shell and bool(self._needed_from(environment))
+
+    def _installed(self, environment: Installed, *, is_whole: bool = True) -> Packages | None:
+        """Return an environment's packages, or only the needed ones unless it `is_whole`.
+
+        Return None if other machines can't get one that a script imports.
+        """
         from grid.packing.packages import optional
 
         resolver, imports = self._resolver, self._imports
         names = environment.distributions.keys() - self._names_with_version
         needed = self._needed_from(environment) - self._names_with_version
-        added, notes = optional.select(environment, resolver, needed, names)
+        added, notes = optional.select(environment, resolver, needed, names if is_whole else ())
         names &= needed | added
         packages = environment.packages(names, resolver, required=False)
         lacking = sorted(names - names_in(packages))

@@ -98,6 +98,7 @@ def test_condas_base_is_chosen_from_by_imports(desk, site, monkeypatch):
     desk.write("requirements.txt", "acme==1.0")
     assert desk.packages("import acme") == {"acme": "public 2.0"}
     assert desk.packages("import host", **{"as-is": True}).keys() == {"host", "by_prefix"}
+    assert lock_of(desk, "python -m named").count("==") == 1
 
 
 def test_lock_gives_its_default_groups_without_unused_private_tools(desk):
