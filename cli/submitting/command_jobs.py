@@ -172,7 +172,7 @@ def _is_stray_match(match: str, word: str) -> bool:
 
 def check_unread_stdin(command: Command) -> None:
     """Raise UsageError if the command's shell code reads the stdin that it will not be sent."""
-    from grid.packing.commands.pack import shell_scripts_of
+    from grid.packing.commands.mentions import shell_scripts_of
     from grid.packing.stdin import SHELL_READS
 
     # Slurm gives a script no input either.

@@ -61,6 +61,8 @@ ZARR_METADATA = frozenset({".zarray", ".zattrs", ".zgroup", ".zmetadata"})
 """The only dotfiles that are sent without being named. A Zarr store is unreadable without them."""
 REMOVED_INPUTS = ".grid/removed-inputs"
 """This file of a batch job's folder lists the own files that its commands have removed."""
+PROGRAMS = ".grid/programs.json"
+"""The file in a tarball that describes a job's programs (see `grid.worker.child.programs`)."""
 RECEIPTS = ".grid/receipts"
 """This file of a shell's folder counts the transfers that it has had (see `cli.history`)."""
 MARKER_PREFIX = ".grid-"

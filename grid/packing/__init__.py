@@ -14,6 +14,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `project_settings.py` reads the project's, and keeps them from reaching beyond it.
 - `variables.py` gives a job its user's environment variables, and `dotenvs.py` those of a `.env`.
 - `job_code.py` reads the texts in which a job may name a variable, a program or a package.
+- `own_python.py` decides whether a job runs a program of the user's Python environment.
 - `stdin.py` decides whether a Python job reads its stdin.
 - `imports.py` finds the local modules that a script imports, and the foreign ones.
 - `source_file.py` analyses one Python file, and remembers the result.

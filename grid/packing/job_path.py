@@ -18,10 +18,11 @@ import os
 from pathlib import Path
 from typing import Final
 
+from grid.ipc.patterns import PROGRAMS
 from grid.packing.auto_files import FileCollector
 from grid.packing.imports import Imports
 from grid.packing.tarball import FolderSnapshot
-from grid.worker.child.import_path import DESCRIPTION, PROGRAMS
+from grid.worker.child.import_path import DESCRIPTION
 
 SITE: Final = ".grid/site"
 """The folder in the tarball for generated metadata and modules. It is on the job's import path."""

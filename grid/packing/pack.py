@@ -33,14 +33,12 @@ from __future__ import annotations
 import ast
 import dataclasses
 import os
-import re
 from collections.abc import Container, Iterable
 from functools import partial
 from pathlib import Path
 
 from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
-from grid.ipc.inherited_variables import Code
 from grid.ipc.phrases import command
 from grid.packing import (
     auto_files,
@@ -58,6 +56,7 @@ from grid.packing import (
     job_code,
     job_path,
     libraries,
+    own_python,
     project_settings,
     sent_line,
     tarball,
@@ -66,7 +65,6 @@ from grid.packing import (
     whole_project,
 )
 from grid.packing.auto_files import FileCollector, Group
-from grid.packing.commands import own_python
 from grid.packing.job_options import with_header
 from grid.packing.named_folders import NamedFolders
 from grid.packing.own_code.runnable import Runnable
@@ -81,8 +79,6 @@ from grid.packing.without import Without
 
 __all__ = ["PackError", "Submission", "pack"]
 
-LOADERS = r"\b(import_module|__import__|entry_points|find_spec|resolve_name|run_module)\b"
-STARTERS = r"\b(subprocess|os\.(system|popen|exec\w+))\b"
 LAUNCHERS = ".grid/bin"
 """The folder in the tarball for the script of a Python tool."""
 
@@ -260,7 +256,7 @@ def prepare(
         [*argv, text], source_files, collector, specs, is_whole=is_installed and "as-is" in options
     )
     # We can't see what installed code will import, so it may need any of the user's packages.
-    wanted.loads_any = is_installed or loads_any(job_code.code_of([text], source_files))
+    wanted.loads_any = is_installed or own_python.loads_any(job_code.code_of([text], source_files))
     shipment = pack_packages(
         wanted,
         staging,
@@ -286,16 +282,6 @@ def prepare(
         folders,
         launcher,
     )
-
-
-def loads_any(code: Code) -> bool:
-    """Return whether Python code loads modules by name, or may start a package's program."""
-    if code.has(LOADERS):
-        return True
-    if not code.has(STARTERS):
-        return False
-    names = "|".join(map(re.escape, sorted(own_python.programs_at_home())))
-    return bool(names) and code.has(rf"""["'](?:{names}|-m)["' ]""")
 
 
 def gate_for(options: JobOptions, specs: list[FileSpec], staging: Path) -> credentials.Gate:

@@ -3,7 +3,7 @@
 `grid.api.commands` runs what is packed here.
 
 - `mentions.py` finds the files that a command mentions.
-- `packages.py` and `own_python.py` decide whether it needs the user's Python environment.
+- `packages.py` says what it needs of the user's Python environment.
 - `pack.py` chooses the files and writes the submission. Start there.
 - `command.py` describes the job as the user has typed it.
 - `programs.py` tells commands from Python scripts, and works out how to start a command.

@@ -58,6 +58,7 @@ from grid.packing import (
     inputs,
     job_code,
     job_path,
+    own_python,
     project_settings,
     sent_line,
     tarball,
@@ -69,7 +70,6 @@ from grid.packing.auto_files import FileCollector
 from grid.packing.commands import (
     closed_folders,
     hidden_paths,
-    own_python,
     packages,
     programs,
     shell_lines,
@@ -382,7 +382,7 @@ def _give_variables(
     sent = [*files.in_tarball, *files.in_packs()]
     has_code = command.program.is_python or packages.has_code(command, {*sent})
     # An installed program takes its items for data, and may name a `.env` only to exclude it.
-    paths = [*prepared.code, *(sent if has_code else files.in_tarball)]
+    paths = [*map(str, prepared.code), *(sent if has_code else files.in_tarball)]
     code = job_code.code_of(words_of(command), paths)
     mentioned = prepared.collector.hidden if has_code else ()
     dotenvs.pass_on(prepared.submission, code, mentioned, {*sent}, snapshot)

@@ -10,24 +10,12 @@ from pathlib import Path
 
 from grid.ipc import advice
 from grid.ipc.phrases import warning_note
-from grid.packing import (
-    editable,
-    imports,
-    job_code,
-)
+from grid.packing import editable, imports, job_code, own_python
 from grid.packing.auto_files import FileCollector
-from grid.packing.commands import (
-    closed_folders,
-    own_python,
-    programs,
-    python_files,
-)
+from grid.packing.commands import closed_folders, programs, python_files
 from grid.packing.commands.command import Command
 from grid.packing.commands.mentions import mentions_of, shell_scripts_of, words_of
 from grid.packing.commands.programs import Program
-from grid.packing.pack import (
-    loads_any,
-)
 from grid.packing.packages.choose import Choice, Wanted
 from grid.packing.terms import FileSpec, Notes, OwnFiles
 
@@ -44,7 +32,7 @@ def of_script(
     wanted.code = job_code.code_before_files(
         words_of(command), sources, mentions, specs, is_whole=False
     )
-    wanted.loads_any = loads_any(job_code.code_of((), sources))
+    wanted.loads_any = own_python.loads_any(job_code.code_of((), sources))
     wanted.is_python = True
     return partial(editable.convert_for_script, foreign=found.foreign)
 

@@ -20,8 +20,6 @@ from grid.ipc import wire
 
 DESCRIPTION: Final = ".grid/imports.json"
 """The file's path in the tarball."""
-PROGRAMS: Final = ".grid/programs.json"
-"""The path of the file for `programs.py`, which only a job of commands may have."""
 
 module = ""
 """The module that the job runs as `python -m` would, or "" if it runs a script."""
@@ -43,13 +41,6 @@ def enter(setup: wire.Setup) -> None:
 
         with open(path, "rb") as file:
             description = json.load(file)
-    if setup.code and os.path.exists(path := os.path.join(setup.code, PROGRAMS)):
-        import json
-
-        from grid.worker.child import programs
-
-        with open(path, "rb") as file:
-            programs.enter(setup, json.load(file))
     module = description["module"]
     folders = [os.path.normpath(os.path.join(setup.code, name)) for name in description["path"]]
     sys.path[:0] = [setup.workdir if module else os.path.dirname(setup.script), *folders]

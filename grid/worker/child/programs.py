@@ -1,11 +1,12 @@
 """Gives a job's commands the programs of the user's Python environment, or stand-ins that fail.
 
-`grid.packing.commands.own_python` has decided which of the two a job gets. Either lie in a folder
+`grid.packing.own_python` has decided which of the two a job gets. Either lie in a folder
 of the worker's own, which comes first on PATH.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import tempfile
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from grid.ipc import terminal, wire
+from grid.ipc.patterns import PROGRAMS
 from grid.ipc.phrases import command
 
 MISSING: Final = """#!/bin/sh
@@ -27,8 +29,9 @@ UV_PROJECT=/ UV_NO_PROJECT=1 UV_NO_CONFIG=1 UV_PYTHON={python} exec {uv} "$@"
 """
 
 
-def enter(setup: wire.Setup, description: dict[str, Any]) -> None:
+def enter(setup: wire.Setup) -> None:
     """Change this worker's variables, as the job's description of its programs says."""
+    description = json.loads(Path(setup.code, PROGRAMS).read_bytes())
     folder = Path(tempfile.mkdtemp(prefix="programs-", dir=setup.spool))
     path = os.get_exec_path()
     if missing := description["missing"]:

@@ -45,6 +45,7 @@ from grid.api.settings import locales, pinned, process, withheld
 from grid.api.settings.import_hook import OWN_BUILTINS
 from grid.ipc import masking, umask, wire
 from grid.ipc.channel import Channel
+from grid.ipc.patterns import PROGRAMS
 from grid.platform import open_filter, open_log, proxies, signals
 from grid.worker.child import import_path, network_use
 from grid.worker.child.program import children
@@ -119,6 +120,10 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
         os.makedirs(setup.workdir, exist_ok=True)
         os.chdir(setup.workdir)
     import_path.enter(setup)
+    if setup.kind is wire.JobKind.COMMANDS and os.path.exists(f"{setup.code}/{PROGRAMS}"):
+        from grid.worker.child import programs
+
+        programs.enter(setup)
     # A relative path makes `sys.argv[0]` look as it would on the user's own machine. With `-m`,
     # Python itself gives the absolute path.
     shows_relative_path = setup.code and not import_path.module

@@ -1,4 +1,4 @@
-"""Decides whether a command runs a program of the user's Python environment, such as `pytest`.
+"""Decides whether a job runs a program of the user's Python environment, such as `pytest`.
 
 Such a command gets the project's packages, and its `python` is the job's. Any other installs
 nothing. The decision rests on the words of the command and of its code, so it may miss a computed
@@ -17,15 +17,18 @@ from typing import Final
 
 from grid.ipc.inherited_variables import Code
 from grid.packing import project as projects
-from grid.packing.commands.programs import first_line
 from grid.packing.packages import settings, sources
 from grid.packing.tarball import first_bytes
 
 PYTHONS: Final = "python", "python3"
 LOCK_BYTES_MAX: Final = 16 << 20
+LINE_BYTES_MAX: Final = 4096
 NO_PROGRAM: Final = re.compile(r"(de)?activate.*|Activate.ps1|grid|uvx?|.*\.bat")
 """Matches the files among an environment's programs whose use doesn't call for its packages."""
 IMPORTS_GRID: Final = r"\b(import|from) +grid\b"
+LOADERS: Final = r"\b(import_module|__import__|entry_points|find_spec|resolve_name|run_module)\b"
+STARTERS: Final = r"\b(subprocess|os\.(system|popen|exec\w+))\b"
+"""These match Python code that loads modules by name, and that starts programs."""
 
 
 def programs_at_home() -> set[str]:
@@ -46,7 +49,9 @@ def programs_at_home() -> set[str]:
         environment = on_path
     paths = [each for each in (environment.prefix / "bin").iterdir() if each.is_file()]
     if environment.is_conda:
-        paths = [each for each in paths if re.match(rb"#!.*python", first_line(str(each)))]
+        paths = [
+            each for each in paths if re.match(rb"#!.*python", first_bytes(each, LINE_BYTES_MAX))
+        ]
     names = (each.name for each in paths if not NO_PROGRAM.fullmatch(each.name))
     return {*PYTHONS, f"python{environment.version}", *names}
 
@@ -57,3 +62,13 @@ def is_run(code: Code, programs: set[str]) -> bool:
     names = (re.escape(name) for name in programs if code.has_word(name))
     patterns = [r"uv +run", *names] if programs else []
     return any(code.has(rf"(?<![\w/.])(?<!\w-){each}(?![\w-])") for each in patterns)
+
+
+def loads_any(code: Code) -> bool:
+    """Return whether Python code loads modules by name, or may start a package's program."""
+    if code.has(LOADERS):
+        return True
+    if not code.has(STARTERS):
+        return False
+    names = "|".join(map(re.escape, sorted(programs_at_home())))
+    return bool(names) and code.has(rf"""["'](?:{names}|-m)["' ]""")
