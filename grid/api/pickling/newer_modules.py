@@ -88,6 +88,7 @@ NEWER_MODULES = frozenset(
         "grid.platform.shutdown",
         "grid.platform.termination",
         "grid.worker.child.early_imports",
+        "grid.worker.child.lending",
         "grid.worker.child.placeholders",
         "grid.worker.child.program",
         "grid.worker.child.program.startup",

@@ -8,15 +8,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from grid.packing import (
-    auto_files,
-)
+from grid.packing import auto_files
 from grid.packing.auto_files import FileCollector
-from grid.packing.commands import (
-    placeholders,
-    shell_lines,
-    shells,
-)
+from grid.packing.commands import placeholders, shell_lines, shells
 from grid.packing.commands.command import Command
 from grid.packing.commands.programs import Program, is_shell_script
 from grid.packing.path_literals import UNKNOWN

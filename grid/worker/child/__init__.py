@@ -13,6 +13,7 @@ Starting a process:
 - `import_path.py` puts the folders of the user's own code on `sys.path`.
 - `early_imports.py` imports the script's packages in a worker that has no task yet.
 - `unread_stdin.py` fails a job that reads its stdin, although its user's pipe was not sent.
+- `lending.py` lends the peer's packages to the Pythons of a shell or a command.
 - `programs.py` gives a job's commands the programs of the user's Python environment.
 - `in_place.py` keeps a shared folder's files up to date for a job with `--in-place`.
 - `notebook.py` runs a notebook in the driver. Only such a job imports it, and has its packages.

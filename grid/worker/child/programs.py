@@ -16,6 +16,7 @@ from typing import Any, Final
 from grid.ipc import terminal, wire
 from grid.ipc.patterns import PROGRAMS
 from grid.ipc.phrases import command
+from grid.worker.child.lending import path_with_lent_packages, write_scheduler
 
 MISSING: Final = """#!/bin/sh
 echo "grid: error: the job runs ${0##*/}, but was not seen to need your Python environment: \\
@@ -55,12 +56,9 @@ def _add_python(folder: Path, description: dict[str, Any]) -> None:
     scheduler = os.environ.pop("GRID_SHELL_SCHEDULER")
     # A program may test PYTHONPATH, so it is set only if there is a need.
     if description["lends_grid"]:
-        from grid.worker.child.shell import variables
-        from grid.worker.child.shell.calls.entrance import write_scheduler
-
         calls = Path(tempfile.mkdtemp(dir=folder))
         os.environ[terminal.SCHEDULER_VARIABLE] = str(write_scheduler(calls, scheduler))
-        os.environ["PYTHONPATH"] = variables.path_with_lent_packages(str(folder))
+        os.environ["PYTHONPATH"] = path_with_lent_packages(str(folder))
 
 
 def _write(path: Path, text: str) -> None:

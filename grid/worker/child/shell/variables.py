@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import shutil
 import sys
 import tempfile
-from importlib.machinery import PathFinder
 from itertools import product
 from pathlib import Path
 from typing import Final
@@ -15,9 +13,8 @@ from typing import Final
 from grid.ipc import terminal
 from grid.ipc.control_client import PLACE_VARIABLE, in_job_text
 from grid.ipc.phrases import command
+from grid.worker.child.lending import path_with_lent_packages
 
-LENT_PACKAGES: Final = "grid", "cloudpickle", "msgspec", "fsspec", "sqlglot"
-"""A job's own processes get these from the peer (see `grid.worker.child.bootstrap`)."""
 TERMINFO_FOLDERS: Final = "/etc/terminfo", "/lib/terminfo", "/usr/share/terminfo"
 COMMON_TERMS: Final = "xterm-256color", "xterm", "vt100"
 """Nearly every terminal understands what these descriptions say, the best of which is first."""
@@ -71,15 +68,3 @@ def _path() -> str:
         position = 1 if folders[0] == os.environ.get("GRID_GIT") else 0
         folders.insert(position, os.path.dirname(sys.executable))
     return os.pathsep.join(folders)
-
-
-def path_with_lent_packages(parent: str) -> str:
-    """Return PYTHONPATH with a new folder that links to the `LENT_PACKAGES` which the job lacks."""
-    # Under any other name, the packages would be taken for modules of the user's own.
-    folder = os.path.join(parent, "site-packages")
-    os.mkdir(folder)
-    for name in LENT_PACKAGES:
-        spec = importlib.util.find_spec(name)
-        if spec and spec.origin and not PathFinder.find_spec(name):
-            os.symlink(os.path.dirname(spec.origin), os.path.join(folder, name))
-    return os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), folder]))

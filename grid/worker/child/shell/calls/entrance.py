@@ -7,33 +7,13 @@ and the shell server hands that to the next process that connects to the socket 
 from __future__ import annotations
 
 import contextlib
-import json
-import os
 import socket
 import tempfile
 from pathlib import Path
 
 from grid.ipc import terminal
 from grid.ipc.control_client import socket_address
-from grid.ipc.phrases import command
-
-
-def write_scheduler(folder: Path, scheduler: str) -> Path:
-    """Write the program that runs an embedded grid into `folder`, and return its path.
-
-    `scheduler` is a JSON list of the peer's own Python and the packages that the embedded grid
-    imports. The job's Python may have other versions of those, or may be unable to load them.
-    """
-    python, *packages = json.loads(scheduler)
-    site = folder / "site-packages"
-    site.mkdir()
-    for path in packages:
-        (site / os.path.basename(path)).symlink_to(path)
-    program = folder / terminal.SCHEDULER
-    line = command("env", "-u", "PYTHONHOME", f"PYTHONPATH={site}", python, "-S")
-    program.write_text(f'#!/bin/sh\nexec {line} "$@"\n')
-    program.chmod(0o755)
-    return program
+from grid.worker.child.lending import write_scheduler
 
 
 class Entrance:
