@@ -50,7 +50,7 @@ class Code:
         return b"\n".join(self._texts)
 
     @cached_property
-    def _has_settings_library(self) -> bool:
+    def has_settings_library(self) -> bool:
         return self.has(_SETTINGS_LIBRARY)
 
     def has(self, pattern: str) -> bool:
@@ -68,7 +68,7 @@ class Code:
         """Return whether the code has the name of a variable or of an exported function."""
         if self.has_word(short_name(variable)):
             return True
-        if not self._has_settings_library:
+        if not self.has_settings_library:
             return False
         # Such a library may read the setting `url` from APP_URL, or from DB__URL.
         prefix, _, setting = variable.partition("_")

@@ -106,11 +106,8 @@ class Export:
         """Return False for a variable from the shell that is neither its machine's nor plain."""
         value = self._variables[name]
         is_own = name not in self._origin["from_shell"]
-        if (
-            is_own
-            or is_ambient(name, value)
-            or is_plain(name, value, self._root, self._origin["cwd"])
-        ):
+        is_harmless = is_plain(name, value, self._root, self._origin["cwd"])
+        if is_own or is_harmless or is_ambient(name, value):
             return True
         if not is_secret(name, value):
             self._withheld.append(name)
@@ -179,11 +176,11 @@ class Export:
                 if self._has_secret(data):
                     os.unlink(path)
                     raise StaysError("may need a module that holds a secret")
-                # A marker can't stop a library that copies the whole environment.
+                # A marker stops a task that asks for a name, but such a library copies them all.
                 code = Code([bytes(data)] if self._withheld and folder == self._root else [])
-                if name := next(filter(code.names, self._withheld), ""):
+                if code.has_settings_library and (names := [*filter(code.names, self._withheld)]):
                     os.unlink(path)
-                    raise StaysError(f"may read the variable {name}")
+                    raise StaysError(f"may read the variable {names[0]}")
             name = requests.ask(lambda number: wire.Put(number, path)).text
             self._archives[folder] = files, wire.Fetch(0, name, size, (self.process.host,))
         return self._archives[folder][1]
