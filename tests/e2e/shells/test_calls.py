@@ -292,6 +292,20 @@ def test_secrets_reach_the_tasks_but_no_machines_disk(desk: Desk) -> None:
                 assert later.encode() not in path.read_bytes(), path
 
 
+def test_call_that_reads_a_long_exported_value_stays_in_the_shell(desk: Desk) -> None:
+    out, _ = run(
+        desk.laptop,
+        """
+        def look(n):
+            return os.getenv("STRIPE"), is_in_shell()
+
+        print(*set(offered_first(look, range(4))))
+        """,
+        before="export STRIPE=made-up-2027",
+    )
+    assert out == "('made-up-2027', True)\n"
+
+
 def test_a_secret_of_the_job_is_read_elsewhere_but_not_returned_from_there(grid: Grid) -> None:
     _, laptop, station = desk_in(grid)
     assert station("trust", laptop.id).status == 0
