@@ -27,6 +27,7 @@ from blake3 import blake3
 
 from cli.display.console import console
 from grid.ipc import advice, phrases
+from grid.ipc.dotenv_templates import variable_for
 from grid.ipc.errors import PackError
 from grid.ipc.inherited_variables import short_name
 from grid.packing.terms import ConfinedSpec, Notes, OptionValues
@@ -61,7 +62,7 @@ class Answer(msgspec.Struct, omit_defaults=True):
     kind: str
     name: str
     program: str = ""
-    """The script or command that goes without something, or that gets a secret."""
+    """The script or command for which alone the answer holds, or "" for the whole project."""
     target: str = ""
     """The real path of what is sent."""
     size: int = 0
@@ -205,8 +206,9 @@ class Answers:
             if answer.kind == SECRET and answer.name in os.environ:
                 values[answer.name] = os.environ[answer.name]
             elif answer.kind == DOTENV:
-                entries = dotenvs.entries_of(answer.name)
-                values |= {name: entries[name].value for name in entries if name in answer.entries}
+                for name, entry in dotenvs.entries_of(answer.name).items():
+                    if name in answer.entries:
+                        values[variable_for(answer.name, name)] = entry.value
         return values
 
 
@@ -221,5 +223,11 @@ def _apply_to_variables(answers: Sequence[Answer], options: OptionValues) -> lis
         options["without"] = [*options.get("without", ()), *(f"{name}=" for name in lacked)]
     agreed = {each.name: False for each in answers if each.kind == VARIABLE}
     options["agreed"] = agreed | {each.name: True for each in answers if each.kind == SECRET}
-    options["dotenvs"] = {each.name: each.entries for each in answers if each.kind == DOTENV}
+    dotenvs = options["dotenvs"] = {}
+    # An answer for one program comes last, and gives it also the entries that it doesn't name.
+    for each in sorted(answers, key=lambda each: each.program):
+        if each.kind == DOTENV:
+            dotenvs.setdefault(each.name, {}).update(
+                dict.fromkeys(each.entries, bool(each.program))
+            )
     return lacked

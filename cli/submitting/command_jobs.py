@@ -99,7 +99,7 @@ def command_of(
             )
         # Packing the script reports that it is missing.
         return words
-    program = programs.program_of(words)
+    program = programs.program_of(_without_venv(words))
     if not item_options:
         from grid.packing.commands.pack import imports_grid
 
@@ -244,3 +244,14 @@ class BatchOutputStream(OutputStream):
             return new_bytes
         del shown_bytes[:overlap]
         return new_bytes[overlap:]
+
+
+def _without_venv(words: list[str]) -> list[str]:
+    """Turn `.venv/bin/python` into `python`, which means the same in a job."""
+    folder, name = os.path.split(words[0])
+    if os.path.isabs(folder) or os.path.basename(folder) != "bin":
+        return words
+    from grid.packing.own_python import venv_in_project
+
+    venv = venv_in_project()
+    return [name, *words[1:]] if venv and os.path.abspath(folder) == f"{venv}/bin" else words

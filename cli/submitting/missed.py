@@ -208,13 +208,15 @@ class _Choices:
     def add_dotenv(self, path: str, needed: Sequence[str]) -> None:
         """Add the choices that send the `needed` entries of a `.env` file, and all of them."""
         entries = dotenvs.entries_of(path)
-        earlier = (each.entries for each in self._answers.read() if each.name == path)
-        agreed = {*needed, *chain.from_iterable(earlier)}
-        for names in filter(None, [[name for name in entries if name in agreed], [*entries]]):
+        earlier = (each.entries for each in self._answers.read("") if each.name == path)
+        agreed = Answer(DOTENV, path, entries=sorted({*needed, *chain.from_iterable(earlier)}))
+        whole = Answer(DOTENV, path, self._originals.program, entries=[*entries])
+        for names, answers in (needed, [agreed]), ([*entries], [agreed, whole]):
             text = f"send {_listed(names)} from {shown([path])}"
             if secrets := [name for name in names if is_secret(name, entries[name].value)]:
                 text += f", although {_listed(secrets)} may be secret"
-            self._choices[text] = [Answer(DOTENV, path, entries=names)]
+            if names:
+                self._choices.setdefault(text, answers)
 
     def add_folders(self, needed: Sequence[str]) -> list[str]:
         """Add the choices that send the paths' own folders, and their highest unsent folders.

@@ -31,7 +31,7 @@ _SECRET_WORD = re.compile(
     r"(api|access|secret|private)?key|\w*(secrets?|token|passw(or)?d|passphrase)|pass|pwd|pat|auth"
     r"|credentials?|cookie|dsn|webhook"
 )
-_DOUBTFUL_WORD = re.compile(r"\w*(pwd?|(?<!ask)pass)|pin|otp")
+_DOUBTFUL_WORD = re.compile(r"\w*(pwd?|(?<!ask)pass)|pin|otp|ps[wk]|creds?|pass(code|wort)|cvv")
 
 
 def is_secret_variable(name: str) -> bool:

@@ -1,36 +1,43 @@
-"""Keeps a `.env` file at home, and gives the job those of its entries that the user has agreed to.
+"""Keeps a `.env` file at home, and gives the job one with the entries that the user has agreed to.
 
 Such a file mixes settings with passwords, so it is never sent unless `--file` names it. Once the
-user has answered the question about it, the job gets a *stand-in* with the plain entries (see
-`grid.ipc.inherited_variables`). The other agreed entries travel as encrypted variables, which is
-where a program that loads the file would put them too. The options have the answers under
-"dotenvs", which maps each file's path to the agreed names.
+user has answered the question about it, the job's file has the plain entries (see
+`grid.ipc.inherited_variables`), and the agreed ones that the job's code names. Their lines are
+unchanged, but the values of the latter travel encrypted (see `grid.ipc.dotenv_templates`).
+
+The options have the answers under "dotenvs". That maps each file's path to the agreed names, and
+each of those to whether this job gets the entry even if its code doesn't name it.
 """
 
 from __future__ import annotations
 
 import io
 import os
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from grid.ipc import dotenv_templates
 from grid.ipc.errors import PackError
 from grid.ipc.inherited_variables import Code, is_plain
-from grid.ipc.phrases import command
+from grid.ipc.phrases import command, series
 from grid.packing import variables
 from grid.packing.submission import Submission
 from grid.packing.tarball import FolderSnapshot, first_bytes
 from grid.packing.terms import DotenvError, JobOptions
 from grid.packing.without import Without
 
-BYTES_MAX: Final = 1 << 20
+MENTION: Final = r"(?<![\w.-])\.env(?![\w.-])"
+"""Matches the name of such a file in code, but not `process.env` or `.env.example`."""
+NAMES_SHOWN_MAX: Final = 8
 
 
 class Entry(NamedTuple):
-    """A variable of a `.env` file."""
+    """A variable of a `.env` file. Its text there is `head`, `value` and `tail`."""
 
+    head: str
     value: str
+    tail: str
     is_plain: bool
 
 
@@ -38,21 +45,38 @@ def is_dotenv(path: str) -> bool:
     return path.endswith("/.env") and os.path.isfile(path)
 
 
-def entries_of(path: str) -> dict[str, Entry]:
-    """Return a file's entries by name. The job couldn't read an unreadable file at home either."""
-    from dotenv import dotenv_values
+def entries_of(path: str, *, is_strict: bool = False) -> dict[str, Entry]:
+    """Return a file's entries by name. With `is_strict`, any other statement raises PackError."""
+    from dotenv.parser import parse_stream
 
-    text = first_bytes(path, BYTES_MAX).decode("utf-8-sig", "surrogateescape")
-    return {
-        name: Entry(value, is_plain(name, value, os.path.dirname(path)))
-        for name, value in dotenv_values(stream=io.StringIO(text)).items()
-        if value is not None
-    }
+    # The job couldn't read an unreadable file at home either.
+    text = first_bytes(path, dotenv_templates.BYTES_MAX).decode("utf-8-sig", "surrogateescape")
+    entries = {}
+    for name, value, original, is_invalid in parse_stream(io.StringIO(text, newline="")):
+        if is_invalid and is_strict:
+            shown = command(os.path.relpath(path))
+            raise PackError(
+                f"line {original.line} of {shown} is not NAME=VALUE, so no part of it can be sent",
+                f"correct the line. Or add --file {shown}, which all members can then read",
+            )
+        if name is not None and value is not None:
+            head, equals, rest = original.string.lstrip().partition("=")
+            # A value with escapes doesn't stand in its line as it is.
+            parts = rest.partition(value if value and value in rest else rest.rstrip() or "\n")
+            is_simple = is_plain(name, value, os.path.dirname(path))
+            entries[name] = Entry(head + equals + parts[0], parts[1], parts[2], is_simple)
+    return entries
 
 
 def needed(path: str, code: Code) -> list[str]:
-    """Return the names of the entries that hold no secret, or that the code names."""
-    return [name for name, entry in entries_of(path).items() if entry.is_plain or code.names(name)]
+    """Return the names of the entries that are plain, or that the code or such an entry names."""
+    entries = entries_of(path)
+    names = {name for name, entry in entries.items() if entry.is_plain or code.names(name)}
+    # An entry can refer only to those above it.
+    for name in reversed(entries):
+        if name in names:
+            names.update(filter(Code([os.fsencode(entries[name].value)]).has_word, entries))
+    return [name for name in entries if name in names]
 
 
 def is_passed_on(path: str, options: JobOptions) -> bool:
@@ -70,60 +94,54 @@ def pass_on(
     sent: Container[str],
     snapshot: FolderSnapshot,
 ) -> None:
-    """Give a job the agreed entries of its `.env` files. All paths are absolute.
+    """Give a job the agreed entries of its `.env` files. All paths are absolute. Raises PackError.
 
-    Raises DotenvError if the job would silently run without the settings of a file that is among
-    the `mentioned` ones, or that has gained an entry which the `code` names.
+    That is a DotenvError if the job would silently run without the settings of a file that is among
+    the `mentioned` ones, or that has a further entry which the `code` names.
     """
     options = submission.options_with_env
     answers = options.get("dotenvs", {})
-    for number, path in enumerate(filter(is_dotenv, dict.fromkeys([*mentioned, *answers]))):
+    templates = []
+    for path in filter(is_dotenv, dict.fromkeys([*mentioned, *answers])):
         if path in sent or Without(options).covers(path):
             continue
-        entries = entries_of(path)
+        entries = entries_of(path, is_strict=path in answers)
         unsettled = [name for name in entries if not variables.is_settled(name, options)]
         wanted = needed(path, code)
-        if path in answers:
-            agreed = answers[path]
-            is_open = any(
-                name in wanted and not (name in agreed or entries[name].is_plain)
-                for name in unsettled
-            )
-        else:
-            is_open = bool(unsettled)
-        if is_open and not options.get("is-shell"):
+        agreed = answers.get(path, {})
+        given = {
+            name: entries[name]
+            for name in unsettled
+            if entries[name].is_plain or agreed.get(name) or (name in agreed and name in wanted)
+        }
+        is_answered = path in answers and given.keys() >= {*unsettled} & {*wanted}
+        if unsettled and not (is_answered or options.get("is-shell")):
             raise _refusal(path, unsettled, wanted)
         if path in answers and Path(path).is_relative_to(snapshot.root):
-            stand_in = Path(submission.code).with_name(f"dotenv-{number}")
-            given = {name: entries[name] for name in unsettled}
-            stand_in.write_bytes(_give(submission, code, given, answers[path]))
-            # The same settings must give the same tarball.
-            os.utime(stand_in, ns=(os.stat(path).st_mtime_ns,) * 2)
-            snapshot.substitutes[snapshot.name(Path(path))] = stand_in
-            submission.notes.append(
-                f"as you chose, the job gets the settings of {command(os.path.relpath(path))}"
-            )
+            templates.append(snapshot.name(Path(path)))
+            snapshot.substitutes[templates[-1]] = _write_template(submission, path, given)
+    if templates:
+        variables.add(submission, {dotenv_templates.FILES: "\n".join(templates)})
 
 
-def _give(
-    submission: Submission, code: Code, entries: dict[str, Entry], agreed: Container[str]
-) -> bytes:
-    """Add the agreed entries to the job's variables, and return the stand-in. Raises PackError."""
+def _write_template(submission: Submission, path: str, entries: Mapping[str, Entry]) -> Path:
+    """Write the template of a file with these entries, and add their values to the submission."""
     lines = []
     for name, entry in entries.items():
-        if entry.is_plain:
-            lines.append(f"{name}={command(entry.value) if entry.value else ''}\n")
-        elif name in agreed:
-            if os.environ.get(name, entry.value) != entry.value:
-                raise PackError(
-                    f"{name} has one value in .env and another in your environment",
-                    f"add {command('--env', name)} for the latter, or else unset it",
-                )
-            variables.add(submission, {name: entry.value})
-            # This function returns only the file's entries. Make would fail on such a line.
-            if code.has_word("dotenv_values"):
-                lines.append(f"{name}=${{{name}}}\n")
-    return os.fsencode("".join(lines))
+        variable = dotenv_templates.variable_for(path, name)
+        value = entry.value if entry.is_plain else f"{{{variable}}}"
+        lines.append(f"{entry.head}{value}{entry.tail}".removesuffix("\n") + "\n")
+        if not entry.is_plain:
+            variables.add(submission, {variable: entry.value})
+    template = Path(submission.code).with_name(dotenv_templates.variable_for(path, "template"))
+    template.write_bytes(os.fsencode("".join(lines)))
+    # The same settings must give the same tarball.
+    os.utime(template, ns=(os.stat(path).st_mtime_ns,) * 2)
+    if entries:
+        names = series(sorted(entries, key=lambda name: entries[name].is_plain), NAMES_SHOWN_MAX)
+        shown = command(os.path.relpath(path))
+        submission.notes.append(f"as you chose, the job gets {names} from {shown}")
+    return template
 
 
 def _refusal(path: str, unsettled: list[str], wanted: list[str]) -> DotenvError:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from grid.ipc import dotenv_templates
 from grid.ipc.inherited_variables import short_name
 from grid.packing import inputs
 from grid.packing.prepared import Prepared
@@ -37,5 +38,8 @@ def listing(prepared: Prepared, sent: Iterable[str], own: Iterable[str], stdin: 
     lines = sorted(f"  {collector.shown(path)}  ({reason})" for path, reason in reasons.items())
     lines += [f"  {url}  (a model)" for url in inputs.models(prepared.specs)]
     notes = ["these files would be sent:", *lines] if lines else ["no file would be sent"]
-    names = ", ".join(sorted(map(short_name, prepared.submission.env)))
+    # A note of its own names the entries of a `.env`.
+    carriers = dotenv_templates.FILES, dotenv_templates.PREFIX
+    variables = (name for name in prepared.submission.env if not name.startswith(carriers))
+    names = ", ".join(sorted(map(short_name, variables)))
     return [*notes, f"these variables would be sent: {names}"] if names else notes

@@ -44,7 +44,7 @@ import msgspec
 import trio
 
 from dht.core.identity import short_id
-from grid.ipc import exposure_flags, patterns, wire
+from grid.ipc import dotenv_templates, exposure_flags, patterns, wire
 from grid.ipc.phrases import command
 from grid.platform import executables, notifications, open_filter, resources
 from grid.platform.stubs import Table, can_exist_in
@@ -187,7 +187,7 @@ async def open_workspace(
         # machines.
         if sandbox_spec is not None and any(map(visible.is_personal, environment.path)):
             caller = None
-        await builder.place_files(leads, inherited)
+        await builder.place_files(leads, inherited, decrypted)
         variables = await builder.prepare_variables(environment, decrypted)
         setup = await builder.setup_message(epoch, caller, variables, decrypted)
         processes = await builder.start_processes(setup, environment)
@@ -294,7 +294,9 @@ class _Builder:
         else:
             self._leases.callback(environment.release)
 
-    async def place_files(self, leads: bool, inherited: Inherited | None) -> None:
+    async def place_files(
+        self, leads: bool, inherited: Inherited | None, decrypted: _Variables
+    ) -> None:
         """Unpack the job's code, and place its input files where the script expects them."""
         spec = self._spec
         data = self._data
@@ -304,6 +306,10 @@ class _Builder:
             self._links = data.links = HardLinks(self.folder / "lent", self._services.relinked)
         tarball = await data.path(spec.code.id, spec.code.size)
         has_links = await trio.to_thread.run_sync(unpack, tarball, self._code)
+        # No link exists yet that could lead out of the folder.
+        for name in dict.fromkeys(decrypted.get(dotenv_templates.FILES, "").splitlines()):
+            template = below(self._code, name)
+            await trio.to_thread.run_sync(dotenv_templates.fill, template, decrypted)
         if inherited is not None:
             layout = await data.read(inherited.layout)
             await trio.to_thread.run_sync(_apply_layout, self._code, layout)

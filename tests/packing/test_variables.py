@@ -13,7 +13,7 @@ import pytest
 from cli.commands import submit as submitting
 from cli.submitting.command_jobs import command_of
 from cli.submitting.submit_options import SubmitFlags
-from grid.ipc import wire
+from grid.ipc import dotenv_templates, wire
 from grid.ipc.ambient import is_ambient
 from grid.ipc.errors import PackError
 from grid.packing import dotenvs, stdin
@@ -260,16 +260,28 @@ def test_first_advice_for_a_dotenv_sends_no_password_that_the_code_does_not_name
 
 
 @pytest.mark.parametrize("start", ["", "\ufeff"])
-def test_stand_in_of_a_dotenv_has_only_plain_entries(start):
-    text = f"{start}SEED=3 # three\r\nexport API_KEY='abc 123'\r\nDB_PASSWORD=letmein\r\n"
-    answers = {str(write(".env", text).absolute()): ["SEED", "API_KEY"]}
-    write("job.py", "load_dotenv(); API_KEY")
+def test_job_gets_the_lines_of_the_agreed_entries_but_its_tarball_only_plain_ones(start):
+    lines = [
+        "SEED=3 # three\r\n",
+        "EMPTY=\n",
+        "PW='abc 123'\n",
+        'export URL="db://me:${PW}@host\\n"\n',
+    ]
+    text = f"{start}# old=letmein\n{''.join(lines)}\nDB_PASSWORD=letmein"
+    answers = {str(write(".env", text).absolute()): dict.fromkeys(["PW", "URL"], False)}
+    write("job.py", "load_dotenv(); URL")
     submission = submit("job.py", dotenvs=answers)
+    assert b"abc 123" not in Path(submission.code).read_bytes()
     with tarfile.open(submission.code) as tarball:
-        assert tarball.extractfile("work/.env").read() == b"SEED=3\n"
-    assert (submission.env["API_KEY"], "DB_PASSWORD" in submission.env) == ("abc 123", False)
+        tarball.extractall("../job", filter="data")
+    template = Path("../job", submission.env[dotenv_templates.FILES])
+    dotenv_templates.fill(template, submission.env)
+    assert template.read_bytes().decode() == "".join(lines)
     write("job.py", "load_dotenv(); DB_PASSWORD")
     with pytest.raises(PackError, match="which is not sent"):
+        submit("job.py", dotenvs=answers)
+    write(".env", "SEED=3\nif true; then A=1; fi")
+    with pytest.raises(PackError, match=r"line 2 of \.env is not NAME=VALUE"):
         submit("job.py", dotenvs=answers)
 
 

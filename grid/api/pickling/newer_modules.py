@@ -68,6 +68,8 @@ NEWER_MODULES = frozenset(
         "grid.ipc.attempts",
         "grid.ipc.blame",
         "grid.ipc.decoding",
+        "grid.ipc.dotenv_templates",
+        "grid.ipc.exposure_flags",
         "grid.ipc.gpu_memory",
         "grid.ipc.inherited_variables",
         "grid.ipc.masking",

@@ -79,6 +79,8 @@ def check(
     missed: list[str] = []
     for pattern, is_in_code in _reads(calls, prepared.submission.env).items():
         path = os.path.abspath(pattern)
+        if options.get("venv") and contains(options["venv"], path) and not os.path.isabs(pattern):
+            continue
         if os.path.isabs(pattern) or "in-place" in options:
             is_provided = any(contains(folder, path) for folder in installed)
             if not is_provided and _counts(path, prepared.has_conda):

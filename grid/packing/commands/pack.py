@@ -384,9 +384,16 @@ def _give_variables(
     # An installed program takes its items for data, and may name a `.env` only to exclude it.
     paths = [*map(str, prepared.code), *(sent if has_code else files.in_tarball)]
     code = job_code.code_of(words_of(command), paths)
-    mentioned = prepared.collector.hidden if has_code else ()
+    named = (
+        [os.path.abspath(".env")] if os.path.isfile(".env") and code.has(dotenvs.MENTION) else []
+    )
+    mentioned = [*prepared.collector.hidden, *named] if has_code else []
     dotenvs.pass_on(prepared.submission, code, mentioned, {*sent}, snapshot)
     variables.inherit(prepared.submission, code)
+    if Trait.PYTHON in prepared.submission.needs:
+        prepared.submission.options["venv"] = own_python.add_venv(
+            snapshot, code, prepared.submission.code
+        )
 
 
 def _notes_on_files(

@@ -41,7 +41,7 @@ def enter(setup: wire.Setup) -> None:
             (folder / os.path.basename(name)).symlink_to(".missing")
     else:
         _add_python(folder, description)
-    os.environ["PATH"] = os.pathsep.join([str(folder), *path])
+    os.environ["PATH"] = os.environ["GRID_PATH"] = os.pathsep.join([str(folder), *path])
 
 
 def _add_python(folder: Path, description: dict[str, Any]) -> None:

@@ -38,6 +38,9 @@ def peer(one, tmp_path):
         "sh -c 'uv sync && uv run lab-tool'",
         "uv run --frozen python -m labtool",
         "sh outer.sh",
+        ".venv/bin/python -m labtool",
+        "sh -c 'PATH=.venv/bin:$PATH; test -x .venv/bin/lab-tool && .venv/bin/lab-tool'",
+        "bash -ec 'source .venv/bin/activate; python -m labtool; deactivate'",
         pytest.param("make -s", marks=pytest.mark.skipif(not shutil.which("make"), reason="make")),
     ],
 )

@@ -3,7 +3,8 @@
 import pytest
 
 from tests.e2e.files.test_questions import User, write
-from tests.e2e.grids import runs
+from tests.e2e.grids import runs, until
+from tests.security.test_planted_secrets import traces
 
 pytestmark = pytest.mark.slow
 
@@ -55,15 +56,26 @@ def test_exported_function_is_sent_by_its_name(peer):
 
 def test_dotenv_is_asked_about_once_for_all_kinds_of_job(peer):
     dotenv = "SEED=3\nMODEL=resnet-50\nDB_PASSWORD=letmein\n"
-    line = '. ./.env; echo $SEED $MODEL "$(env | grep -c let.ein)"'
+    line = 'MODEL=default; . ./.env; echo $SEED $MODEL "$(env | grep -c let.ein)"'
     write(peer, {".env": dotenv, "run.sh": line})
     user = User(peer, "submit", "run.sh")
     assert user.choose("send SEED and MODEL from .env").end() == 0, user.text
     assert "3 resnet-50 0" in user.text
     write(peer, {"job.py": "print(open('.env').read(), end='')"})
     runs(peer("submit", "job.py"), "SEED=3\n")
-    runs(peer("shell", "--", "sh", "-c", "cat .env; echo $MODEL"), "SEED=3\nresnet-50\n")
+    runs(peer("shell", "--", "cat", ".env"), "SEED=3\nMODEL=resnet-50\n")
     assert (peer.folder / ".env").read_text() == dotenv
+
+
+def test_secret_of_a_dotenv_goes_only_where_it_is_named_and_is_stored_nowhere(peer, tmp_path):
+    line = f". ./.env; echo $API_KEY >&2; test $API_KEY = madeup-$1 && test -e {tmp_path}/ready"
+    write(peer, {".env": "API_KEY='madeup-swordfish'", "run.sh": line, "other.sh": "cat .env"})
+    user = User(peer, "submit", "--each-value", "swordfish", "--", "bash", "run.sh")
+    assert user.choose("send API_KEY from .env, although").end() == 1
+    (tmp_path / "ready").touch()
+    runs(peer("retry", "last"), "")
+    runs(peer("submit", "other.sh"), "")
+    until(lambda: not traces(peer, "madeup-swordfish"), "the workspaces have gone")
 
 
 def test_retry_has_the_variables_of_its_job(peer, tmp_path):
