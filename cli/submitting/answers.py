@@ -221,13 +221,11 @@ def _apply_to_variables(answers: Sequence[Answer], options: OptionValues) -> lis
     ]
     if lacked:
         options["without"] = [*options.get("without", ()), *(f"{name}=" for name in lacked)]
-    agreed = {each.name: False for each in answers if each.kind == VARIABLE}
-    options["agreed"] = agreed | {each.name: True for each in answers if each.kind == SECRET}
-    dotenvs = options["dotenvs"] = {}
-    # An answer for one program comes last, and gives it also the entries that it doesn't name.
+    # A secret's answer comes last, as does the one that gives a program all entries of a `.env`.
     for each in sorted(answers, key=lambda each: each.program):
-        if each.kind == DOTENV:
-            dotenvs.setdefault(each.name, {}).update(
-                dict.fromkeys(each.entries, bool(each.program))
-            )
+        if each.kind in (VARIABLE, SECRET):
+            options.setdefault("agreed", {})[each.name] = each.kind == SECRET
+        elif each.kind == DOTENV:
+            entries = options.setdefault("dotenvs", {}).setdefault(each.name, {})
+            entries |= dict.fromkeys(each.entries, bool(each.program))
     return lacked
