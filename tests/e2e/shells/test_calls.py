@@ -297,9 +297,10 @@ def test_call_that_reads_a_long_exported_value_stays_in_the_shell(desk: Desk) ->
         desk.laptop,
         """
         def look(n):
+            time.sleep(0.01)
             return os.getenv("STRIPE"), is_in_shell()
 
-        print(*set(offered_first(look, range(4))))
+        print(*set(grid.map(look, range(400))))
         """,
         before="export STRIPE=made-up-2027",
     )
