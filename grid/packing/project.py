@@ -144,7 +144,8 @@ def environments(project: Project | None) -> list[PythonEnvironment]:
     own = (folder / name for folder in folders for name in OWN_ENVIRONMENTS)
     nearest = [prefix for prefix in own if _owner(prefix) in owners][:1]
     # Each new terminal activates conda's base, so that says nothing about the project.
-    prefixes = [*nearest, *active] if any(map(_is_conda_base, active)) else [*active, *nearest]
+    is_base = any(map(_is_conda_base, active))
+    prefixes = nearest + active if is_base else active + nearest
     prefixes.append(running_environment.prefix)
     candidates = (
         running_environment

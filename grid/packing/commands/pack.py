@@ -382,12 +382,11 @@ def _give_variables(
     sent = [*files.in_tarball, *files.in_packs()]
     has_code = command.program.is_python or packages.has_code(command, {*sent})
     # An installed program takes its items for data, and may name a `.env` only to exclude it.
-    paths = [*map(str, prepared.code), *(sent if has_code else files.in_tarball)]
-    code = job_code.code_of(words_of(command), paths)
-    named = (
-        [os.path.abspath(".env")] if os.path.isfile(".env") and code.has(dotenvs.MENTION) else []
-    )
-    mentioned = [*prepared.collector.hidden, *named] if has_code else []
+    searched = sent if has_code else files.in_tarball
+    code = job_code.code_of(words_of(command), [*map(str, prepared.code), *searched])
+    mentioned = [*prepared.collector.hidden] if has_code else []
+    if has_code and os.path.isfile(".env") and code.has(dotenvs.MENTION):
+        mentioned.append(os.path.abspath(".env"))
     dotenvs.pass_on(prepared.submission, code, mentioned, {*sent}, snapshot)
     variables.inherit(prepared.submission, code)
     if Trait.PYTHON in prepared.submission.needs:
