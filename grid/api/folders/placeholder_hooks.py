@@ -94,7 +94,9 @@ class _Hooks:
             return
         is_appending = flags & os.O_APPEND and not flags & os.O_RDWR
         is_touching = flags & (os.O_ACCMODE | os.O_CREAT) == _TOUCHING
-        if (flags & os.O_TRUNC or not size) and flags & os.O_CREAT:
+        # A removal would make each task's rows replace those of the others.
+        starts_anew = flags & os.O_TRUNC or not (size or flags & os.O_APPEND)
+        if starts_anew and flags & os.O_CREAT:
             mode = stat.S_IMODE(lstat(path).st_mode)
             unlink(path)
             event.call.after.append(partial(_restore_mode, path, mode))

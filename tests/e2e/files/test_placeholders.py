@@ -240,6 +240,20 @@ print(add("a"), grid.submit(add, "b").result(), add("c"))
     assert (peer.folder / "log").read_text() == "old\nabc"
 
 
+@pytest.mark.parametrize("peer", WRAPPERS, indirect=True)
+def test_all_rows_that_tasks_append_to_an_empty_unsent_file_arrive(peer):
+    (peer.folder / "rows").touch()
+    text = """
+import grid
+def add(row):
+    with open("swor"[::-1], "a") as file:
+        file.write(row)
+list(grid.map(add, "abc"))
+"""
+    runs(peer.job(text), "")
+    assert (peer.folder / "rows").read_text() == "abc"
+
+
 def test_a_caught_failure_of_a_task_fails_the_job_and_is_not_reused(peer):
     text = """
 import contextlib, grid, subprocess
