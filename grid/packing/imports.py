@@ -97,7 +97,7 @@ class Imports(ForeignImports):
     metadata: Texts = field(default_factory=dict)
     """The metadata of the user's own projects, as the text of each file by its relative path."""
     programs: Mapping[str, object] = field(default_factory=dict)
-    """For a command, the description that `grid.worker.child.programs` takes."""
+    """Says which Python programs a command gets. `grid.worker.child.programs` reads it."""
     imported: dict[Path, path_literals.References] = field(default_factory=dict)
     """The script, and the local modules that an import statement leads to, with their analyses."""
     notes: Notes = field(default_factory=list)

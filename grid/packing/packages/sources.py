@@ -37,7 +37,7 @@ class Source:
     read: Callable[[], Packages]
     """A function that returns the packages with all of their dependencies. Raises PackError."""
     read_main: Callable[[], Packages] | None = None
-    """For a lock, the same without the tools for development."""
+    """A function that returns the packages without the development tools. Only a lock has one."""
 
     @property
     def is_lock(self) -> bool:
