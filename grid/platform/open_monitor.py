@@ -89,8 +89,9 @@ class OpenMonitor:
     answered, the fork server calls `filled(number)`. `keeps_inode` forbids the peer to replace the
     stub with another file (see `COPYING_PROGRAMS`).
 
-    `refuses(pid, name, may_write)` says whether a child's call must fail, because it could read a
-    file that was not sent.
+    `refuses(pid, name, access)` hears of each call of a child that keeps an existing file's content,
+    with its access mode, such as O_RDONLY. It says whether the call must fail, because it could
+    read a file that was not sent.
     """
 
     def __init__(
@@ -98,7 +99,7 @@ class OpenMonitor:
         poll: select.poll,
         children: Container[int],
         ask: Callable[[int, bytes, bool], None],
-        refuses: Callable[[int, str, bool], bool],
+        refuses: Callable[[int, str, int], bool],
     ) -> None:
         self._refuses = refuses
         self._poll = poll
@@ -244,7 +245,7 @@ class _Process:
     """
 
     def __init__(
-        self, watched: Watched, is_wide: bool, refuses: Callable[[int, str, bool], bool]
+        self, watched: Watched, is_wide: bool, refuses: Callable[[int, str, int], bool]
     ) -> None:
         self.watched = watched
         self._refuses = refuses
@@ -317,10 +318,11 @@ class _Process:
 
     def _is_refused(self, call: PausedCall, path: str) -> bool:
         """Return True if a call could reach the content of a file that was not sent."""
-        access = call.flags & os.O_ACCMODE
-        is_blind = access == os.O_WRONLY or call.flags & _BLIND
-        may_read = call.purpose in (EXECUTE, LINK) or (call.purpose == OPEN and not is_blind)
-        return may_read and self._refuses(self.watched.pid, self._name(path), access == os.O_RDWR)
+        is_open = call.purpose == OPEN and not call.flags & _BLIND
+        if not (is_open or call.purpose in (EXECUTE, LINK)):
+            return False
+        access = call.flags & os.O_ACCMODE if is_open else os.O_RDONLY
+        return self._refuses(self.watched.pid, self._name(path), access)
 
     def _before_move(self, path: str) -> str:
         """Return the path that a file had before its worker moved its folder, if it has done so.

@@ -132,14 +132,14 @@ class PlaceholderServer:
             self._poll.unregister(child.connection)
             os.close(child.connection)
 
-    def refuses(self, pid: int, name: str, may_write: bool) -> bool:
-        """Return True if a paused call of this child, which could read a file, must fail."""
+    def refuses(self, pid: int, name: str, access: int) -> bool:
+        """Return True if a paused call of this child, with this access mode, must fail."""
         child = self._children.get(pid)
         if child is None or child.copy is None or not child.copy.listing.unsent(name):
             return bool(child and child.verdict.missed)
         with self._judging(child):
             if copy := self._up_to_date(child):
-                return copy.refuses(name, may_write=may_write)
+                return copy.refuses(name, access)
         return True
 
     def conclude(self, pid: int) -> Verdict:

@@ -6,9 +6,10 @@ Each unsent file is in one of three states:
 - It is *extended*: the file has only what the job has appended. Reading it is a miss too.
 - It is *released*: the job has removed or overwritten it, and may do anything with that name.
 
-Events say in which order a file was read and written, but not whether a write was an overwrite. The
-file is therefore examined right after the write. If it is read and then changed again before that
-can happen, and the kernel has not logged how it was opened, it counts as missed.
+Events say in which order a file was read and written, but not whether a write was an overwrite. If
+the kernel reports the opens that keep a file's content, any other open that writes has truncated
+it. Otherwise the file is examined right after the write. If it is read or renamed, and changed
+again, before that can happen, it counts as missed.
 
 A *name* is a path relative to the copy. The methods raise OSError.
 """
@@ -33,6 +34,7 @@ from grid.platform import files, holding, open_log, placeholders
 from grid.platform.notifications import (
     ATTRIB,
     CLOSE_UNWRITTEN,
+    CLOSE_WRITE,
     DELETE,
     IS_FOLDER,
     MODIFY,
@@ -48,6 +50,8 @@ BEGINNING_BYTES: Final = 256
 """An extended file counts as overwritten if it no longer begins with this many of its bytes."""
 READING: Final = READ | CLOSE_UNWRITTEN
 """`cp` and `tar -S` copy a sparse file without reading it, so a close counts too."""
+HDF5_SUFFIXES: Final = (".h5", ".h5ad", ".hdf5", ".nc")
+"""Before HDF5 overwrites a file, it tries once to open it for reading and writing."""
 
 
 class MissedError(Exception):
@@ -63,8 +67,10 @@ class _Use:
     is_written: bool = False
     is_read: bool = False
     """True if it was read after a write, which may have been an overwrite."""
+    is_truncated: bool = False
+    """True if the opens show that it was overwritten before any read."""
     is_refused: bool = False
-    """True if an open for both reading and writing has been made to fail."""
+    """True if an open of an HDF5 file has been made to fail. An overwrite must follow."""
     write: Write | None = None
 
 
@@ -81,6 +87,8 @@ class WatchedCopy:
         self._has_log = has_log
         self._uses: dict[str, _Use] = {}
         self._unexamined: set[str] = set()
+        self._keeping_opens = Counter[str]()
+        """The reported opens that may write to a file and keep its content, until their close."""
         self._extended: dict[str, bytes] = {}
         """The first bytes of each extended file."""
         self._released: set[str] = set()
@@ -111,6 +119,8 @@ class WatchedCopy:
             self._on_lost_name(name, entry, mask)
         elif self._is_guarded(name):
             self._on_use(name, entry, mask)
+        if mask & CLOSE_WRITE and self._keeping_opens[name]:
+            self._keeping_opens[name] -= 1
 
     def _is_guarded(self, name: str) -> bool:
         """Return True if reading the file of this unsent name would be a miss."""
@@ -128,7 +138,7 @@ class WatchedCopy:
     def _on_use(self, name: str, entry: Unsent, mask: int) -> None:
         use = self._uses.setdefault(name, _Use())
         if mask & MODIFY:
-            if use.is_read and not self._is_logged_as_overwritten(name):
+            if use.is_read and not use.is_truncated:
                 raise MissedError(name)
             use.is_written = True
         elif mask & OPEN:
@@ -143,13 +153,18 @@ class WatchedCopy:
         # A write through a memory map causes no event until the file is closed.
         if use.is_written:
             self._unexamined.add(name)
+        is_by_other_open = self._has_log and use.is_opened and not self._keeping_opens[name]
+        if mask & (MODIFY | CLOSE_WRITE) and is_by_other_open and not use.is_read:
+            use.is_truncated |= use.is_written
+        # A later change without an open is a call of `truncate`, which may keep zeros.
+        if mask & CLOSE_WRITE:
+            use.is_opened = False
 
     def _on_lost_name(self, name: str, entry: Unsent, mask: int) -> None:
         """Follow the removal or renaming of a file, or its replacement by a renamed one."""
         use = self._uses.get(name, _Use())
         is_needed = use.is_read or (mask & MOVED_AWAY and entry.size)
-        is_overwritten = use.is_written and self._is_logged_as_overwritten(name)
-        if self._is_guarded(name) and not is_overwritten:
+        if self._is_guarded(name) and not use.is_truncated:
             if is_needed:
                 raise MissedError(name)
             if entry.size and not self.pauses:
@@ -161,9 +176,10 @@ class WatchedCopy:
 
     def _on_lost_folder(self, name: str, mask: int) -> None:
         for each, entry in self.listing.unsent_below(name):
-            if mask & MOVED_AWAY and entry.size and self._is_guarded(each):
+            is_needed = entry.size and not self._uses.get(each, _Use()).is_truncated
+            if mask & MOVED_AWAY and is_needed and self._is_guarded(each):
                 raise MissedError(each)
-            self._released.add(each)
+            self._release(each)
         self._deleted[name] = not self.pauses
 
     def _release(self, name: str) -> None:
@@ -179,28 +195,25 @@ class WatchedCopy:
         for kind in kinds:
             open_log.add(open_log.path_for(self.root), open_log.Entry(kind, name))
 
-    def _is_logged_as_overwritten(self, name: str) -> bool:
-        """Return True if a written file was opened, but never with flags that keep its content."""
-        if not (self._has_log and self._uses[name].is_opened):
-            return False
-        entries = open_log.read(open_log.path_for(self.root), remove=False)
-        keeping = open_log.APPENDED, open_log.KEPT
-        return not any(entry.name == name and entry.kind in keeping for entry in entries)
+    def refuses(self, name: str, access: int) -> bool:
+        """Return True if a paused call that keeps the content of the file `name` must fail.
 
-    def refuses(self, name: str, *, may_write: bool) -> bool:
-        """Return True if a paused call that could read the file `name` must fail.
-
-        Raises MissedError instead, unless the call is an open that `may_write` too. HDF5 tries such
-        an open before it overwrites a file.
+        Raises MissedError instead, unless HDF5 may be about to overwrite the file. Any other
+        program might take the failure as a reason to start the file anew.
         """
         entry = self.listing.unsent(name)
-        if not (entry and entry.size and self._is_guarded(name)):
-            return False
-        if not may_write:
-            raise MissedError(name)
-        if self.setup.is_strict:
-            self._uses.setdefault(name, _Use()).is_refused = True
-        return self.setup.is_strict
+        if access != os.O_WRONLY and entry and entry.size and self._is_guarded(name):
+            if access == os.O_RDONLY:
+                raise MissedError(name)
+            if self.setup.is_strict:
+                use = self._uses.setdefault(name, _Use())
+                if use.is_refused or not name.endswith(HDF5_SUFFIXES):
+                    raise MissedError(name)
+                use.is_refused = True
+                return True
+        if access != os.O_RDONLY:
+            self._keeping_opens[name] += 1
+        return False
 
     # ---- looks ----
 
@@ -211,7 +224,7 @@ class WatchedCopy:
             use = self._uses[name]
             # If the name has gone to something else, an event that is yet to be read says so.
             with contextlib.suppress(OSError):
-                use.write = self._classify(name)
+                use.write = Write.OVERWRITE if use.is_truncated else self._classify(name)
             if use.write is Write.OVERWRITE:
                 self._release(name)
                 placeholders.unstamp(f"{self.root}/{name}")
@@ -230,9 +243,7 @@ class WatchedCopy:
                 write, data = writes.classify(file, self._entry(name).size)
             if data:
                 self._own_events[name, READ] += 1
-        # An output may resemble a placeholder, but not in the flags with which it was opened.
-        is_doubtful = write is not Write.OVERWRITE and name not in self._extended
-        return Write.OVERWRITE if is_doubtful and self._is_logged_as_overwritten(name) else write
+        return write
 
     def _entry(self, name: str) -> Unsent:
         entry = self.listing.unsent(name)
