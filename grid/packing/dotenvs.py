@@ -46,15 +46,24 @@ def is_dotenv(path: str) -> bool:
 
 
 def entries_of(path: str, *, is_strict: bool = False) -> dict[str, Entry]:
-    """Return a file's entries by name. With `is_strict`, any other statement raises PackError."""
+    """Return a file's entries by name.
+
+    Raises PackError if the file is too large, or with `is_strict` if it has any other statement.
+    """
     from dotenv.parser import parse_stream
 
     # The job couldn't read an unreadable file at home either.
-    text = first_bytes(path, dotenv_templates.BYTES_MAX).decode("utf-8-sig", "surrogateescape")
+    data = first_bytes(path, dotenv_templates.BYTES_MAX + 1)
+    shown = command(os.path.relpath(path))
+    if len(data) > dotenv_templates.BYTES_MAX:
+        raise PackError(
+            f"{shown} has more than {dotenv_templates.BYTES_MAX >> 20} MiB of variables",
+            f"add --file {shown}, which all members can then read, or --without {shown}",
+        )
+    text = data.decode("utf-8-sig", "surrogateescape")
     entries = {}
     for name, value, original, is_invalid in parse_stream(io.StringIO(text, newline="")):
         if is_invalid and is_strict:
-            shown = command(os.path.relpath(path))
             raise PackError(
                 f"line {original.line} of {shown} is not NAME=VALUE, so no part of it can be sent",
                 f"correct the line. Or add --file {shown}, which all members can then read",
@@ -81,9 +90,10 @@ def needed(path: str, code: Code) -> list[str]:
 
 def is_passed_on(path: str, options: JobOptions) -> bool:
     """Return whether `path` is a `.env` file about all of whose entries the user has decided."""
-    return is_dotenv(path) and (
-        path in options.get("dotenvs", ())
-        or all(variables.is_settled(name, options) for name in entries_of(path))
+    if not is_dotenv(path) or os.path.getsize(path) > dotenv_templates.BYTES_MAX:
+        return False
+    return path in options.get("dotenvs", ()) or all(
+        variables.is_settled(name, options) for name in entries_of(path)
     )
 
 

@@ -243,6 +243,14 @@ def test_only_code_that_may_run_counts_as_reading_stdin(code: str, is_read: bool
     assert stdin.is_read(write("job.py", code), None, []) == is_read
 
 
+def test_dotenv_beyond_the_limit_is_refused_and_not_read_in_part(tmp_path: Path) -> None:
+    path = tmp_path / ".env"
+    path.write_text("#" * (1 << 20) + "\nLAST=1\n")
+    assert not dotenvs.is_passed_on(str(path), {"env": {}})
+    with pytest.raises(PackError, match="more than 1 MiB"):
+        dotenvs.entries_of(str(path))
+
+
 def test_dotenv_is_passed_on_once_each_name_is_passed_or_meant_to_be_absent(tmp_path: Path) -> None:
     path = tmp_path / ".env"
     path.write_text('# OLD=1\nexport A=1\nKEY = "first\nsecond=="\n')
