@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterable
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
@@ -30,6 +31,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from grid.ipc.patterns import upwards
 from grid.platform import open_log
 from grid.protocol.errors import PeerError
 from grid.protocol.job import APPENDED, APPENDED_UNSEEN, MAYBE_UNSEEN, BlobRef
@@ -72,6 +74,11 @@ class Origins:
         """True if the script knew that the grid had made it fail."""
         self._origin_by_name = open_log.origins(open_log.parse(data))
         self._size_before_appends = open_log.appends(open_log.parse(data))
+        self._removed: set[str] = set()
+
+    def note_removed(self, names: Iterable[str]) -> None:
+        """Note the unsent paths that the job has removed. The log lacks the removals by tasks."""
+        self._removed.update(names)
 
     def mode_of(self, name: str, mode: int, submitted_states: Submitted) -> int:
         """Return an output file's mode for `OutputFile.mode`, with the marks that apply."""
@@ -84,6 +91,8 @@ class Origins:
             return mode | APPENDED
         # If the log doesn't name the file, its origin is unknown, and `KEPT` is the safe guess.
         mark = _MARKS.get(self._origin_by_name.get(name, open_log.KEPT), 0)
+        if self._removed and not self._removed.isdisjoint(upwards(name)):
+            return mode
         # A submitted file needs no mark, because the script has seen the user's version.
         if mark and not os.path.lexists(os.path.join(self._workspace.setup.code, name)):
             mode |= mark

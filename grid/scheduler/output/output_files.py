@@ -184,6 +184,7 @@ async def _keep(
         removed_names += os.fsdecode(listed.read(OUTPUT_NAME_CHARS_MAX)).split("\0")
     marks = await trio.to_thread.run_sync(_new_marks, top, submitted_states)
     cleared_names = [name for name, mark in marks if mark == REMOVAL_MARK]
+    origins.note_removed(cleared_names)
     gone_folders = (name for name, mark in marks if mark == GONE_MARK)
     removed_names += (name for name in gone_folders if not _has_folder(top, name))
     receipts = b""

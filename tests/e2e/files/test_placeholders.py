@@ -143,6 +143,8 @@ def test_a_read_stops_the_job_and_nothing_of_it_arrives(peer, way):
         "chmod +x @big",
         "touch @big",
         "echo row >> @big; wc -l @big",
+        "echo row >> @big; chmod +x @big",
+        "echo row >> @big; touch -d 2001-02-03 @big",
         "echo row >> @big; sort @big > sorted; mv sorted @big",
         "printf X | dd of=@big conv=notrunc",
         "truncate -s 10 @big",
@@ -252,6 +254,18 @@ list(grid.map(add, "abc"))
 """
     runs(peer.job(text), "")
     assert (peer.folder / "rows").read_text() == "abc"
+
+
+def test_rows_that_follow_a_tasks_removal_of_a_log_replace_the_old_ones(peer):
+    text = """
+import grid, subprocess
+def run(line):
+    subprocess.run(line[::-1], shell=True)
+grid.submit(run, "gol mr").result()
+list(grid.map(run, ["gol >> 1 ohce", "gol >> 2 ohce"]))
+"""
+    runs(peer.job(text), "")
+    assert (peer.folder / "log").read_text() == "1\n2\n"
 
 
 def test_a_caught_failure_of_a_task_fails_the_job_and_is_not_reused(peer):

@@ -50,6 +50,10 @@ BEGINNING_BYTES: Final = 256
 """An extended file counts as overwritten if it no longer begins with this many of its bytes."""
 READING: Final = READ | CLOSE_UNWRITTEN
 """`cp` and `tar -S` copy a sparse file without reading it, so a close counts too."""
+MODE_BITS: Final = 0o377
+"""The permissions that a placeholder shares with the user's file. Its owner can always read it."""
+DATED_S_MIN: Final = 2.0
+"""A file whose time differs by more than this from that of its last change was given a date."""
 HDF5_SUFFIXES: Final = (".h5", ".h5ad", ".hdf5", ".nc")
 """Before HDF5 overwrites a file, it tries once to open it for reading and writing."""
 
@@ -263,11 +267,21 @@ class WatchedCopy:
         for name, use in [*self._uses.items()]:
             if use.write is Write.EDIT or use.is_refused:
                 raise MissedError(name)
+            if use.is_touched and (use.write is Write.APPEND or name in self._extended):
+                self._check_appended(name)
             if name in self._extended or not use.is_written:
                 del self._uses[name]
             if name not in self._extended and not use.is_written:
                 with contextlib.suppress(FileNotFoundError, NotADirectoryError):
                     self._check_unwritten(name, is_touched=use.is_touched)
+
+    def _check_appended(self, name: str) -> None:
+        """Raise MissedError if a file has got a mode or a time that an append wouldn't give it."""
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            status = os.lstat(f"{self.root}/{name}")
+            is_dated = abs(status.st_ctime - status.st_mtime) > DATED_S_MIN
+            if is_dated or (status.st_mode ^ self._entry(name).mode) & MODE_BITS:
+                raise MissedError(name)
 
     def _check_unwritten(self, name: str, *, is_touched: bool) -> None:
         """Raise MissedError if a placeholder was mapped, or given another mode or time."""
@@ -278,7 +292,8 @@ class WatchedCopy:
         # Reading through a memory map causes no event, but sets the access time.
         is_stamped = placeholders.is_stamped(name, status)
         is_mapped = entry.size and not (is_stamped or is_touched)
-        is_changed = status.st_mtime_ns != entry.time_ns or (status.st_mode ^ entry.mode) & 0o377
+        changed_bits = (status.st_mode ^ entry.mode) & MODE_BITS
+        is_changed = status.st_mtime_ns != entry.time_ns or changed_bits
         # An empty file is whole, so it can go home like any other output.
         if is_changed and not entry.size:
             self._release(name)
