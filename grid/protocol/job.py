@@ -129,6 +129,8 @@ class Placement(msgspec.Struct, array_like=True, frozen=True):
     """True if the script should start without a reservation rather than wait, once all connected
     machines have failed to start it (see `grid.peer.queue.watched`).
     """
+    never_waits: bool = False
+    """True if it should also do so rather than wait for room, or for the machine to return."""
 
 
 class JobOptions(msgspec.Struct, array_like=True, frozen=True):

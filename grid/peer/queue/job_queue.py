@@ -462,8 +462,12 @@ class JobQueue:
         """Record why a job waits, and end it if it has waited too long for a machine.
 
         Only the job's leader can write to its log or end it. A dormant job is woken for that only
-        if it has a `--timeout`.
+        if it has a `--timeout`. A script that never waits starts here instead.
         """
+        if held.spec.placement and held.spec.placement.never_waits:
+            self._remove(held.job)
+            self.starts.begin_unreserved(held)
+            return
         # A machine that is not connected yet may have room for the job.
         if trio.current_time() > self._searched_s + WIDEN_S:
             self._searched_s = trio.current_time()

@@ -109,6 +109,26 @@ class Placer:
         lacks_resources = in_words(queueing.needs_of(spec)) and not self.services.is_local_grid
         return replace(spec, is_unreserved=bool(lacks_resources))
 
+    def host_with_room(self, spec: JobSpec) -> PeerId | None:
+        """Return a steady machine of a script's owner that could start it at once, if there is one.
+
+        It must have this machine's memory, because nobody knows how much the script needs. The one
+        with the most free slots is chosen, where the most tasks need no network.
+        """
+        offers = self.offers.latest
+        hosts = [
+            peer
+            for peer in self.fitting(spec)
+            if self._has_same_owner(peer, spec)
+            and offers[peer].memory_bytes >= self.services.slots.memory_bytes
+            and not offers[peer].room.shortage(queueing.needs_of(spec))
+            and not self.neighbours.reluctance(peer, spec)
+            and not self._recent_failure(peer, trial_key(spec))
+        ]
+        return max(
+            hosts, key=lambda peer: (offers[peer].free_slots, peer in spec.replicas), default=None
+        )
+
     def _could_hold(self, spec: JobSpec) -> bool:
         """Return True if some machine could reserve the job's resources, now or later."""
         return bool(self.fitting(spec) or self._absent(spec))

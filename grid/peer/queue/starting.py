@@ -136,7 +136,8 @@ class Starts:
         if _needs_reservation(hosted.spec) and hosted.notes.get(STARTABLE) == YES:
             return
         others = [start.hosted.spec for start in self.under_way.values() if start.machine is None]
-        if self.budget > 0 and trial_key(hosted.spec) not in map(trial_key, others):
+        is_next = _never_waits(hosted.spec) or trial_key(hosted.spec) not in map(trial_key, others)
+        if self.budget > 0 and is_next:
             self.begin(hosted, None)
 
     async def _can_start_here(self, run: ReplicatedRun) -> bool:
@@ -184,7 +185,8 @@ class Starts:
             elif machine is None:
                 # The warning says that the script runs here. It is left out if a start here has
                 # failed too, or is still being tried (`is_in_doubt`).
-                if run.spec.is_script and not run.readiness.is_in_doubt(run.job):
+                lacks_resources = run.spec.is_script and not _never_waits(run.spec)
+                if lacks_resources and not run.readiness.is_in_doubt(run.job):
                     text = UNRESERVED.format(self.placer.services.name)
                     if notice := run.log.notice("unreserved", [text]):
                         await run.log.commit(notice)
@@ -361,6 +363,10 @@ def _needs_reservation(spec: JobSpec) -> bool:
     """Return True for a queued script that has asked for more than a core, and must have it."""
     is_required = spec.placement is not None and not spec.placement.is_preference
     return spec.is_script and is_required and bool(in_words(queueing.needs_of(spec)))
+
+
+def _never_waits(spec: JobSpec) -> bool:
+    return spec.placement is not None and spec.placement.never_waits
 
 
 def _is_over(run: ReplicatedRun) -> bool:

@@ -11,8 +11,11 @@ queues in these cases:
 
 The last case is only a preference, since the script could run here too. It therefore counts only
 the machines that are connected, so that a laptop on a train doesn't wait for its office. Nor does
-the script wait if all of them fail to start it. A script that stays on a machine with `--no-work`
-gets a line that says why.
+the script wait if all of them fail to start it. If such a script stays, a line says why.
+
+Any other script on a machine with `--no-work` goes to its tasks, so that their arguments and
+results needn't cross the network. It never waits for that, and only takes a machine that is as safe
+for it as this one: one of its owner's, with at least as much memory.
 """
 
 from __future__ import annotations
@@ -38,25 +41,34 @@ async def place(placer: Placer, spec: JobSpec, submission: dict[str, Any]) -> Jo
         placed = await placer.place(spec, choice)
         # A script that may go nowhere else starts here, with this machine's GPUs if it has any.
         return await placer.place(spec, "here") if placed.is_unreserved else placed
-    if _would_work_here(placer, spec) and not _why_tied(spec, submission):
-        placed = await placer.place(spec, choice, may_wait=False)
-        if placement := placed.placement:
-            # Without its GPUs or tags, the job's tasks would have to wait anyway.
-            is_preference = not spec.needs_special_machine
-            return replace(spec, placement=replace(placement, is_preference=is_preference))
+    if not _would_work_here(placer, spec) or _why_tied(spec, submission):
+        return spec
+    placed = await placer.place(spec, choice, may_wait=False)
+    if (placement := placed.placement) is None:
+        return spec
+    if _computes_itself(spec, submission):
+        # Without its GPUs or tags, the job's tasks would have to wait anyway.
+        is_preference = not spec.needs_special_machine
+        return replace(spec, placement=replace(placement, is_preference=is_preference))
+    if host := placer.host_with_room(placed):
+        placement = replace(placement, on=host, is_preference=True, never_waits=True)
+        return replace(spec, placement=placement)
     return spec
 
 
 def notes(placer: Placer, spec: JobSpec, submission: dict[str, Any]) -> list[str]:
     """Return the line for a watched script that stays on a machine with `--no-work`, if any."""
-    # Whoever imports `grid` knows that the script stays, and that its tasks do the work.
+    # Whoever imports `grid` knows that the tasks do the work, wherever the script runs.
     is_expected = submission.get("uses_grid") and Trait.AS_IS not in spec.needs
     stays = spec.placement is None and not placer.services.refusal(spec)
     if is_expected or not (stays and _would_work_here(placer, spec)):
         return []
     why = _why_tied(spec, submission)
     if not (why or script_on(submission)) and placer.fitting(replace(spec, placement=Placement())):
-        why = f"other machines may lack files that it sees here. {ANYWHERE}"
+        lack = "files that it sees here"
+        if not _computes_itself(spec, submission):
+            lack = f"a free slot, this one's memory, or {lack}"
+        why = f"other machines may lack {lack}. {ANYWHERE}"
     why = why or "no other machine can run it at present (see: grid status)"
     return [f"the script runs on this machine despite --no-work, because {why}"]
 
@@ -73,6 +85,8 @@ def _why_tied(spec: JobSpec, submission: dict[str, Any]) -> str:
         return "it has --replicas 1" if spec.options.replicas == 1 else "it has --verify"
     if spec.options.network:
         return f"with --network it may need this machine's localhost. {ANYWHERE}"
-    if not (submission.get("makes_no_calls") or Trait.AS_IS in spec.needs):
-        return f"its code may make calls, as through joblib or Dask. {ANYWHERE}"
     return ""
+
+
+def _computes_itself(spec: JobSpec, submission: dict[str, Any]) -> bool:
+    return bool(submission.get("makes_no_calls")) or Trait.AS_IS in spec.needs

@@ -1,4 +1,4 @@
-"""A watched script that computes by itself leaves a machine with --no-work, or says why not."""
+"""A watched script leaves a machine with --no-work. If it computes by itself, it says why not."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.clocks("failures")]
 
 STAYS = "the script runs on this machine despite --no-work, because "
 HELLO = "print('hello')\n"
+CALLS = "import grid\nprint(sum(grid.map(abs, [-1, -2])))"
 WAITS = """
 import os, sys, time
 print("begun", flush=True)
@@ -67,11 +68,12 @@ def test_script_runs_elsewhere_with_its_input_status_and_files(pair: Pair) -> No
     [
         (POOL, ["--as-is"], "10\n"),
         (HELLO, ["--network", "--script-on", "any"], "hello\n"),
-        ("import grid\nprint(sum(grid.map(abs, [-1, -2])))", ["--script-on", "any"], "3\n"),
+        (CALLS, [], "3\n"),
+        ("BACKEND = 'grid'\n" + HELLO, [], "hello\n"),
     ],
-    ids=["as it is", "with the network", "with calls"],
+    ids=["as it is", "with the network", "with calls", "with possible calls"],
 )
-def test_options_move_a_script(pair: Pair, text: str, options: list[str], out: str) -> None:
+def test_script_moves(pair: Pair, text: str, options: list[str], out: str) -> None:
     done = pair.laptop.job(text, *options)
     runs(done, out)
     assert STAYS not in done.err
@@ -85,7 +87,6 @@ def test_options_move_a_script(pair: Pair, text: str, options: list[str], out: s
         (HELLO, ["--network"], "with --network it may need"),
         (HELLO, ["--replicas", "1"], "it has --replicas 1"),
         (HELLO, ["--memory", "9000G"], "no other machine can run it"),
-        ("BACKEND = 'grid'\n" + HELLO, [], "its code may make calls"),
     ],
 )
 def test_script_that_stays_is_told_why(pair: Pair, text: str, options: list[str], why: str):
@@ -95,12 +96,34 @@ def test_script_that_stays_is_told_why(pair: Pair, text: str, options: list[str]
     assert pair.laptop.show("last")["leader"] == pair.laptop.id
 
 
-def test_script_whose_module_imports_grid_stays_without_a_word(pair: Pair) -> None:
-    pair.laptop.script("def total():\n    import grid\n    return sum(grid.map(abs, [-3]))", "a.py")
-    done = pair.laptop.job("import a\nprint(a.total())")
+@pytest.mark.parametrize("options", [["--script-on", "here"], ["--network"]])
+def test_script_with_calls_stays_without_a_word(pair: Pair, options: list[str]) -> None:
+    done = pair.laptop.job(CALLS, *options)
     runs(done, "3\n")
     assert STAYS not in done.err
     assert pair.laptop.show("last")["leader"] == pair.laptop.id
+
+
+def test_script_with_calls_stays_rather_than_wait(pair: Pair, tmp_path: Path) -> None:
+    laptop, gate = pair.laptop, tmp_path / "gate"
+    busy = laptop.begin("submit", laptop.script(WAITS, "busy.py"), str(gate))
+    busy.lines_until("stdout", "begun")
+    second = laptop.begin("submit", "--name", "calls", laptop.script("print(0)\n" + CALLS))
+    second.lines_until("stdout", "0")
+    assert laptop.show("calls")["leader"] == laptop.id
+    gate.touch()
+    runs(busy.finish(), "done\n")
+    runs(second.finish(), "3\n")
+
+
+def test_script_with_calls_avoids_a_colleagues_machine_and_a_smaller_one(grid: Grid) -> None:
+    laptop = grid.home("laptop").start("--no-work", "--memory", "2G")
+    invite = laptop("invite", "--same-owner", "--json").json["invite"]
+    grid.home("small").start(invite, "--memory", "1G")
+    grid.join(laptop, "--memory", "3G")
+    until(lambda: len(laptop.status()["peers"]) == 3, "the peers see each other")
+    runs(laptop.job(CALLS), "3\n")
+    assert laptop.show("last")["leader"] == laptop.id
 
 
 def test_script_queues_and_outlives_its_watcher(pair: Pair, tmp_path: Path) -> None:
