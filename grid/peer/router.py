@@ -106,9 +106,14 @@ class MessageRouter:
 
     # ---- messages ----
 
+    async def _until_ready(self) -> None:
+        # Waiting for an event that is set would still cost a turn of the event loop.
+        if not self.ready.is_set():
+            await self.ready.wait()
+
     async def on_message(self, peer: PeerId, message: bytes) -> None:
         """Handle a one-way message. Errors are logged and never raised."""
-        await self.ready.wait()
+        await self._until_ready()
         try:
             await self._handle(self.messages, peer, decode(message))
         except SENDER_ERRORS as error:
@@ -130,7 +135,7 @@ class MessageRouter:
 
     async def on_request(self, peer: PeerId, message: bytes) -> bytes:
         """Return the encoded answer to a request. Raises RemoteError if the request is refused."""
-        await self.ready.wait()
+        await self._until_ready()
         with self._as_remote_error():
             return encode(await self._handle(self.requests, peer, decode(message)))
 

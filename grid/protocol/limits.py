@@ -69,7 +69,9 @@ tasks. The leader then assumes that the thief has taken some of the helper's tas
 lasts this long, or until the helper's next heartbeat.
 """
 COMPLETION_DELAY_S: Final = 0.01
-"""The time for which a helper collects results, so that many share a message and a signature."""
+"""A helper with queued tasks collects results for at least this long, so that many share a message
+and a signature.
+"""
 WORKER_IDLE_S: Final = 30.0
 """A worker that has been idle for this long ends more readily (see `grid.worker.sharing.idle`)."""
 ANNOUNCE_S: Final = 5.0

@@ -277,6 +277,10 @@ class Steal(Message, tag=10, frozen=True):
     """The most GPUs that a task could get there at once."""
     free_memory_bytes: int | None = None
     """The memory that no task there has taken, or None if it is unlimited or unknown."""
+    wait_ms: Amount = 0
+    """The time for which a leader without tasks should hold this request, so that it can answer
+    with the next tasks at once. That makes it a *standing request*.
+    """
 
     def can_start(self, needs: Resources) -> bool:
         """Return True if a task with these needs could start on the sender's machine at once."""
@@ -355,6 +359,8 @@ class Nothing(Message, tag=12, frozen=True):
     """The time for which the receiver should steal only from its neighbours, and not from the
     leader. A leader with many helpers sets this to get fewer requests.
     """
+    was_held: bool = False
+    """True if the sender has held a standing request, so that the next one needs no pause."""
 
 
 class GrantTaken(Message, tag=13, frozen=True):

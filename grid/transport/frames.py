@@ -80,6 +80,11 @@ class FrameQueue:
     def __len__(self) -> int:
         return len(self._frames)
 
+    @property
+    def has_room(self) -> bool:
+        """True if `put` would neither wait nor fail."""
+        return self._closed is None and self._bytes < QUEUE_BYTES_MAX
+
     def holds(self, frame: Frame | None) -> bool:
         """Return whether this very frame is still queued."""
         return any(queued is frame for queued in self._frames)

@@ -350,6 +350,18 @@ class Mesh:
         link = await self._reach(peer, message)
         await link.outbox.put(Frame(MESSAGE, 0, message))
 
+    def has_room_for(self, peer: PeerId) -> bool:
+        """Return True if `send` would return at once, so that `send_now` may take its place."""
+        link = self._remotes.link(peer)
+        return bool(link and link.known.is_set() and not link.finishing and link.outbox.has_room)
+
+    def send_now(self, peer: PeerId, message: bytes) -> None:
+        """Do what `send` does. Call this only after `has_room_for`, without an `await` between."""
+        check_size(message)
+        link = self._remotes.link(peer)
+        assert link is not None, f"there is no connection to {peer.hex()}"
+        link.outbox.force(Frame(MESSAGE, 0, message))
+
     def post(self, peer: PeerId, message: bytes, urgent: bool = False) -> bool:
         """Queue a message now, or return False if `peer` is not connected or its queue is full.
 

@@ -1,8 +1,8 @@
 """Queues for the messages about jobs that this peer sends to other peers.
 
 `Mesh.send` can block, but much of the code that sends messages is synchronous. `OutgoingQueue.post`
-returns immediately instead. Each peer has a bounded queue, and a background task sends its messages
-in order.
+returns immediately instead. If the peer's connection can't take a message at once, it waits in a
+bounded queue, and a background task sends those messages in order.
 
 If a peer is unreachable or its queue overflows, the queue is discarded and the `lost` callback is
 called. A sender whose message must arrive, such as a report of completed tasks, has to send it
@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -62,6 +63,11 @@ class OutgoingQueue:
     def post(self, peer: PeerId, item: Item) -> None:
         """Queue a message, or an async function that builds the message just before it is sent."""
         queue = self._queues.get(peer)
+        if queue is None and isinstance(item, Message) and self._mesh.has_room_for(peer):
+            with self._dropping_on_bug(peer):
+                for message in self.divert(peer, item):
+                    self._mesh.send_now(peer, encode(message))
+            return
         if queue is None:
             self._queues[peer] = deque([item])
             self._nursery.start_soon(self._deliver, peer)
@@ -87,21 +93,26 @@ class OutgoingQueue:
         try:
             while queue:
                 item = queue.popleft()
-                try:
-                    message = item if isinstance(item, Message) else await item()
-                    for outgoing_message in self.divert(peer, message):
-                        with trio.fail_after(SEND_TIMEOUT_S):
-                            await self._mesh.send(peer, encode(outgoing_message))
-                except (TransportError, PeerError, OSError, trio.TooSlowError) as error:
-                    log.debug("peer %s can't be reached: %s", short_id(peer), error)
-                    queue.clear()
-                    self._lost(peer)
-                # Any other error, such as an oversized message, is a local bug. The peer is not at
-                # fault, so only this message is dropped.
-                except Exception:
-                    log.exception(
-                        "a message for %s was dropped. This is a bug in peergrid: please report it",
-                        self.name(peer),
-                    )
+                with self._dropping_on_bug(peer):
+                    try:
+                        message = item if isinstance(item, Message) else await item()
+                        for outgoing_message in self.divert(peer, message):
+                            with trio.fail_after(SEND_TIMEOUT_S):
+                                await self._mesh.send(peer, encode(outgoing_message))
+                    except (TransportError, PeerError, OSError, trio.TooSlowError) as error:
+                        log.debug("peer %s can't be reached: %s", short_id(peer), error)
+                        queue.clear()
+                        self._lost(peer)
         finally:
             del self._queues[peer]
+
+    @contextmanager
+    def _dropping_on_bug(self, peer: PeerId) -> Iterator[None]:
+        """Log an error such as an oversized message. The peer is not at fault, so it isn't lost."""
+        try:
+            yield
+        except Exception:
+            log.exception(
+                "a message for %s was dropped. This is a bug in peergrid: please report it",
+                self.name(peer),
+            )

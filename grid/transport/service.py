@@ -68,6 +68,9 @@ class Service:
             while frames := await link.inbox.take():
                 for frame in frames:
                     await deliver(bytes(frame.payload))
+                    # One peer's flood of messages must not hold up the others.
+                    if link.inbox or frame is not frames[-1]:
+                        await trio.lowlevel.checkpoint()
             with self._disconnect_on_error(remote, link, lose):
                 await self.handler.on_down(remote.id, link.why)
             remote.unreported_links.popleft()

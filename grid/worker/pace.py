@@ -85,7 +85,7 @@ class Pace:
 
     __slots__ = (
         "_cost_s",
-        "_expected_s",
+        "_earlier_s",
         "_share_s_min",
         "_weighted_s",
         "_weighted_tasks",
@@ -102,9 +102,7 @@ class Pace:
         self._share_s_min = NEW_SHARE_S_MIN if has_new_values else SHARE_S_MIN
         self._cost_s: float = SHARE_S_MIN if earlier is None else earlier._cost_s
         """The estimated overhead of one bundle, apart from its tasks (see `record_cost`)."""
-        self._expected_s: float | None = (
-            None if earlier is None else earlier.per_task_s or earlier._expected_s
-        )
+        self._earlier_s = None if earlier is None else earlier.expected_s
         """The earlier stage's seconds per task, which is used until there is a measurement."""
         # These are the sums of all measured seconds and tasks, in which older measurements have
         # faded (see `DECAY`). Their quotient is the estimate `per_task_s`.
@@ -146,6 +144,11 @@ class Pace:
             return None
         return max(self._weighted_s / self._weighted_tasks, 1e-8)
 
+    @property
+    def expected_s(self) -> float | None:
+        """`per_task_s`, or else the estimate of the earlier stage with the same code."""
+        return self.per_task_s or self._earlier_s
+
     def grain(
         self, remaining: int, workers: int, is_repeatable: bool = False, is_alone: bool = False
     ) -> int:
@@ -155,9 +158,8 @@ class Pace:
         uses this machine. Both allow longer bundles.
         """
         assert remaining > 0, f"a bundle was requested, but {remaining} tasks remain"
-        per_task_s = self.per_task_s
-        is_measured = per_task_s is not None
-        per_task_s = per_task_s or self._expected_s
+        is_measured = self._weighted_tasks > 0
+        per_task_s = self.expected_s
         if per_task_s is None or remaining == 1:
             return 1
         tasks_per_worker = remaining / max(workers, 1)

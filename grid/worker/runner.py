@@ -438,6 +438,13 @@ class TaskRunner:
             total += per_task_s * self.queue.count(stage)
         return total
 
+    def expected_s(self) -> float:
+        """Do what `remaining_s` does, but also rely on the earlier stages with the same code."""
+        stages = map(self.store.stages.__getitem__, self.queue.stages())
+        return sum(
+            (each.pace.expected_s or math.inf) * self.queue.count(each.index) for each in stages
+        )
+
     def fail(self, error: Exception) -> None:
         """Close the runner and raise `error` in the job's nursery, which ends the job here."""
 

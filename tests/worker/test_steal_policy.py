@@ -15,7 +15,7 @@ from dht.core.identity import PeerId
 from grid.protocol import limits
 from grid.protocol.job import JobId
 from grid.scheduler.helpers.referrals import Referrals
-from grid.worker.stealing.steal_policy import Ask, StealPolicy, Wait
+from grid.worker.stealing.steal_policy import STANDING_MAX, Ask, StealPolicy, Wait
 
 J, K = JobId(b"j" * 32), JobId(b"k" * 32)
 LEADER, A, B, C = (PeerId(name * 20) for name in (b"l", b"a", b"b", b"c"))
@@ -35,6 +35,26 @@ def victim(made: StealPolicy, now_s: float) -> PeerId | None:
 
 def test_new_job_is_asked_for_at_once_and_at_its_leader() -> None:
     assert thief(J).next(0.0, lambda job: 3) == Ask(J, LEADER, 3)
+
+
+@pytest.mark.parametrize("was_held", [True, False])
+def test_only_a_request_that_the_leader_has_held_is_followed_at_once(was_held: bool) -> None:
+    made = StealPolicy(random.Random(1), may_stand=lambda job: True)
+    made.job_known(J, LEADER, 1, work=True, now_s=0.0)
+    assert made.next(0.0, lambda job: 1).wait_s >= limits.STEAL_PARKED_S
+    assert not made.is_due(J, 0.0), "no slot stays empty for a standing request"
+    # A leader of the previous release refuses at once, and must not be asked in a tight loop.
+    made.refused(J, (), 1.0, parked=True, was_held=was_held)
+    assert victim(made, 1.0) == (LEADER if was_held else None)
+
+
+def test_standing_requests_are_bounded() -> None:
+    made = StealPolicy(random.Random(1), may_stand=lambda job: True)
+    jobs = [JobId(bytes([number]) * 32) for number in range(STANDING_MAX + 3)]
+    for job in jobs:
+        made.job_known(job, LEADER, 1, work=True, now_s=0.0)
+    asks = [made.next(0.0, lambda job: 1) for _ in jobs]
+    assert sum(ask.wait_s > 0 for ask in asks) == STANDING_MAX
 
 
 def test_no_job_no_ask() -> None:

@@ -162,8 +162,14 @@ class JobMessages:
         if job_record is None and job in self.helper.jobs:
             # Without the job's description, we can't check that the peer may run the job.
             return Nothing()
-        needs = self.jobs.needs.of(job_record.spec) if job_record is not None else ()
         answer = await self._steal(job, peer, message)
+        helpers = run.helpers if (run := self.jobs.run_of(job)) else None
+        if isinstance(answer, Nothing) and helpers and await helpers.hold(peer, message, answer):
+            # The job may have ended or got another leader meanwhile, so all is checked again.
+            answer = await self._steal(job, peer, message)
+            if isinstance(answer, Nothing):
+                return replace(answer, was_held=True)
+        needs = self.jobs.needs.of(job_record.spec) if job_record is not None else ()
         # A `bare` request asks only for the tasks' numbers, without their arguments. It comes from
         # the leader, which is taking tasks back. The leader already knows the needs.
         return (

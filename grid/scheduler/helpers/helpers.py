@@ -13,7 +13,8 @@ passes all these messages to the job's `Helpers` object.
 - Results, failures, claims, prints and nested calls (a task's own calls of `grid.map`, for example)
   count only if the task was granted to the sender (`grid.scheduler.tasks.granted`).
 - If the leader has no tasks for a peer, it names busy helpers that the peer can ask instead (a
-  *referral*). It also sends the peer a wake-up (`Poke`) when new tasks arrive.
+  *referral*). When new tasks arrive, it answers the peer's *standing request* with them, or else
+  sends it a wake-up (`Poke`).
 - A slow helper holds no more tasks than its quota (`forecast.py`), except under `--verify`.
 - Grants and results pass through the scheduler's *gate*, which is where `--verify` checks results.
 
@@ -120,6 +121,8 @@ BEAT_MS = round(limits.HEARTBEAT_S * 1e3)
 """The interval between a helper's heartbeats, unless the leader asks for another one."""
 DECLARATIONS_CACHED = 256
 """The number of stages whose signed declarations are kept. Any other is signed again on demand."""
+ROUND_TRIP_S = 0.005
+"""The assumed time that a task loses by going to another machine."""
 FORECASTS_MAX = 64
 """The number of functions for which the machines' speeds are remembered."""
 
@@ -201,6 +204,8 @@ class Helpers:
         capacity to run one task.
         """
         self._idle = IdlePeers()
+        self._standing: dict[PeerId, trio.Event] = {}
+        """The peers whose requests are being held, each with the event that ends its wait."""
         self._spare_task_count = 0
         """The number of tasks that helpers held beyond their slots at the last sweep. It is counted
         only while `_sheds_requests` is true, and is 0 otherwise.
@@ -385,6 +390,26 @@ class Helpers:
             away_ms=1000 * helper_count // limits.THIEVES_PER_S_MAX,
         )
 
+    async def hold(self, thief: PeerId, steal: Steal, refusal: Nothing) -> bool:
+        """Wait until a refused standing request is worth another try. Return False at once if the
+        refusal should be sent instead.
+        """
+        # The thief may be able to take the queued tasks once it has more free slots.
+        runner = self.scheduler.runner
+        has_alternative = refusal.hints or refusal.away_ms or runner.queue
+        if not (steal.wait_ms and refusal.parked) or has_alternative or thief in self._standing:
+            return False
+        woken = self._standing[thief] = trio.Event()
+        try:
+            with trio.move_on_after(min(steal.wait_ms / 1e3, limits.STEAL_BACKOFF_S_MAX)):
+                await woken.wait()
+            # A helper's results would come later than those of this machine's own workers.
+            if 0 < runner.expected_s() < ROUND_TRIP_S * runner.slots.working:
+                await trio.sleep(ROUND_TRIP_S)
+        finally:
+            del self._standing[thief]
+        return True
+
     @property
     def _sheds_requests(self) -> bool:
         """True if the job has so many helpers that refused peers must leave the leader alone for a
@@ -472,7 +497,10 @@ class Helpers:
                 self._wake_peer(peer)
 
     def _wake_peer(self, peer: PeerId) -> None:
-        self._outgoing.post(peer, Poke(self.scheduler.job))
+        if peer in self._standing:
+            self._standing[peer].set()
+        else:
+            self._outgoing.post(peer, Poke(self.scheduler.job))
 
     def _check_epoch(self, epoch: int) -> None:
         if epoch != self.epoch:
@@ -564,6 +592,7 @@ class Helpers:
                     scheduler.claims.held(peer, stage).remove(lo, hi)
                     scheduler.gate.declined(TaskRange(stage, lo, hi))
                 self._referrals.heard(peer)
+                self.wake_idle_peers()
             case GrantTaken(number=number):
                 task_ranges = self.granter.taken(peer, number)
                 scheduler.claims.grant(peer, task_ranges, trio.current_time())

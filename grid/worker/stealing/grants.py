@@ -134,8 +134,8 @@ class Granter:
         Shares are measured in estimated run time, counting only tasks that the thief can run.
         `thieves` is the number of peers that are looking for work. The thief's share of the queue
         is 1/(1+thieves). If needed, the share is raised to give the thief one task for each of its
-        slots (cores). The share never exceeds half of the queue, or the thief's `room`. It leaves
-        out the single tasks in `withheld`.
+        slots (cores). The share never exceeds the thief's `room`, or half of the queue if this
+        machine has workers. It leaves out the single tasks in `withheld`.
 
         If `works` is given, those ranges are granted instead, and the queue is not touched. If
         building the grant fails or is cancelled, its tasks are put into this peer's queue.
@@ -241,7 +241,7 @@ class Granter:
         runner = self._runner
         held_stages = runner.store.stages
         thief_resources = steal.offer
-        share = min(0.5, max(1 / (1 + thieves), steal.slots / max(1, runner.queue.total)))
+        share = self._share(steal, thieves)
 
         def seconds_of(stage: int) -> float | None:
             """Return how long a stage's tasks may take, or None if the thief can't have them."""
@@ -278,6 +278,17 @@ class Granter:
         if stolen or not steal.bare:
             return stolen
         return runner.fetches.take(steal.slots, lambda stage: seconds_of(stage) is not None)
+
+    def _share(self, steal: Steal, thieves: int) -> float:
+        """Return the thief's fraction of the queue."""
+        runner = self._runner
+        one_for_each_slot = steal.slots / max(1, runner.queue.total)
+        if runner.slots.total:
+            return min(0.5, max(1 / (1 + thieves), one_for_each_slot))
+        # A machine without workers keeps tasks only for later requests. That is pointless if the
+        # thieves would ask for them at once.
+        is_brief = runner.expected_s() < limits.STEAL_LOW_WATER_S * steal.slots
+        return min(1.0, max(1 / (thieves if is_brief else 1 + thieves), one_for_each_slot))
 
     def _trim_to_room(self, works: list[TaskRange], room: dict[int, int]) -> list[TaskRange]:
         """Return the last tasks of `works` that fit into `room`, and queue the others again."""

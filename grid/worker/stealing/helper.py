@@ -11,7 +11,8 @@ has nothing left names other peers that may still have queued tasks, and the pee
 peer sends its next request shortly before its queue runs dry. That way it stays busy while it waits
 for the answer. A faster peer empties its queue sooner, so it asks more often and gets more tasks. A
 peer whose slots are all busy asks for another job's tasks when that job's turn has come (see
-`grid.worker.sharing.bids`).
+`grid.worker.sharing.bids`). A leader without tasks holds an idle helper's request until it has
+some, so a single call costs one round trip.
 
 **The invariant.** A helper (a peer that runs tasks for another leader) keeps a grant only if it is
 ready to run the tasks. Preparing the job's workspace, meaning its code, packages and processes, can
@@ -47,6 +48,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from dht.core.identity import BadSignature, Identity, PeerId, short_id
 from dht.supervision import Nursery
@@ -109,6 +111,7 @@ class _Answer(NamedTuple):
     """Other peers that may have work, according to the peer that was asked."""
     parked: bool = False
     """True if the peer that was asked has promised to notify this peer when it has work."""
+    was_held: bool = False
 
 
 class Helper:
@@ -156,7 +159,7 @@ class Helper:
         self._leading: set[JobId] = set()
         """The jobs that this peer leads or is about to lead, and therefore does not help with."""
         self._rng = rng
-        self._policy = StealPolicy(rng, lambda: mesh.neighbours())
+        self._policy = StealPolicy(rng, lambda: mesh.neighbours(), self._may_stand)
         self._bids: dict[JobId, Bid] = {}
         """A bid for each job that the policy knows. A bid competes for a free slot on behalf of
         tasks that are still elsewhere. When it wins, it *holds* the slot empty during our request.
@@ -369,6 +372,14 @@ class Helper:
         """Return True if a slot that is kept free for the job would lead to a request for tasks."""
         return self._policy.is_due(job, trio.current_time()) and not self._are_requests_paused(job)
 
+    def _may_stand(self, job: JobId) -> bool:
+        """Return True if the job's next tasks could start here without taking another's turn."""
+        helped = self.jobs.get(job)
+        if helped is None or helped.remote is None or self._bids[job].is_holding:
+            return False
+        own = helped.remote.runner
+        return not any(each.demands() for each in self._slots.runners if each is not own)
+
     def _wanted(self, job: JobId) -> int:
         """Return the number of slots for which to request tasks of this job, or 0 to not ask.
 
@@ -441,7 +452,7 @@ class Helper:
             elif answer.granted:
                 self._policy.granted(job, now_s)
             else:
-                self._policy.refused(job, answer.hints, now_s, answer.parked)
+                self._policy.refused(job, answer.hints, now_s, answer.parked, answer.was_held)
             if (bid := self._bids.get(job)) and bid.is_holding:
                 self._slots.fill()
             self._wake.unpark_all()
@@ -475,7 +486,7 @@ class Helper:
             steal = self._slots.request(
                 Party.of(job, entry.spec), entry.announcement.epoch, ask.slots
             )
-        answer = await request(self._mesh, victim, steal)
+        answer = await request(self._mesh, victim, replace(steal, wait_ms=int(ask.wait_s * 1e3)))
         if isinstance(answer, Needs) and answer.give is not None:
             # An honest peer never grants tasks of a later release. Their needs are not recorded, or
             # any helper could exclude this peer from the job for good. An older leader may have
@@ -508,6 +519,7 @@ class Helper:
             return _Answer(
                 hints=tuple(map(PeerId, answer.hints[: limits.HINTS_MAX])),
                 parked=answer.parked,
+                was_held=answer.was_held,
             )
         if (
             not isinstance(answer, Give)
@@ -518,6 +530,11 @@ class Helper:
             return _Answer()
         if self._slots.rests_because:
             self._decline(ask, answer, steal.epoch)
+            return _Answer()
+        # Another job may have taken the slots while the request stood. This job must then bid.
+        if ask.wait_s and not (job in self._bids and self._wanted(job)):
+            self._decline(ask, answer, steal.epoch)
+            self._policy.on_wake_up(job, victim, trio.current_time())
             return _Answer()
         helped = self._workspaces.open(job, self._board.get(job) or entry, answer.key)
         with trio.move_on_after(GRANT_AGE_S_MAX):

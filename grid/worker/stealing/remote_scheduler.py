@@ -730,7 +730,8 @@ class RemoteScheduler:
             self._release_segments(ranges)
             self._send_prints()
             self._send_batches([batch])
-            await trio.sleep(limits.COMPLETION_DELAY_S)
+            if self.is_crowded:
+                await trio.sleep(limits.COMPLETION_DELAY_S)
             await self._collect_results()
 
     def _send_batches(self, batches: Sequence[Completed]) -> None:
@@ -757,7 +758,7 @@ class RemoteScheduler:
             queued_s = self.runner.remaining_s() / max(1, self.runner.slots.total)
             pause_s = min(QUEUED_S_MAX, queued_s)
         if self._may_collect():
-            with trio.move_on_after(COLLECTING_SHARE * pause_s):
+            with trio.move_on_after(limits.COMPLETION_DELAY_S + COLLECTING_SHARE * pause_s):
                 await self._collecting.park()
 
     def _stop_collecting_if_due(self) -> None:

@@ -11,6 +11,8 @@ It calls `next` to learn which request to send. The policy follows these rules:
   asked the leader.
 - When no peer has tasks, the policy backs off exponentially, with jitter. The backoff ends early if
   the leader announces work, or if a peer sends a wake-up to say that it has tasks again.
+- A peer that is ready for a job's tasks spends that pause at the leader, in a *standing request*.
+  The leader answers it as soon as it has tasks, so a call needs no wake-up and no further request.
 - Jobs take turns. The policy first asks for the job that has gone longest without providing tasks.
 
 The policy does no I/O and never blocks. Time and randomness are passed in, so it is deterministic.
@@ -27,6 +29,9 @@ from dht.core.backoff import Backoff
 from dht.core.identity import PeerId
 from grid.protocol import limits
 from grid.protocol.job import JobId
+
+STANDING_MAX = 8
+"""The most standing requests at a time. A connection serves only a few dozen requests at once."""
 
 
 @dataclass(slots=True)
@@ -46,6 +51,8 @@ class _Source:
     )
     asking: bool = False
     """True while a request is in flight."""
+    is_standing: bool = False
+    """True while that request is a standing one."""
     asked_leader: bool = False
     """True if the latest request went to the leader."""
     again: bool = False
@@ -62,12 +69,13 @@ class _Source:
 @dataclass(frozen=True, slots=True)
 class Ask:
     """A decision to ask the peer `victim` for enough tasks of `job` to fill `slots` slots. A slot
-    is a unit of capacity, by default one core.
+    is a unit of capacity, by default one core. `victim` may hold the request for `wait_s`.
     """
 
     job: JobId
     victim: PeerId
     slots: int
+    wait_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,9 +89,14 @@ class StealPolicy:
     """The state of a peer's search for work."""
 
     def __init__(
-        self, rng: random.Random, neighbours: Callable[[], list[PeerId]] = lambda: []
+        self,
+        rng: random.Random,
+        neighbours: Callable[[], list[PeerId]] = lambda: [],
+        may_stand: Callable[[JobId], bool] = lambda job: False,
     ) -> None:
+        """`may_stand(job)` says whether a request for the job's tasks may be a standing one."""
         self._rng = rng
+        self._may_stand = may_stand
         self._neighbours = neighbours
         self._sources: dict[JobId, _Source] = {}
 
@@ -111,9 +124,14 @@ class StealPolicy:
             self.on_wake_up(job, leader, now_s)
 
     def is_due(self, job: JobId, now_s: float) -> bool:
-        """Return True if a request for the job's tasks is in flight, or may be sent now."""
+        """Return True if a request for the job's tasks may be sent now, or is about to be answered.
+
+        A standing request doesn't count, because no slot should stay empty while it waits.
+        """
         source = self._sources.get(job)
-        return source is not None and (source.asking or source.not_before_s <= now_s)
+        if source is None or source.is_standing:
+            return False
+        return source.asking or source.not_before_s <= now_s
 
     def job_gone(self, job: JobId) -> None:
         """Stop asking for a job's tasks, because the job has ended or can't run here."""
@@ -161,22 +179,29 @@ class StealPolicy:
         """Record that the current request was answered with tasks."""
         source = self._sources.get(job)
         if source is not None:
-            source.asking = source.must_greet = False
+            source.asking = source.is_standing = source.must_greet = False
             source.served_s = now_s
             self._reset_backoff(source, now_s)
 
     def refused(
-        self, job: JobId, hints: tuple[PeerId, ...], now_s: float, parked: bool = False
+        self,
+        job: JobId,
+        hints: tuple[PeerId, ...],
+        now_s: float,
+        parked: bool = False,
+        was_held: bool = False,
     ) -> None:
         """Record that the current request was answered without tasks, and schedule the next one.
 
         `hints` names other peers to try. `parked` means that the refusing peer will send a wake-up
-        when it has tasks, so there is less need to poll it.
+        when it has tasks, so there is less need to poll it. `was_held` means that the request has
+        already spent the pause.
         """
         source = self._sources.get(job)
         if source is None:
             return
-        source.asking = False
+        has_paused = was_held and source.is_standing
+        source.asking = source.is_standing = False
         # A parked refusal shows that the leader has taken note of us. A leader that is still
         # starting the job refuses without parking, and must be greeted again.
         source.must_greet &= not parked
@@ -194,7 +219,8 @@ class StealPolicy:
         if parked:
             source.backoff.pause_s = max(source.backoff.pause_s, limits.STEAL_PARKED_S)
         # The jitter makes the pause 0.5 to 1.5 times the backoff.
-        source.not_before_s = now_s + source.backoff.take() * (0.5 + self._rng.random())
+        pause_s = source.backoff.take() * (0.5 + self._rng.random())
+        source.not_before_s = now_s if has_paused else now_s + pause_s
 
     def next(self, now_s: float, wanted: Callable[[JobId], int]) -> Ask | Wait:
         """Return the next request to send, or the time to wait.
@@ -220,7 +246,10 @@ class StealPolicy:
             source.asking = True
             source.asked_leader = not source.hints
             victim = source.hints.pop(0) if source.hints else source.leader
-            return Ask(job, victim, slots)
+            has_room = sum(each.is_standing for each in self._sources.values()) < STANDING_MAX
+            source.is_standing = source.asked_leader and has_room and self._may_stand(job)
+            wait_s = max(source.backoff.pause_s, limits.STEAL_PARKED_S)
+            return Ask(job, victim, slots, wait_s if source.is_standing else 0.0)
         return Wait(wake_s)
 
     def _reset_backoff(self, source: _Source, now_s: float) -> None:

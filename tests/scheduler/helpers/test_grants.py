@@ -74,8 +74,8 @@ Make = Callable[..., Team]
 async def make(tmp_path: Path) -> AsyncIterator[Make]:
     async with trio.open_nursery() as nursery:
 
-        def team(thieves: int = 1, **options: Any) -> Team:
-            made = Team(nursery, tmp_path, thieves)
+        def team(thieves: int = 1, slots: int = 0, **options: Any) -> Team:
+            made = Team(nursery, tmp_path, thieves, slots)
             made.open(**options)
             return made
 
@@ -141,8 +141,11 @@ async def test_new_work_is_shared_evenly_among_all_who_look_for_some(make: Make)
     assert team.runner.queue.total == 10, "nobody else looks for work any more"
 
 
-async def test_of_little_work_a_thief_gets_a_task_a_slot_but_no_more_than_half(make: Make) -> None:
-    team = make(thieves=3)
+@pytest.mark.parametrize(("slots", "shares"), [(1, [1, 4, 3, 2]), (0, [0, 4, 4, 2])])
+async def test_of_little_work_a_thief_gets_a_task_a_slot_and_workers_keep_half(
+    make: Make, slots: int, shares: list[int]
+) -> None:
+    team = make(thieves=3, slots=slots)
     for thief in team.thieves:
         assert isinstance(await team.steal(thief), Nothing)
     team.page(*[1] * 10)
@@ -150,7 +153,7 @@ async def test_of_little_work_a_thief_gets_a_task_a_slot_but_no_more_than_half(m
         await team.steal(thief, slots=4)
     assert [
         runner.queue.total for runner in (team.runner, *(each.runner for each in team.thieves))
-    ] == [1, 4, 3, 2]
+    ] == shares
 
 
 async def test_declarations_and_functions_are_sent_once(make: Make) -> None:
@@ -335,6 +338,36 @@ async def test_cancel_of_all_that_is_packed(make: Make) -> None:
     await settle()
     assert isinstance(found[0], Nothing)
     assert team.helpers.granter.held() == []
+
+
+async def test_standing_request_takes_the_place_of_a_wake_up(make: Make, autojump_clock) -> None:
+    team = make()
+    thief = team.thieves[0]
+    request = msgspec.structs.replace(thief.remote.ask(1), wait_ms=1000)
+    refusal = await team.helpers.steal(thief.id, request)
+    assert not await team.helpers.hold(
+        thief.id, msgspec.structs.replace(request, wait_ms=0), refusal
+    )
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(team.helpers.hold, thief.id, request, refusal)
+        await trio.testing.wait_all_tasks_blocked()
+        assert not await team.helpers.hold(thief.id, request, refusal), "a peer has one at a time"
+        began_s = trio.current_time()
+        team.page(1)
+        team.helpers.wake_idle_peers()
+    assert trio.current_time() == began_s
+    assert team.outgoing.sent == []
+    assert isinstance(await team.helpers.steal(thief.id, request), Give)
+
+
+async def test_standing_request_is_held_for_a_bounded_time(make: Make, autojump_clock) -> None:
+    team = make()
+    thief = team.thieves[0]
+    request = msgspec.structs.replace(thief.remote.ask(1), wait_ms=10**9)
+    refusal = await team.helpers.steal(thief.id, request)
+    began_s = trio.current_time()
+    assert await team.helpers.hold(thief.id, request, refusal)
+    assert trio.current_time() - began_s == pytest.approx(limits.STEAL_BACKOFF_S_MAX)
 
 
 async def test_empty_victim_parks_the_thief_and_names_others(make: Make) -> None:
