@@ -13,7 +13,7 @@ import os
 import stat
 import struct
 import sys
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import contextmanager, suppress
 from io import FileIO
 
@@ -166,14 +166,16 @@ def path_of(fd: int) -> str:
     return os.readlink(f"{_DESCRIPTORS}/{fd}")
 
 
-def open_files(prefix: str) -> Iterator[tuple[str, int, int]]:
-    """Yield the path, inode and access mode of each open regular file below `prefix`."""
+def open_files(prefix: str, inodes: Container[int] | None = None) -> Iterator[tuple[str, int, int]]:
+    """Yield the path, inode and access mode of each open regular file below `prefix`, or only of
+    those with one of the `inodes`.
+    """
     for fd in descriptors():
         try:
             # Most descriptors are sockets and pipes, and `fstat` is much faster than `path_of`.
-            if stat.S_ISREG((status := os.fstat(fd)).st_mode) and (path := path_of(fd)).startswith(
-                prefix
-            ):
+            status = os.fstat(fd)
+            is_wanted = stat.S_ISREG(status.st_mode) and (inodes is None or status.st_ino in inodes)
+            if is_wanted and (path := path_of(fd)).startswith(prefix):
                 yield path, status.st_ino, fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE
         except OSError:
             continue

@@ -89,7 +89,7 @@ class OpenMonitor:
     answered, the fork server calls `filled(number)`. `keeps_inode` forbids the peer to replace the
     stub with another file (see `COPYING_PROGRAMS`).
 
-    `refuses(pid, name, access)` hears of each call of a child that keeps an existing file's content,
+    `refuses(pid, name, access)` hears of each call of a child that keeps a file's content,
     with its access mode, such as O_RDONLY. It says whether the call must fail, because it could
     read a file that was not sent.
     """

@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Iterable
+from itertools import chain
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -157,14 +159,17 @@ def valid_row(row: object) -> JobRow | None:
         return None
 
 
-def _check_plain(value: Any, depth: int = 0) -> None:
+def _check_plain(value: Any) -> None:
     """Raise ValueError if msgpack or a stricter JSON parser than Python's would reject `value`."""
-    if isinstance(value, list | dict):
-        if depth >= DEPTH_MAX:
-            raise ValueError(f"the JSON is nested too deeply (more than {DEPTH_MAX} levels)")
-        for each in value.values() if isinstance(value, dict) else value:
-            _check_plain(each, depth + 1)
-    elif (isinstance(value, int) and value.bit_length() > 63) or (
-        isinstance(value, float) and not math.isfinite(value)
-    ):
-        raise ValueError("a number is out of range")
+    # A call for each value would take longer than parsing it, so this goes level by level.
+    level = [value]
+    for _ in range(DEPTH_MAX + 1):
+        is_too_large = any(each.bit_length() > 63 for each in level if type(each) is int)
+        if is_too_large or not all(math.isfinite(each) for each in level if type(each) is float):
+            raise ValueError("a number is out of range")
+        containers: list[Iterable[Any]] = [each for each in level if type(each) is list]
+        containers += [each.values() for each in level if type(each) is dict]
+        if not containers:
+            return
+        level = [*chain.from_iterable(containers)]
+    raise ValueError(f"the JSON is nested too deeply (more than {DEPTH_MAX} levels)")

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple
 
 import trio
 
@@ -38,6 +38,10 @@ CHUNK_BYTES_MAX = 256 << 10
 """The amount of output that one answer to a poll may carry."""
 PRINT_ENTRY_BYTES = 64
 """The overhead that is counted for each print, so that the size limit bounds tiny prints too."""
+STDOUT_COPIES_MAX = 128
+"""The most live copies of tasks' stdout in one answer. A command shows far fewer, and the text
+itself arrives with the tasks' results.
+"""
 PROGRESS_S = 0.2
 """If only the job's progress has changed, a poll waits at least this long. Progress can change
 thousands of times a second.
@@ -47,8 +51,15 @@ NOTICES = "notices.json"
 NOTICES_MAX = 200
 """Each notice with a recorded place costs a client one more poll. Later ones follow stdout."""
 
-_Print: TypeAlias = tuple[PeerId, int, int, int, bytes]
-"""A piece of a task's output, as its peer, stage, task index, file descriptor and bytes."""
+
+class _Print(NamedTuple):
+    """A piece of a task's output."""
+
+    peer: PeerId
+    stage: int
+    task: int
+    fd: int
+    data: bytes
 
 
 class JobLog:
@@ -170,30 +181,31 @@ class Prints:
 
     def add(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
         """Append a print, and drop the oldest prints if the buffer is over its limit."""
-        self._lines.append((peer, stage, index, fd, data))
+        self._lines.append(_Print(peer, stage, index, fd, data))
         self._bytes += len(data) + PRINT_ENTRY_BYTES
         self.next += 1
         while self._bytes > limits.PRINT_BYTES_MAX and len(self._lines) > 1:
-            *_, oldest_data = self._lines.popleft()
-            self._bytes -= len(oldest_data) + PRINT_ENTRY_BYTES
+            self._bytes -= len(self._lines.popleft().data) + PRINT_ENTRY_BYTES
             self.whole = False
 
     def after(self, number: int, size: int) -> tuple[list[_Print], int]:
         """Return the prints from `number` on, and the number of the next print after them.
 
         The prints total at most `size` bytes, except that the first is returned even if it is
-        larger.
+        larger. Of the copies of stdout, only the latest `STDOUT_COPIES_MAX` are among them.
         """
         first = self.next - len(self._lines)
         start = max(number, first)
         entries: list[_Print] = []
         for entry in islice(self._lines, start - first, None):
-            *_, data = entry
-            if entries and size < len(data):
+            if entries and size < len(entry.data):
                 break
-            size -= len(data)
+            size -= len(entry.data)
             entries.append(entry)
-        return entries, start + len(entries)
+        copies = [at for at, entry in enumerate(entries) if entry.fd == 1]
+        skipped = set(copies[:-STDOUT_COPIES_MAX])
+        kept = [entry for at, entry in enumerate(entries) if at not in skipped]
+        return kept, start + len(entries)
 
     def of_task(self, stage: int, index: int) -> bytes:
         """Return the concatenated prints of one task that are still in the buffer."""

@@ -18,6 +18,7 @@ from grid.storage.job_output import (
     CHUNK_BYTES_MAX,
     PRINT_ENTRY_BYTES,
     PROGRESS_S,
+    STDOUT_COPIES_MAX,
     JobOutput,
     Prints,
 )
@@ -226,3 +227,15 @@ def test_notices_of_the_grid_keep_their_places_after_a_restart(tmp_path: Path) -
         shown, at = shown + body, {"stdout": sum(answer.stdout), "stderr": sum(answer.stderr)}
     assert answer.final
     assert shown == b"".join(data for _, data in pieces)
+
+
+def test_flood_of_stdout_copies_is_thinned_out_but_stderr_is_not() -> None:
+    prints = Prints()
+    count = 3 * STDOUT_COPIES_MAX
+    for task in range(count):
+        prints.add(P, 0, task, 1, b"out")
+        prints.add(P, 0, task, 2, b"err")
+    entries, following = prints.after(0, CHUNK_BYTES_MAX)
+    assert following == 2 * count
+    assert [each.task for each in entries if each.fd == 2] == [*range(count)]
+    assert [each.task for each in entries if each.fd == 1] == [*range(count)][-STDOUT_COPIES_MAX:]

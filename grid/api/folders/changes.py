@@ -24,7 +24,7 @@ import pickle
 import stat
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from io import BufferedWriter, FileIO
 from os import lstat  # This is the function without the grid's patches.
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -363,16 +363,16 @@ def read_blob(blob: large_files.Blob) -> Any:
     return read(requests.current().fetch(*blob))
 
 
-def open_inodes(root: str, *modes: int) -> dict[int, str]:
+def open_inodes(root: str, *modes: int, among: Container[int] | None = None) -> dict[int, str]:
     """Find the files below `root` that this process has open. Return a map from inode to name.
 
     `modes` selects access modes such as `os.O_RDWR`. By default, all files that are open for
-    writing are returned.
+    writing are returned. Naming the only inodes of interest (`among`) saves time.
     """
     modes = modes or (os.O_WRONLY, os.O_RDWR)
     return {
         inode: os.path.relpath(path, root)
-        for path, inode, mode in open_files(root)
+        for path, inode, mode in open_files(root, among)
         if mode in modes
     }
 

@@ -181,17 +181,20 @@ class Folder:
 
     # ---- tasks ----
 
-    def touched(self) -> bool:
+    def touched(self, by_programs: bool = True) -> bool:
         """Return True if a task may have changed a file since the last `take`.
 
         Also return True if a task has looked for a file, or has written outside the job's folder,
-        and that has yet to be reported.
+        and that has yet to be reported. Other programs' calls that have changed no file count only
+        with `by_programs`, which costs a system call.
         """
         # Check what is already collected: events, listed folders and writes outside the copy.
         if self.copy.since_task or self.copy.watch.listings.found or outside_writes.current.new:
             return True
-        # Then check for unread inotify events, new lookups, and opened temporary files.
-        return not self.copy.quiet() or opens.has_news() or bool(temporary.opened)
+        # Then check for new lookups, opened temporary files, and unread inotify events.
+        if opens.seen or temporary.opened or not self.copy.quiet():
+            return True
+        return by_programs and opens.has_reports()
 
     def changed(self) -> Changed:
         """Return the state of each name that has changed since the last `take`. Undo nothing."""
@@ -320,7 +323,8 @@ class Folder:
             file_changes, changed = self._split_unfinished(changed, *unfinished)
             restrictive_modes, damaged, reads = [], {}, []
         # 2. Describe each change while the task's version is still on disk.
-        writing_inodes = open_inodes(copy.root)
+        changed_inodes = {state.inode for state in changed.values() if state}
+        writing_inodes = open_inodes(copy.root, among=changed_inodes)
         read_names = self._read_first(events, changed)
         # We saw the task read or open these files, so an `EDIT` of one is certain. Any other `EDIT`
         # is a guess, which `kinds.compared` may turn into an append or a rewrite below.

@@ -329,9 +329,9 @@ def note_missing(path: str) -> None:
     record(open_log.SOUGHT, path)
 
 
-def has_news() -> bool:
-    """Return True if a lookup may have been recorded since the last `forget`."""
-    return bool(seen) or (sees_programs and exists(_log))
+def has_reports() -> bool:
+    """Return True if the kernel has reported calls that `complete` has yet to add."""
+    return sees_programs and exists(_log)
 
 
 def complete() -> None:

@@ -26,13 +26,15 @@ the files that the tasks wrote.
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import os
 import pickle
 import struct
 import types
 from collections.abc import Callable, Iterable, Sequence
-from itertools import repeat
+from itertools import accumulate, repeat
+from operator import itemgetter
 from typing import Any, NamedTuple, TypeAlias
 
 from grid.api.call_types import BlobNames, Function
@@ -47,8 +49,8 @@ from grid.api.pickling.values import (
     OUT_OF_BAND_BYTES,
     BlobRead,
     Pickled,
+    RecordPickler,
     is_large,
-    pickle_records,
     pickle_value,
 )
 from grid.ipc.frames import size_of
@@ -80,6 +82,8 @@ GATHERED_BYTES_MAX = 4 << 20
 """Large results share a segment up to this size. Passing a segment from a worker to the script
 costs as much as copying a few megabytes.
 """
+RECORDS_MIN = 64
+"""This many items in a segment or a bundle are small ones, which are worth trying as records."""
 
 GENERATORS = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
 _RESULT_LOAD_ERROR = "the task's result", UnpicklableResult
@@ -163,10 +167,16 @@ class SegmentWriter:
         """
         if self._pending_scalars or not SCALARS.isdisjoint(map(type, values)):
             return 0
-        pickles = pickle_records(values, size_max - self.size - CHUNK.size * len(values))
+        pickles: list[bytes] = []
+        size = self.size
+        for pickled in map(RecordPickler().dumps, values):
+            if pickled is None or size + CHUNK.size + len(pickled) >= size_max:
+                break
+            size += CHUNK.size + len(pickled)
+            pickles.append(pickled)
         self._rows += map(CHUNK.pack, map(len, pickles), repeat(0), repeat(0))
         self._parts += pickles
-        self.size += sum(map(len, pickles)) + CHUNK.size * len(pickles)
+        self.size = size
         self.count += len(pickles)
         return len(pickles)
 
@@ -432,6 +442,13 @@ def _load_chunks(
     end_index). Its `scalar_count` is 0 if it holds a single item instead of a list of scalars.
     """
     loads = pickle.loads
+    # Records come by the thousand, and the loop below would take as long as unpickling them. It
+    # still explains an error.
+    if len(rows) >= RECORDS_MIN and not (out_of_band or any(map(itemgetter(1), rows))):
+        ends = [*accumulate(map(itemgetter(0), rows), initial=start)]
+        chunks = map(view.__getitem__, map(slice, ends[lo:hi], ends[lo + 1 :]))
+        with contextlib.suppress(Exception):
+            return [*map(loads, chunks)]
     items: list[Any] = []
     index = first_buffer = 0
     for length, scalar_count, buffer_count in rows:

@@ -15,14 +15,12 @@ be fetched before the task starts.
 
 from __future__ import annotations
 
-import contextlib
 import io
 import pickle
 import sys
 import threading
 import types
 import weakref
-from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
@@ -290,33 +288,32 @@ def pickle_value(value: Any, table: ClassTable, joined: Arrays | None = None) ->
     return item
 
 
-class _RecordPickler(pickle.Pickler):
-    """The standard pickler for built-in data alone. It never runs the user's code."""
+class RecordPickler(pickle.Pickler):
+    """Pickles *records*, which are small values that hold only built-in data.
+
+    A record gets the same bytes as from `pickle_value`, in less than half the time. None of the
+    user's code runs.
+    """
+
+    def __init__(self) -> None:
+        self._parts: list[bytes] = []
+        super().__init__(types.SimpleNamespace(write=self._parts.append), 5)
 
     def reducer_override(self, obj: Any) -> Any:
         raise pickle.PicklingError(f"a {type(obj).__name__} needs _PlainPickler")
 
-
-def pickle_records(values: Iterable[Any], size_max: int) -> list[bytes]:
-    """Return what `pickle_value` would for the leading values that hold only built-in data.
-
-    The pickles have less than `size_max` bytes in all. The caller must pass the next value to
-    `pickle_value`, which takes over twice as long for a small record, and reports any error.
-    """
-    parts: list[bytes] = []
-    pickler = _RecordPickler(types.SimpleNamespace(write=parts.append), 5)
-    count = size = 0
-    with contextlib.suppress(*_PICKLING_ERRORS):
-        for value in values:
-            pickler.dump(value)
-            pickler.clear_memo()
-            size += len(parts[-1])
-            # Only a large pickle has several parts.
-            if size >= size_max or len(parts) > count + 1:
-                break
-            count += 1
-    del parts[count:]
-    return [] if needs_rewriting(b"".join(parts)) else parts
+    def dumps(self, value: Any) -> bytes | None:
+        """Return a record's pickle. For any other value, return None, and become unusable."""
+        try:
+            self.dump(value)
+        # `pickle_value` meets the same error, if it is one, and reports it.
+        except Exception:
+            return None
+        self.clear_memo()
+        data = self._parts.pop()
+        # Only a large pickle has several parts.
+        is_small = len(data) <= _IDLE_AFTER_BYTES_MAX and not self._parts
+        return data if is_small and not needs_rewriting(data) else None
 
 
 def _needs_attention(previous: Any, part: Any) -> bool:

@@ -61,6 +61,10 @@ SEGMENT_BYTES = 64 << 10
 """The size at which a segment is cut. It is small because another machine must fetch a whole
 segment to run any of its tasks.
 """
+LONE_INLINE_BYTES_MAX = 128 << 10
+"""The arguments of one task don't take the socket above this size. On that way they would be copied
+five times, whereas a worker maps shared memory or a file.
+"""
 CREDIT_BYTES = 128 << 10
 """The number of result bytes that are read before credit is sent. The peer sends several times this
 amount without waiting for credit, so the delay doesn't stall it.
@@ -235,7 +239,7 @@ class Stage(open_stages.Stage):
         # shared memory if that has room, or else in a file (`spool`).
         path = ""
         is_shared = False
-        if size > wire.INLINE_BYTES_MAX:
+        if size > (LONE_INLINE_BYTES_MAX if counts == (1,) else wire.INLINE_BYTES_MAX):
             path = self.session.shared_memory.write(parts, size)
             is_shared = bool(path)
             try:

@@ -62,7 +62,7 @@ from grid.api.folders.merging import lookups, temporary
 from grid.api.pickling import paths, serialize
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.unsendable import unpicklable
-from grid.api.pickling.values import OUT_OF_BAND_BYTES
+from grid.api.pickling.values import OUT_OF_BAND_BYTES, RecordPickler
 from grid.api.ref_cache import cache
 from grid.api.session import interruptions
 from grid.api.session.session import Session
@@ -120,6 +120,7 @@ QUICK_US: Final = 5_000
 NAME_CHARS_MAX: Final = 1_000
 SCALAR_TYPES: Final = frozenset({int, float, bool, type(None)})
 """The types of results that are small and immutable. Such results are pickled later, in bulk."""
+RECORD_TYPES: Final = frozenset({dict, list, tuple})
 assert FLUSH_BYTES <= OUT_OF_BAND_BYTES
 assert FLUSH_BYTES < INLINE_BYTES_MAX <= wire.INLINE_BYTES_MAX
 
@@ -175,6 +176,8 @@ class Reporter:
         self._charged_until_ns = 0
         """A report says how long its tasks took. The next one counts from this time."""
         self._writer = serialize.ResultWriter()
+        self._records: RecordPickler | None = None
+        """The quick way to pickle results, until one of the bundle's is no record."""
         self._has_objects = False
         """True if `_writer` has a result that is not among the `SCALAR_TYPES`."""
         self._unsent_reports: list[tuple[wire.Done | wire.Failed, list[wire.Buffer]]] = []
@@ -207,6 +210,9 @@ class Reporter:
             self._first_unreported = self.taken_until = run.lo
             self._bundle_end = run.hi
             self._sent_reads.clear()
+            # Finding out that a result is no record may cost as much as pickling it.
+            are_many = run.hi - run.lo >= serialize.RECORDS_MIN
+            self._records = RecordPickler() if are_many else None
             self._has_failed = False
             self._charged_until_ns = time.monotonic_ns()
             self.flush_at_ns = self._charged_until_ns + FLUSH_NS + 1000 * run.expected_us
@@ -241,10 +247,17 @@ class Reporter:
         with self._lock:
             if self.scalars:
                 self._pickle_scalars()
+            self._has_objects = True
+            if self._records is not None and type(value) in RECORD_TYPES:
+                if record := self._records.dumps(value):
+                    self._writer.add_pickled(record)
+                    if self._writer.size >= FLUSH_BYTES:
+                        self.flush()
+                    return
+                self._records = None
             # Classes that this result is the first to pickle get ids derived from this task.
             set_namespace(self._session.setup.job, self._run.stage, index)
             large_writer = None
-            self._has_objects = True
             try:
                 if self.stores_results:
                     # A result of that size gets a writer of its own. Any other one gives None.

@@ -365,6 +365,8 @@ class TaskLoop:
         scalars = reporter.scalars
         scalar_types = reporter.scalar_types
         stdout_size = self.prints.file_end
+        open_files = self._open_files
+        job_folder = self._job_folder
         arguments = iter(items)
         # The peer enforces a time limit from `cell[1]`, so each timed task needs its own group.
         one_at_a_time = run.timed
@@ -400,7 +402,8 @@ class TaskLoop:
                 if type(value) in scalar_types:
                     scalars.append(value)
                 else:
-                    self._take_files(index)
+                    if open_files.files or (job_folder and job_folder.touched(by_programs=False)):
+                        self._take_files(index)
                     reporter.add_result(index, value)
                     del value
             now_ns = stopwatch.ended(group.stop)

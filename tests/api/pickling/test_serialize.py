@@ -427,3 +427,13 @@ def test_large_buffer_in_a_later_record_stays_outside_the_pickle() -> None:
     records = [{"data": b""}, {"data": pickle.PickleBuffer(bytes(1 << 20))}]
     chunks = serialize.chunks_of(b"".join(serialize.dump_segment(records)[0]))[2]
     assert [len(buffers) for _, _, buffers in chunks] == [0, 1]
+
+
+def test_many_records_load_in_any_range_and_a_later_object_ends_their_quick_path() -> None:
+    records = [{"number": number, "parts": [number]} for number in range(3 * serialize.RECORDS_MIN)]
+    records[100] = {"number": complex(1, 2), "kind": Exception}
+    writer = serialize.SegmentWriter()
+    assert writer.add_records(records, 1 << 20) == 100
+    data = joined(serialize.dump_segment(records)[0])
+    assert serialize.load_segment(data).items == records
+    assert serialize.load_segment(data, 70, 150).items == records[70:150]
