@@ -60,6 +60,27 @@ READS = (
     "import glob, pathlib\ndef work(name): return len(pathlib.Path(name).read_text().split())",
     "sorted(glob.glob('texts/*/*.txt'))",
 )
+MILLISECOND = "def work(n): return sum(k * k for k in range(20_000)) + n", "range(SIZE)"
+FRAMES = (
+    "import numpy, pandas\ndef work(frame): return frame.assign(twice=frame.once * 2)",
+    "[pandas.DataFrame({'once': numpy.arange(125_000) + n}) for n in range(SIZE)]",
+)
+ARRAYS = "import numpy\ndef work(n): return numpy.full(2_500_000, float(n))", "range(SIZE)"
+SHORT_MAPS = """
+def work(x): return x / 2 + sum(k * k for k in range(20_000)) % 7
+if __name__ == '__main__':
+    {}
+    points = [1, 2, 3, 4]
+    for _ in range({}): points = list(pool.map(work, points))
+    print(points)
+"""
+SEARCH = """
+from sklearn import datasets, ensemble, model_selection
+X, y = datasets.make_classification(2000, 30, random_state=0)
+trees = ensemble.RandomForestClassifier(40, random_state=0)
+leaves = dict(min_samples_leaf=range(1, {} + 1))
+print(model_selection.GridSearchCV(trees, leaves, n_jobs=2).fit(X, y).best_params_)
+"""
 WINDOWS = """
 import grid
 def parse(line):
@@ -118,6 +139,20 @@ def mapped(work: tuple[str, str], way: str, start: str, folder: Path, size: int)
     # A pool's workers may tear each other's lines apart, so only the bytes are counted.
     around = "find . -name '*.out' -delete; {} | wc -c; find . -name '*.out' | wc -l"
     return around.format("python other.py"), around.format(f"{start} ours.py")
+
+
+def short_maps(folder: Path, size: int) -> Lines:
+    """Prepare an optimiser's loop, in which each map needs the results of the previous one."""
+    pool = "import multiprocessing; pool = multiprocessing.Pool(2)"
+    (folder / "other.py").write_text(SHORT_MAPS.format(pool, size))
+    (folder / "ours.py").write_text(SHORT_MAPS.format("import grid as pool", size))
+    return "python other.py", "grid submit ours.py"
+
+
+def search(folder: Path, size: int) -> Lines:
+    """Prepare an unedited search of scikit-learn."""
+    (folder / "ours.py").write_text(SEARCH.format(size))
+    return "python ours.py", "grid submit --as-is ours.py"
 
 
 def printing_script(folder: Path, size: int) -> Lines:
@@ -197,6 +232,12 @@ ROWS = {
     "submit: an executor": Row("Pool", 40_000, partial(mapped, RECORDS, "executor", "grid submit")),
     "connect: records": Row("Pool", 40_000, partial(mapped, RECORDS, "connect", "python")),
     "shell: records": Row("Pool", 40_000, partial(mapped, RECORDS, "map", "grid shell -- python")),
+    "submit: integers": Row("Pool", 200_000, partial(mapped, SQUARES, "map", "grid submit")),
+    "submit: tasks of 1 ms": Row("Pool", 1_000, partial(mapped, MILLISECOND, "map", "grid submit")),
+    "submit: short maps": Row("Pool", 100, short_maps),
+    "submit: frames of 1 MB": Row("Pool", 20, partial(mapped, FRAMES, "map", "grid submit")),
+    "submit: results of 20 MB": Row("Pool", 4, partial(mapped, ARRAYS, "map", "grid submit")),
+    "submit --as-is: a search": Row("joblib", 1, search),
     "submit: tasks that print": Row("Pool", 10_000, partial(mapped, PRINTS, "map", "grid submit")),
     "submit: tasks that write": Row("Pool", 500, partial(mapped, WRITES, "map", "grid submit")),
     "submit: tasks that read": Row("Pool", 500, partial(mapped, READS, "map", "grid submit")),

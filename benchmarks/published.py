@@ -19,6 +19,8 @@ from pathlib import Path
 COMMANDS = {
     "goals": "benchmarks rivals --only round_trip small_maps max_workers eff_1ms map array results "
     "--engines grid pool loky ray --rounds 5",
+    "laptop": "benchmarks rivals --only round_trip small_maps submits map eff_1ms results "
+    "--engines grid-laptop grid-apart pool ray-apart --rounds 3",
     "map": "benchmarks rivals --only map --engines grid ray --rounds 5",
     "dask": "benchmarks rivals --only round_trip eff_1ms map array results --engines dask --rounds 1",
     "others": "benchmarks rivals --only submits chain tree actor cold memory "

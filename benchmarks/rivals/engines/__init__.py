@@ -13,6 +13,8 @@ if TYPE_CHECKING:
 
 ENGINES = {
     "grid": "grid:Durable",
+    "grid-laptop": "grid:Laptop",
+    "grid-apart": "grid:Apart",
     "grid-3": "grid:Three",
     "grid-files": "grid:Files",
     "embedded": "embedded:Embedded",
@@ -20,6 +22,7 @@ ENGINES = {
     "loky": "loky:Loky",
     "dask": "dask:Dask",
     "ray": "ray:Ray",
+    "ray-apart": "ray:Apart",
     "parsl": "parsl:Parsl",
     "spark": "spark:Spark",
     "duckdb": "duckdb:DuckDB",
@@ -27,8 +30,8 @@ ENGINES = {
     "bare": "bare:Bare",
     "serial": "serial:Serial",
 }
-OURS = ("grid", "grid-3", "grid-files", "embedded")
-RIVALS = ("pool", "loky", "dask", "ray", "parsl", "spark")
+OURS = ("grid", "grid-laptop", "grid-apart", "grid-3", "grid-files", "embedded")
+RIVALS = ("pool", "loky", "dask", "ray", "ray-apart", "parsl", "spark")
 """The general-purpose engines for Python code, with which the grid competes.
 
 The other entries of `ENGINES` that aren't ours serve only for reference. `bare` and `serial` show

@@ -5,8 +5,7 @@ All peers run on this machine. Each layout is a fresh grid with its own data fol
 - durable: One peer has the workers. Two more peers run no tasks and store the job's log.
 - three: Three peers share the tasks, with one worker each.
 - alone: There is one peer, so it shares no memory with other peers.
-- apart: The submitter has no workers and a second peer has them all, so that all data crosses the
-  transport.
+- laptop: The submitter has no workers, and a second peer of the same owner has them all.
 - many: There are N peers with M workers each.
 """
 
@@ -19,7 +18,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from benchmarks.rivals import processes, work
-from benchmarks.rivals.engines.base import ALL, GRAPHS, IDLE_S, SHAPES, timed_line
+from benchmarks.rivals.engines.base import ALL, BYTES, CALLS, GRAPHS, IDLE_S, SHAPES, timed_line
 from benchmarks.rivals.engines.scripted import Scripted, wait_until
 from tests.e2e.grids import PROGRAM, Grid, Peer
 
@@ -70,9 +69,10 @@ class Durable(Scripted):
             self.submitter = grid.found(slots=slots)
             for _ in range(nodes - 1):
                 grid.join(self.submitter, slots=slots)
-        elif layout == "apart":
+        elif layout == "laptop":
             self.submitter = grid.home().start("--no-work")
-            grid.join(self.submitter, slots=self.workers)
+            invite = self.submitter("invite", "--same-owner", "--json").json["invite"]
+            grid.home().start(invite, slots=self.workers)
         elif layout == "three":
             self.submitter = grid.found(slots=1)
             grid.join(self.submitter)
@@ -89,6 +89,10 @@ class Durable(Scripted):
 
     def command(self, options: list[str]) -> tuple[list[str], dict[str, str]]:
         return [*PROGRAM, "submit", *options], self.submitter.environment()
+
+    def options(self, measure: str, params: dict[str, Any]) -> list[str]:
+        stays = ["--script-on", "here"] if measure == "sent" else []
+        return [*super().options(measure, params), *stays]
 
     def kill_worker(self, pid: int) -> None:
         assert self.submitter.process is not None
@@ -110,7 +114,9 @@ class Durable(Scripted):
             self.lay_out(self.layout)
         found = super().values(row, measure, params)
         shown = self.submitter.show("last")
-        if shown["epoch"] > 1 and measure not in TIMED_OUTSIDE:
+        # A script that moves to its work starts in the second epoch.
+        first_epoch = 1 if shown["leader"] == self.submitter.id or self.layout != "laptop" else 2
+        if shown["epoch"] > first_epoch and measure not in TIMED_OUTSIDE:
             raise RuntimeError(
                 f"another peer took the job over (epoch {shown['epoch']}): what its script timed is a replay"
             )
@@ -197,9 +203,26 @@ class Durable(Scripted):
         from benchmarks.rivals import blob
 
         found = blob.measure(megabytes)
-        self.lay_out("apart")
+        self.lay_out("laptop")
         whole = self.script("sent", {"megabytes": min(megabytes, 256), "count": count})
         return {**found, "job_mb_s": whole["mb_s"], "job_first_mb_s": whole["first_mb_s"]}
+
+
+class Laptop(Durable):
+    """Submits from a machine without workers, as the README's user does. The script moves."""
+
+    name = "grid-laptop"
+    layout = "laptop"
+    rows: ClassVar[frozenset[str]] = CALLS | SHAPES | GRAPHS | BYTES | {"cold"}
+
+
+class Apart(Laptop):
+    """Keeps the script on the laptop, so that each call crosses the transport."""
+
+    name = "grid-apart"
+
+    def options(self, measure: str, params: dict[str, Any]) -> list[str]:
+        return [*super().options(measure, params), "--script-on", "here"]
 
 
 class Three(Durable):

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from benchmarks.rivals import work
-from benchmarks.rivals.engines.base import ALL, GRAPHS, Engine
+from benchmarks.rivals.engines.base import ALL, BYTES, CALLS, GRAPHS, Engine
 
 STORE_BYTES = 2 << 30
 STORE_MANY_BYTES = 100 << 20
@@ -38,6 +38,7 @@ class Ray(Engine):
     modules = ("ray",)
     packages = ("ray",)
     rows = ALL | GRAPHS | {"small_maps", "many_workers"}
+    actor_cpus = 0.0
 
     def start(self) -> None:
         ray = self._import()
@@ -48,23 +49,27 @@ class Ray(Engine):
         )  # fmt: skip
 
     def start_many(self, nodes: int, slots: int) -> None:
+        self.start_nodes([slots] * nodes, STORE_MANY_BYTES)
+
+    def start_nodes(self, slots: Sequence[int], store_bytes: int) -> None:
+        """Start a node for each number of slots. The driver runs on the first."""
         ray = self._import()
         from ray.cluster_utils import Cluster
 
         self.nodes = Cluster(
             initialize_head=True,
             head_node_args={
-                "num_cpus": slots,
-                "object_store_memory": STORE_MANY_BYTES,
+                "num_cpus": slots[0],
+                "object_store_memory": store_bytes,
                 "include_dashboard": False,
                 "node_ip_address": ADDRESS,
             },
         )
-        for _ in range(nodes - 1):
+        for count in slots[1:]:
             self.nodes.add_node(
                 wait=False,
-                num_cpus=slots,
-                object_store_memory=STORE_MANY_BYTES,
+                num_cpus=count,
+                object_store_memory=store_bytes,
                 node_ip_address=ADDRESS,
             )
         self.nodes.wait_for_nodes(timeout=NODES_READY_S)
@@ -83,7 +88,7 @@ class Ray(Engine):
         if self._pool is None:
             from ray.util.multiprocessing import Pool
 
-            self._pool = Pool(self.workers, ray_remote_args={"num_cpus": 0})
+            self._pool = Pool(self.workers, ray_remote_args={"num_cpus": self.actor_cpus})
         return self._pool
 
     def stop(self) -> None:
@@ -129,3 +134,19 @@ class Ray(Engine):
 
     def checksum(self, array: Any) -> int:
         return int(self.result(self.submit(work.checksum, self.ray.put(array))))
+
+
+class Apart(Ray):
+    """Ray with its driver on a node without workers, like a laptop."""
+
+    name = "ray-apart"
+    rows = CALLS | GRAPHS | BYTES | {"small_maps"}
+    actor_cpus = 0.001
+    """Actors that reserve nothing could run on the driver's node."""
+
+    def start(self) -> None:
+        self.start_nodes([0, self.workers], STORE_BYTES)
+
+    def stop(self) -> None:
+        super().stop()
+        self.nodes.shutdown()
