@@ -450,10 +450,12 @@ def _members(client: Client | None, options: JobOptions) -> Members:
     if client:
         needs = {"tags": options.get("tags") or [], "gpus": options.get("gpus") or 0}
         return client.ask(Members, "capacities", **needs)
+    from grid.ipc.shares import for_owner
     from grid.peer.policy.shares import parse_shares, shares_in_environment
     from grid.worker.sandbox.probe import probe
 
-    shares = [share.removesuffix(":rw") for share in parse_shares(shares_in_environment())]
+    plain_shares = for_owner(parse_shares(shares_in_environment()), b"")
+    shares = [share.removesuffix(":rw") for share in plain_shares]
     return Members([], shares, shares, shows_all=not probe().bwrap)
 
 

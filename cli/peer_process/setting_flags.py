@@ -80,7 +80,8 @@ class SettingFlags(Flags, frozen=True):
     )
     share: Repeated = _jobs(
         metavar="PATH[:rw]",
-        help="Let jobs read this folder, or also write it with :rw. Repeatable. "
+        help="Let jobs read this folder, or also write it with :rw. For only one owner's jobs, "
+        "write :ro@ID or :rw@ID. Repeatable. "
         'The folders replace those shared before. Use "" to share nothing.',
     )
     allow_network: bool | None = _jobs(

@@ -188,7 +188,7 @@ class JoinOptions(msgspec.Struct, frozen=True):
     yields_gpus: bool | None = None
     """False if jobs get a GPU even while a program outside the grid computes on it."""
     shares: tuple[str, ...] | None = None
-    """The folders that sandboxed jobs may access, each as PATH (read-only) or PATH:rw."""
+    """The folders that sandboxed jobs may access (see `grid.ipc.shares`)."""
     name: str | None = None
     no_work: bool | None = None
     discovery: bool | None = None

@@ -205,7 +205,7 @@ class Offer(Message, tag=170, frozen=True):
     free_memory_bytes: Amount = 0
     free_gpus: Gpus = 0.0
     shares: tuple[str, ...] = ()
-    """The folders that the machine shares with jobs, each as "PATH" or "PATH:rw"."""
+    """The folders that the machine shares with jobs (see `grid.ipc.shares`)."""
     pending: ReservedJobs = ()
     """The jobs whose reservations wait for their turn."""
     granted: ReservedJobs = ()

@@ -13,9 +13,10 @@ machine that fits it. Only the second wait counts, so 40 s remain when the job i
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import AnyStr, Final, TypeAlias
 
+from grid.ipc.shares import for_owner, unshared
 from grid.protocol import codec
 from grid.protocol.job import JobSpec, Placement, first_leader
 from grid.protocol.lifecycle import Event, Phase
@@ -84,35 +85,18 @@ def needs_of(spec: JobSpec) -> Resources:
     return Resources(max(1, options.cpus), options.memory_bytes, spec.gpus, frozenset(options.tags))
 
 
-def meets(peer: bytes, offer: Offer, placement: Placement) -> bool:
+def meets(peer: bytes, offer: Offer, placement: Placement, owner: bytes) -> bool:
     """Return True if a machine is the one that `placement` names, or else has all it asks for."""
     if placement.on:
         return peer == placement.on
     has_tags = all(tag in offer.tags for tag in placement.tags)
-    return has_tags and not missing_shares(placement, offer.shares)
+    return has_tags and not unshared(placement.shares, for_owner(offer.shares, owner))
 
 
-def missing_shares(placement: Placement | None, shares: Collection[str]) -> list[str]:
-    """Return the paths of the submitter's shared folders that a machine with `shares` lacks."""
-    return unshared(placement.shares if placement else (), shares)
-
-
-def unshared(wanted: Iterable[str], shares: Collection[str]) -> list[str]:
-    """Return the paths of those `wanted` folders that a machine with `shares` lacks."""
-    return [each.removesuffix(":rw") for each in wanted if not _has_share(shares, each)]
-
-
-def _has_share(shares: Collection[str], wanted: str) -> bool:
-    """Return True if a machine shares this folder or one above it, with at least its rights.
-
-    A share is "PATH" if it is read-only, and otherwise "PATH:rw". So "/data:rw" covers "/data/a".
-    """
-    for share in shares:
-        folder = share.removesuffix(":rw").rstrip("/")
-        has_rights = share.endswith(":rw") or not wanted.endswith(":rw")
-        if has_rights and f"{wanted.removesuffix(':rw')}/".startswith(f"{folder}/"):
-            return True
-    return False
+def missing_shares(spec: JobSpec, offer: Offer) -> list[str]:
+    """Return the paths of the submitter's shared folders that a machine doesn't show to a job."""
+    wanted = spec.placement.shares if spec.placement else ()
+    return unshared(wanted, for_owner(offer.shares, spec.owner))
 
 
 def reserved_for(spec: JobSpec) -> Resources:

@@ -29,6 +29,7 @@ from dht.core.callbacks import Clock, NameOf
 from dht.core.identity import PeerId, short_id
 from dht.supervision import Nursery
 from grid.ipc import secrets, wire
+from grid.ipc.shares import for_owner
 from grid.platform.stubs import Table
 from grid.protocol.errors import PeerError
 from grid.protocol.job import JobId, JobSpec, OutputFile
@@ -142,6 +143,8 @@ class Services:
     """Each workspace adds the name under which it protects blobs from deletion (`JobData.owner`). A
     job's workspaces share that name, so only the last one to close releases the blobs.
     """
+    _latest_owner: bytes = b""
+    """The sandboxes that are started ahead get this owner's shares."""
     _folder_numbers: Iterator[int] = field(default_factory=itertools.count)
     _stat_limiter: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
 
@@ -169,7 +172,11 @@ class Services:
 
         The marker is a folder on the shared file system that holds the job's folder leases.
         """
-        return Marker(job, spec.in_place, self.shares) if spec.in_place else None
+        return Marker(job, spec.in_place, self.shares, spec.owner) if spec.in_place else None
+
+    def shares_for(self, spec: JobSpec) -> tuple[str, ...]:
+        """Return the plain forms of the shares that a job gets here."""
+        return for_owner((share.text for share in self.shares), spec.owner)
 
     def workspaces_of(self, job: JobId) -> list[Workspace]:
         """Return the job's open workspaces, oldest first."""
@@ -190,7 +197,7 @@ class Services:
         return await trio.to_thread.run_sync(unanswered, self.shares, abandon_on_cancel=True)
 
     async def sandbox_spec(
-        self, network: bool = False, trusted: bool = False, readable: tuple[str, ...] = ()
+        self, owner: bytes, network: bool, trusted: bool, readable: tuple[str, ...] = ()
     ) -> SandboxSpec | None:
         """Return the sandbox settings for a new workspace, or None if this peer has no sandbox.
 
@@ -201,6 +208,8 @@ class Services:
         """
         if self.sandbox is None:
             return None
+        self._latest_owner = owner
+        sandbox = self.sandbox.for_job(trusted, owner)
         # A job without network access has no legitimate use for secrets such as passwords.
         if network and trusted:
             # `jobs.parent` is the peer's home.
@@ -222,25 +231,24 @@ class Services:
             if network:
                 certificates = await in_thread(network_settings.certificate_files, trusted)
             readable += certificates
-            identities = await in_thread(self.sandbox.identities, certificates, silent_shares)
+            identities = await in_thread(sandbox.identities, certificates, silent_shares)
         return SandboxSpec(
-            self.sandbox.for_job(trusted),
+            sandbox,
             self.new_folder(),
             network,
             readable,
             limits=self.limits,
             identities=identities,
             unanswered=silent_shares,
-            allows_setgid=trusted and self.sandbox.has_writable_shares,
+            allows_setgid=trusted and sandbox.has_writable_shares,
         )
 
     async def usual_sandbox_specs(self) -> list[SandboxSpec | None]:
         """Return the settings of the kinds of sandbox that submitted jobs usually get here."""
-        specs = [await self.sandbox_spec(trusted=True)]
+        spec_of = partial(self.sandbox_spec, self._latest_owner)
+        specs = [await spec_of(network=False, trusted=True)]
         if self.sandbox is not None and self.allows_network:
-            specs += [
-                await self.sandbox_spec(network=True, trusted=trusted) for trusted in (True, False)
-            ]
+            specs += [await spec_of(network=True, trusted=trusted) for trusted in (True, False)]
         return specs
 
 

@@ -46,6 +46,7 @@ import trio
 from dht.core.identity import short_id
 from grid.ipc import dotenv_templates, exposure_flags, patterns, wire
 from grid.ipc.phrases import command
+from grid.ipc.shares import unshared
 from grid.platform import executables, notifications, open_filter, resources
 from grid.platform.stubs import Table, can_exist_in
 from grid.protocol.env_encryption import decrypt_env
@@ -53,7 +54,6 @@ from grid.protocol.errors import PeerError, RefusedError, in_one_line
 from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, grace_of, kind_of
 from grid.protocol.job_needs import release_in
 from grid.protocol.limits import HEARTBEAT_S
-from grid.protocol.queueing import unshared
 from grid.protocol.reports import trace
 from grid.protocol.traits import Trait
 from grid.storage import payload as payloads
@@ -475,7 +475,8 @@ class _Builder:
             grace_s=grace_of(spec),
             is_shell=Trait.SHELLS in spec.needs,
             tmpdir=self._tmpdir,
-            is_strict=spec.options.network or any(share.is_writable for share in services.shares),
+            is_strict=spec.options.network
+            or any(share.endswith(":rw") for share in services.shares_for(spec)),
             machine_tmpdir="" if self._sandbox_spec else os.path.dirname(self._tmpdir),
         )
 
@@ -640,7 +641,7 @@ async def check_runnable(
     mismatches = [executables.why_foreign(each, "the job's code") for each in spec.platforms]
     if mismatches and all(mismatches):
         raise RefusedError(mismatches[0])
-    for folder in unshared(spec.linked, [share.text for share in services.shares]):
+    for folder in unshared(spec.linked, services.shares_for(spec)):
         if services.sandbox or not await trio.Path(folder).exists():
             raise RefusedError(
                 f"the job needs the shared folder {folder}: type there "
@@ -718,8 +719,9 @@ async def _choose_sandbox(
 
     A fork server is the process from which a job's workers are forked.
     """
+    readable = () if caller is None else (caller.workdir,)
     sandbox_spec = await services.sandbox_spec(
-        spec.options.network, services.trusts(spec), () if caller is None else (caller.workdir,)
+        spec.owner, spec.options.network, services.trusts(spec), readable
     )
     # A cache could make honest machines disagree about a result.
     has_cache = Trait.CACHE in spec.needs and not spec.options.verify
@@ -782,7 +784,7 @@ def installer_for(job: JobId, spec: JobSpec, services: Services) -> Installer:
     from grid.worker.processes.installer import Installer
 
     may_build = services.allows_network or services.trusts(spec)
-    sandbox = services.sandbox and services.sandbox.for_job(services.trusts(spec))
+    sandbox = services.sandbox and services.sandbox.for_job(services.trusts(spec), spec.owner)
     return Installer(sandbox, services.limits, may_build, services.members(job, spec))
 
 

@@ -190,6 +190,16 @@ class Trust(Struct):
     """Why this machine has no sandbox and whose jobs it runs, or `""` if it has one."""
 
 
+class Access(Struct):
+    """What one machine lets jobs reach."""
+
+    name: str
+    shares: list[str]
+    """All its values of `--share`, including those for other owners."""
+    has_sandbox: bool
+    allows_network: bool
+
+
 class Members(Struct):
     """The answer to "capacities", whose rows have only the machines' resources."""
 
@@ -202,6 +212,10 @@ class Members(Struct):
     """True if one of those machines has no sandbox, or if there is no such machine to judge by."""
     is_trusted: bool = True
     """True if all of those machines trust this machine's jobs."""
+    access: list[Access] = []
+    """An entry for each of those machines."""
+    owner: str = ""
+    """The id of this machine's owner."""
 
 
 class Cleaned(Struct):

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 import platformdirs
 
 from grid.ipc.answers.machines import Check
+from grid.ipc.shares import limited, split
 from grid.peer.home import ConfigError, Home, JoinOptions
 from grid.worker.sandbox.mount_guard import is_within
 from grid.worker.sandbox.probe import Probe
@@ -22,18 +23,19 @@ from grid.worker.sandbox.shares import Share, resolved, unanswered, unseen_mount
 
 
 def parse_shares(texts: Iterable[str]) -> tuple[str, ...]:
-    """Return each "PATH" or "PATH:rw" with its path made absolute. Empty strings are skipped.
+    """Return each value of `--share` with its path made absolute. Empty strings are skipped.
 
     Raises ConfigError if a path doesn't exist, or if sharing it would defeat the sandbox.
     """
     shares = []
-    for text in filter(None, texts):
+    for text, owner in map(split, filter(None, texts)):
         path = os.path.abspath(os.path.expanduser(re.sub(":r[ow]$", "", text)))
         if not os.path.exists(path):
             raise ConfigError(
                 "usage",
                 f"can't share {path}: it doesn't exist",
-                "name a folder: --share PATH, or PATH:rw",
+                "name a folder: --share PATH, or PATH:rw. For one owner's jobs, write PATH:ro@ID "
+                "or PATH:rw@ID, with the id that grid status --json shows as a machine's owner",
             )
         real = os.path.realpath(path)
         if real in ("/", "/dev") or is_within(real, "/proc"):
@@ -42,15 +44,14 @@ def parse_shares(texts: Iterable[str]) -> tuple[str, ...]:
                 f"sharing {path} would defeat the sandbox",
                 "name the folders that jobs need",
             )
-        shares.append(f"{path}:rw" if text.endswith(":rw") else path)
+        plain = f"{path}:rw" if text.endswith(":rw") else path
+        shares.append(limited(plain, owner) if owner else plain)
     return tuple(shares)
 
 
 def shares_in_environment() -> list[str]:
-    """Split `GRID_SHARE` at its colons, keeping a suffix ":ro" or ":rw" with its path."""
-    return [
-        text for text in re.split(":(?!r[ow](?::|$))", os.environ.get("GRID_SHARE", "")) if text
-    ]
+    """Split `GRID_SHARE` at its colons, keeping a suffix such as ":rw" with its path."""
+    return [*filter(None, re.split(":(?!r[ow](?:[:@]|$))", os.environ.get("GRID_SHARE", "")))]
 
 
 def shares_of(options: JoinOptions) -> tuple[Share, ...]:

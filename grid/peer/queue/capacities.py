@@ -20,7 +20,8 @@ from msgspec.structs import replace
 from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from dht.core.membership import Certificate
-from grid.ipc.answers.machines import Members
+from grid.ipc.answers.machines import Access, Members
+from grid.ipc.shares import for_owner, unshared
 from grid.peer.members.directory import MET_MAX
 from grid.peer.queue.offers import machine_row, total_offer
 from grid.platform import placeholders
@@ -161,7 +162,7 @@ class Capacities:
         """Return the submitter's and the linked shared folders that a machine is known to lack."""
         member = self._members.get(peer)
         offer = self.own() if peer == self._mesh.id else member and member.capacity.offer
-        missing = queueing.missing_shares(spec.placement, offer.shares) if offer else []
+        missing = queueing.missing_shares(spec, offer) if offer else []
         return [*dict.fromkeys([*missing, *self.missing_targets(peer, spec)])]
 
     def missing_targets(self, peer: PeerId, spec: JobSpec) -> list[str]:
@@ -175,7 +176,8 @@ class Capacities:
         offers = {other: member.capacity.offer for other, member in self._current()}
         offers[self._mesh.id] = self.own()
         missing = {
-            other: queueing.unshared(spec.linked, offer.shares) for other, offer in offers.items()
+            other: unshared(spec.linked, for_owner(offer.shares, spec.owner))
+            for other, offer in offers.items()
         }
         return [] if all(missing.values()) else missing.get(peer, [])
 
@@ -195,7 +197,12 @@ class Capacities:
         able = [peer for peer, offer in offers.items() if offer.slots and offer.total.covers(needs)]
 
         def shares_of(peers: Iterable[PeerId]) -> list[str]:
-            return [share.removesuffix(":rw") for peer in peers for share in offers[peer].shares]
+            texts = (text for peer in peers for text in offers[peer].shares)
+            return [share.removesuffix(":rw") for share in for_owner(texts, own.owner)]
+
+        def access_of(peer: PeerId) -> Access:
+            name, policy = self._services.name_of(peer), policies[peer]
+            return Access(name, [*offers[peer].shares], policy.sandbox, policy.network)
 
         return Members(
             [machine_row(*each) for each in offers.items()],
@@ -209,6 +216,8 @@ class Capacities:
                 for peer in able
                 if peer != me
             ),
+            access=[*map(access_of, able)],
+            owner=own.owner.hex(),
         )
 
 

@@ -121,7 +121,7 @@ class OlderHosts:
         fitting = [
             peer
             for peer, offer in offers.items()
-            if placement is None or queueing.meets(peer, offer, placement)
+            if placement is None or queueing.meets(peer, offer, placement, spec.owner)
         ]
         working = [peer for peer in fitting if peer not in neighbours.states]
         return list(filter(self._is_older, working or fitting))

@@ -94,7 +94,7 @@ class Placer:
         if spec.is_batch:
             must_stay_here = spec.options.distrusts_leaders or script_on == "here"
             # Commands may run without these folders, but get a second chance if they fail there.
-            shares = () if script_on == "any" else tuple(each.text for each in self.services.shares)
+            shares = () if script_on == "any" else self.services.shares_for(spec)
             # A spec that is returned unchanged has no placement.
             return spec if must_stay_here else replace(spec, placement=Placement(shares=shares))
         spec_with_placement = replace(spec, placement=self._script_placement(spec, script_on))
@@ -156,7 +156,7 @@ class Placer:
     @staticmethod
     def _suits(peer: PeerId, member: Member, spec: JobSpec, placement: Placement) -> bool:
         shows_secrets = not placement.tags or member.certificate.owner == spec.owner
-        return shows_secrets and queueing.meets(peer, member.capacity.offer, placement)
+        return shows_secrets and queueing.meets(peer, member.capacity.offer, placement, spec.owner)
 
     def awaited(self, held: HostedJob) -> str:
         """Say which members a job waits for, if all that fit it are off, rest or can't start it.
@@ -203,7 +203,7 @@ class Placer:
         own = self.capacities.own()
         if own.slots and own.total.covers(queueing.needs_of(spec)):
             offers.append(own)
-        return not all(queueing.missing_shares(spec.placement, each.shares) for each in offers)
+        return not all(queueing.missing_shares(spec, each) for each in offers)
 
     def _script_placement(self, spec: JobSpec, script_on: str) -> Placement:
         """Return the constraints on the machine that runs a script.
@@ -228,7 +228,7 @@ class Placer:
         # that may use the network.
         tags = sorted(services.slots.tags) if spec.options.network else []
         secrets = tuple(tag for tag in tags if tag.startswith("secret:"))
-        return Placement(shares=tuple(share.text for share in services.shares), tags=secrets)
+        return Placement(shares=services.shares_for(spec), tags=secrets)
 
     def fitting(self, spec: JobSpec, notes: Notes = NO_NOTES) -> list[PeerId]:
         """Return the machines that could hold the job's reservation, now or once they are free.
@@ -248,7 +248,9 @@ class Placer:
     def _script_hosts(self, spec: JobSpec, placement: Placement, notes: Notes) -> list[PeerId]:
         """Return the machines on which a script may start."""
         offers = self.offers.latest
-        hosts = [peer for peer in offers if queueing.meets(peer, offers[peer], placement)]
+        hosts = [
+            peer for peer in offers if queueing.meets(peer, offers[peer], placement, spec.owner)
+        ]
         if placement.tags:
             # A machine shows its secrets only to jobs that it trusts.
             hosts = [peer for peer in hosts if self._has_same_owner(peer, spec)]

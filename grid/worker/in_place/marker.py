@@ -75,11 +75,14 @@ class Holder(NamedTuple):
 class Marker:
     """One job's marker. The methods raise FolderError if this machine can't use it."""
 
-    def __init__(self, job: JobId, folder: InPlace, shares: Sequence[Share]) -> None:
-        """`shares` are this machine's shared folders."""
+    def __init__(
+        self, job: JobId, folder: InPlace, shares: Sequence[Share], owner: bytes = b""
+    ) -> None:
+        """`shares` are all of this machine's shared folders, and `owner` is the job's."""
         self._name = patterns.marker_name(job.hex())
         self._folder = folder
         self._shares = shares
+        self._owner = owner.hex()
 
     async def create(self, has_records: bool = False) -> None:
         """Create the marker. Whoever may write to the job's folder may also write to it.
@@ -199,10 +202,10 @@ class Marker:
         """Open the job's folder through the share by which the sandbox shows it."""
         path = self._folder.path
         is_writable: dict[str, bool] = {}
-        for share in self._shares:
+        for share in (share for share in self._shares if share.is_for(self._owner)):
             # A share is known both by the path that the user typed, and by the folder to which that
             # path's links lead.
-            for root in (share.text.removesuffix(":rw"), share.path):
+            for root in (share.typed_path, share.path):
                 if is_within(path, root):
                     is_writable[root] = is_writable.get(root) or share.is_writable
         # If shared folders are nested, the innermost one decides.

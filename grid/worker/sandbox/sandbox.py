@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
 from grid.ipc import wire
+from grid.ipc.shares import OWNER_CHARS
 from grid.platform import loader, mount_table, overlays
 from grid.platform.capacity import physical_bytes
 from grid.platform.memory import anonymous_file
@@ -77,13 +78,26 @@ class Command(NamedTuple):
 class Sandbox:
     """The settings that all sandboxes on this machine have in common."""
 
-    def __init__(self, bwrap: str, *, hidden: Paths = (), shares: Iterable[Share] = ()) -> None:
+    def __init__(
+        self, bwrap: str, *, hidden: Paths = (), shares: Sequence[Share] = (), owner: str = ""
+    ) -> None:
         """Collect the paths that every sandbox shows. `bwrap` is the path of bubblewrap.
 
-        The folders in `hidden` stay invisible even if they lie inside a visible folder.
+        The folders in `hidden` stay invisible even if they lie inside a visible folder. Of the
+        `shares` for one owner, only those of `owner` are shown.
         """
         self._bwrap = bwrap
-        self.shares = tuple(shares)
+        self.shares = tuple(share for share in shares if share.is_for(owner))
+        hidden = [*hidden]
+        owners = [] if owner else sorted({share.owner for share in shares} - {""})
+        self._by_owner = {
+            each: Sandbox(bwrap, hidden=hidden, shares=shares, owner=each) for each in owners
+        }
+        # Another owner's share must not show through a shared folder above it.
+        shown = [share.path for share in self.shares]
+        for path in (share.path for share in shares if share.path not in shown):
+            if any(is_within(path, folder) for folder in shown):
+                hidden.append(path)
         self._accounts = visible.accounts()
         """The texts of a minimal /etc/passwd and /etc/group, by file name."""
         # `visible` lists paths of this machine. `show` makes mounts of those that exist, which are
@@ -107,9 +121,10 @@ class Sandbox:
                 folder: os.path.realpath(folder) for folder in visible.personal_on_path()
             }
 
-    def for_job(self, is_trusted: bool) -> Sandbox:
+    def for_job(self, is_trusted: bool, owner: bytes = b"") -> Sandbox:
         """Return the settings for a job. Only a trusted one sees the personal folders on PATH."""
-        return self if is_trusted else self._untrusted
+        sandbox = self._by_owner.get(owner.hex()[:OWNER_CHARS], self)
+        return sandbox if is_trusted else sandbox._untrusted
 
     def identities(self, more: Iterable[str], unanswered: Sequence[str]) -> tuple[object, ...]:
         """Return what each mounted path currently leads to, and the mounts below those paths.

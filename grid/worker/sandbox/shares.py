@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from grid.ipc.shares import split
 from grid.platform import mount_table
 from grid.platform.features import KERNEL_VERSION
 from grid.worker.sandbox.mount_guard import is_within
@@ -29,13 +30,15 @@ COPYING_KERNEL: Final = 5, 3
 
 
 class Share:
-    """One value of `--share`, which is an absolute path followed by ":rw" if it is writable."""
+    """One value of `--share`, with an absolute path (see `grid.ipc.shares`)."""
 
     def __init__(self, text: str) -> None:
         self.text = text
-        self.is_writable = text.endswith(":rw")
+        plain, self.owner = split(text)
+        self.typed_path = plain.removesuffix(":rw")
+        self.is_writable = plain.endswith(":rw")
         kind = Kind.WRITABLE if self.is_writable else Kind.READ_ONLY
-        self.mounts = [Mount(text.removesuffix(":rw"), kind)]
+        self.mounts = [Mount(self.typed_path, kind)]
         """The symbolic links in the share's path, and then the folder itself."""
         self._lookup = threading.Thread()
         self._asked_s = 0.0
@@ -44,6 +47,10 @@ class Share:
     def path(self) -> str:
         """The folder to which the share leads."""
         return self.mounts[-1].path
+
+    def is_for(self, owner: str) -> bool:
+        """Return whether the jobs of the owner with this id in hex get the share."""
+        return owner.startswith(self.owner)
 
     def ask(self) -> None:
         """Send the file server a request in the background, unless one is under way."""

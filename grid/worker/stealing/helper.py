@@ -218,8 +218,7 @@ class Helper:
         if job not in self._bids:
             bid = Bid(Party.of(job, entry.spec), lambda: self._would_ask(job))
             self._bids[job] = slots.bids[bid.party] = bid
-            if slots.total and (folder := entry.spec.in_place):
-                marker = Marker(job, folder, self._services.shares)
+            if slots.total and (marker := self._services.marker(job, entry.spec)):
                 self._nursery.start_soon(self._look_for_folder, job, entry, marker)
             if entry.spec.lock and has_plain_tasks(entry.spec) and slots.open_to(bid.party):
                 self._nursery.start_soon(self._workspaces.install_early, job, entry)

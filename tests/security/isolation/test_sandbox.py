@@ -99,6 +99,23 @@ tried(open, "new", "w")
     assert (tmp_path / "lab" / "new").exists()
 
 
+def test_share_for_one_owner_is_hidden_from_others_even_in_a_plain_share(
+    bwrap: str, tmp_path: Path
+) -> None:
+    ada, bob = b"\xaa" * 20, b"\xbb" * 20
+    folders = [tmp_path / "lab/people/ada", tmp_path / "apart"]
+    for folder in folders:
+        folder.mkdir(parents=True)
+        (folder / "plans").touch()
+    texts = [f"{tmp_path}/lab:rw", *(f"{folder}:rw@{ada.hex()}" for folder in folders)]
+    sandbox = Sandbox(bwrap, shares=resolved(texts))
+    code = "".join(f"tried(open, '{folder}/plans', 'r+')\n" for folder in folders)
+    assert inside(sandbox.for_job(is_trusted=False, owner=ada), tmp_path / "a", code) == ["ok"] * 2
+    code += f"tried(os.rename, '{tmp_path}/lab/people', '{tmp_path}/lab/moved')"
+    for name, other in ("b", sandbox.for_job(is_trusted=True, owner=bob)), ("none", sandbox):
+        assert inside(other, tmp_path / name, code) == ["ENOENT", "ENOENT", "EBUSY"]
+
+
 def test_no_setgid_program_is_left_in_a_shared_folder(bwrap: str, tmp_path: Path) -> None:
     (group := tmp_path / "lab" / "group").mkdir(parents=True)
     group.chmod(0o2775)
