@@ -31,6 +31,7 @@ PROGRAMS = {
     "resuming": "benchmarks.resuming",
     "resubmitting": "benchmarks.resubmitting",
     "unsent": "benchmarks.unsent",
+    "slurm": "benchmarks.slurm",
     "shell": "benchmarks.shell",
     "live-edits": "benchmarks.live_edits",
     "tracing": "benchmarks.tracing",

@@ -50,6 +50,7 @@ COMMANDS = {
     "resuming": "benchmarks resuming --saves 2",
     "resubmitting": "benchmarks resubmitting",
     "unsent": "benchmarks unsent --slots 2 --rounds 2",
+    "slurm": "benchmarks slurm",
     "shell": "benchmarks shell",
     "live-edits": "benchmarks live-edits",
     "instructions": "benchmarks counts --only round_trip small_maps eff_1ms --counts instructions",

@@ -24,6 +24,7 @@ from grid.ipc import phrases
 from grid.ipc.answers.following import Note, Problem
 from grid.ipc.answers.jobs import Description, JobBatch, JobRow
 from grid.ipc.control_client import Client, ControlError, typed
+from grid.ipc.job_numbers import number_of
 from grid.ipc.phrases import plural
 from grid.ipc.sweeps import rest_of_sweep
 from grid.peer.home import Home
@@ -197,8 +198,8 @@ class Selection:
             own_jobs_only = self._command in ("cancel", "retry", "forget", AFTER)
             return options.resolve_job(self.home, self.client, word, own=own_jobs_only)
         answer = options.look_up(self.client, word)
-        # The word is no prefix of the id, so the peer has taken it as a name.
-        if not answer.id.startswith(word.lower()):
+        # A word that is neither the job's number nor a prefix of its id was taken as a name.
+        if not answer.id.startswith(word.lower()) and word != str(number_of(answer.id)):
             # With `every`, `_names_for` has already taken the user's own names.
             if every or (self._command == AFTER and not answer.is_own):
                 hint = f"name a colleague's job by its id, such as {short(answer.id)}"

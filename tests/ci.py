@@ -36,6 +36,7 @@ FIXED = (
     *(f"tests/{package}/" for package in CORE),
     "tests/simulations/",
     "tests/e2e/machines/test_many_slots.py",
+    "tests/e2e/slurm/test_submitit.py",
     "tests/e2e/transfers/oracle/test_one_process.py",
     "tests/platform/test_open_monitor.py",
     "tests/upgrade/test_homes_with_snapshots.py",

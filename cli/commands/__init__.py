@@ -11,6 +11,7 @@ fields of a `Flags` struct instead.
 - Jobs: `submit.py`, `run.py`, `jobs.py` (jobs, show, cancel, start, explain), `results.py` (logs,
   wait, result), `retry.py` and `forget.py`.
 - Working in a job: `shell/` (shell, forward, ssh-config).
+- `grid slurm` has the package `cli.slurm`.
 - SQL: `sql.py`, `sql_views.py`, `secrets.py`, and their helper `sql_tables.py`.
 - The shared file system, grid://: `fs.py` (ls, mv, rm, fsck) and `fs_transfer.py` (put, get, cat).
 """
@@ -87,6 +88,7 @@ COMMANDS = {
     "shell": Command("cli.commands.shell.command", "shell", JOBS, SHELL_EXIT_STATUS),
     "forward": Command("cli.commands.shell.command", "forward", JOBS),
     "ssh-config": Command("cli.commands.shell.command", "ssh_config", JOBS),
+    "slurm": Command("cli.slurm.command", "slurm", JOBS, verbatim=True),
     "sql": Command("cli.commands.sql", "sql", JOBS),
     "view": Command("cli.commands.sql_views", "view", JOBS),
     "secret": Command("cli.commands.secrets", "secret", JOBS),

@@ -133,7 +133,7 @@ def check_cpus(command: Command | None, flags: SubmitFlags) -> None:
 
 def print_commands(command: Command) -> None:
     """Print a job's commands in the form that a shell reads. Raises PackError before the first."""
-    from grid.packing.commands.pack import calls_of
+    from grid.packing.commands.plans import calls_of
 
     # With `--commands FILE` (`lines_file`), each item is a line of shell code already.
     lines = [

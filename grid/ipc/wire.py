@@ -1011,6 +1011,8 @@ class CommandCounts(FromChild, tag=130, frozen=True):
     """The most commands to show as successful. The leader's own count may be higher, because the
     script ignores results that arrive after a failure has stopped the job.
     """
+    statuses: tuple[tuple[int, int, int], ...] = ()
+    """The runs of a Slurm array that have ended, as in `Description.statuses`."""
 
 
 class Preview(FromChild, tag=120, frozen=True):

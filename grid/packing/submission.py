@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from blake3 import blake3
 
 from grid.ipc import masking
 from grid.ipc.phrases import command
-from grid.packing.packages.shipment import Shipment
 from grid.packing.terms import JobOptions, Notes, OptionValues
 from grid.packing.versions import Versions
 from grid.protocol.checkout import Checkout
 from grid.protocol.job import InPlace, JobKind
+
+if TYPE_CHECKING:
+    from grid.packing.packages.shipment import Shipment
 
 TARBALL = "code.tar"
 """The name of the job's tarball in the staging folder."""

@@ -20,6 +20,7 @@ from blake3 import blake3
 
 from dht.core.identity import Identity, PeerId, peer_id, verify
 from dht.core.membership import Certificate, Chain, Role
+from grid.ipc.job_numbers import ARRAY_CHARS_MAX
 from grid.ipc.units import IDLE_S_MAX, STOP_S, STOP_S_MAX
 from grid.ipc.units import PRIORITY_MAX as PRIORITY_MAX
 from grid.ipc.wire import JobKind as JobKind
@@ -282,6 +283,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """The names in `sealed_env` that the user has not typed, and that hold no secret. The machines
     that keep the ended job keep their values too, so that a retry has them.
     """
+    array: Annotated[str, msgspec.Meta(max_length=ARRAY_CHARS_MAX)] = ""
+    """The value of `#SBATCH --array`, if the job's runs are listed singly."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

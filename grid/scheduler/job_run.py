@@ -351,6 +351,7 @@ class JobRun:
             final_progress = self.conclusion.last_progress if stages_max is None else None
             progress = final_progress or progress_of(self.scheduler, stages_max)
             description.stages, description.peers = progress.stages, progress.peers
+            description.statuses = progress.statuses
             if self.conclusion.last_progress is None and self.life.outcome is None:
                 add_time_left(description, self.scheduler)
         for extension in self.execution.extensions:

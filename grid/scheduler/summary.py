@@ -110,6 +110,8 @@ def describe(
         after=[_earlier(step) for step in spec.after] or UNSET,
         reuses=spec.reuses.hex() or UNSET,
         variant=spec.variant.hex() or UNSET,
+        array=spec.array or UNSET,
+        statuses=known.statuses if spec.array else UNSET,
         phase=UNSET if outcome else known.phase,
         waits_for=UNSET if outcome else known.waits_for or UNSET,
         branch=known.branch or UNSET,
@@ -244,6 +246,15 @@ def _with_commands(stages: list[Stage], counts: CommandCounts | None) -> list[St
     return stages
 
 
+def _progress(
+    stages: list[Stage], peers: dict[str, Tally], counts: CommandCounts | None
+) -> Description:
+    statuses = [*counts.statuses] if counts else []
+    return Description(
+        stages=_with_commands(stages, counts), peers=peers, statuses=statuses or UNSET
+    )
+
+
 def logged_progress(job_state: JobState) -> Description:
     """Return a description with only the stages and the peers, computed from a job's log."""
     # A stage's `total` is its final number of tasks, or None while more may be added. `declared`
@@ -272,7 +283,7 @@ def logged_progress(job_state: JobState) -> Description:
             tallies[done.peer] -= done.hi - done.lo
     peers = {peer.hex(): Tally(done, executed=done) for peer, done in tallies.items()}
     counts = codec.decode_note(job_state.notes, COMMANDS_NOTE, CommandCounts)
-    return Description(stages=_with_commands(stages, counts), peers=peers)
+    return _progress(stages, peers, counts)
 
 
 def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> Description:
@@ -305,7 +316,7 @@ def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> Descrip
         for peer, tally in scheduler.tallies.items()
     }
     counts = None if has_shell_calls else scheduler.commands
-    return Description(stages=_with_commands(stages, counts), peers=peers)
+    return _progress(stages, peers, counts)
 
 
 def add_time_left(known: Description, scheduler: Scheduler) -> None:
@@ -358,6 +369,10 @@ def summary(shown: Description) -> JobRow:
         reuses=shown.reuses or UNSET,
         is_shell=Trait.SHELLS in shown.needs or UNSET,
         left_s=shown.left_s,
+        exit_code=shown.exit_code or UNSET,
+        in_place=shown.in_place,
+        array=shown.array,
+        statuses=shown.statuses,
         remarks=[each.code for each in shown.remarks or () if each.code not in remarks.UNLISTED]
         or UNSET,
     )

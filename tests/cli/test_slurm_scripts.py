@@ -13,13 +13,15 @@ import pytest
 from cli.submitting import slurm_scripts
 from cli.submitting.command_jobs import command_of
 from cli.submitting.submit_options import SubmitFlags
-from grid.api.commands import plan, slurm
+from grid.api.commands import plan
 from grid.api.commands.plan import Call
+from grid.api.commands.slurm import runs as slurm
 from grid.ipc.answers.machines import Gpu, Machine, Members, SlotUse
 from grid.ipc.answers.status import Status
 from grid.ipc.errors import PackError
 from grid.packing import tarball
-from grid.packing.commands.pack import calls_of, pack_command
+from grid.packing.commands.pack import pack_command
+from grid.packing.commands.plans import calls_of
 from grid.packing.submission import TARBALL
 
 pytestmark = pytest.mark.slow

@@ -127,6 +127,7 @@ def _jobs(tour: Tour, machine: Machine) -> None:
     tour.plain_step("shell, ended", machine, "shell", "last", "--", "true")
     tour.plain_step("forward, ended", machine, "forward", "last", "0:80")
     tour.plain_step("ssh-config", machine, "ssh-config")
+    tour.plain_step("slurm", machine, "slurm")
     tour.step("stack, ended", machine, "stack", "last")
     tour.step("forget", machine, "forget", "last")
 

@@ -29,7 +29,7 @@ from typing import Final
 from grid.api.commands import plan, process, task
 from grid.api.commands.own_files import OwnFiles
 from grid.api.commands.resumable.output import EarlyOutput
-from grid.api.commands.stage import CommandStage
+from grid.api.commands.stage import GRID_FAILED, CommandStage
 from grid.api.errors import TaskTimeout, tell
 from grid.api.folders import folder, outside_writes
 from grid.api.folders.merging.arrivals import Arrivals
@@ -42,8 +42,6 @@ from grid.ipc.reuse.book import EVERY_PROGRAM, Book
 FAILED: Final = 1
 """The exit status of a job in which some items have failed."""
 SAMPLE_PATHS: Final = 1_000
-GRID_FAILED: Final = 125
-"""The status of a command that the grid could not run to its end, as for lack of memory."""
 STALE: Final = (
     "it did not see an earlier command's change to {}, because each command has its own copy of "
     "the folder: add --in-place, or run both commands in one script"
@@ -110,12 +108,12 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         unfinished -= 1
         # A failed command is an ordinary result. An exception means that its task failed instead.
         if isinstance(result, Exception):
-            from grid.api.commands import slurm
+            from grid.api.commands.slurm import runs
 
             status = process.TIMED_OUT if isinstance(result, TaskTimeout) else GRID_FAILED
             result = task.Result(process.Ended(status, str(result).partition("\n")[0]))
             # A Slurm script's output was lost with its task, so write the reason into its file.
-            slurm.report_loss(plan.read_call(lines[position]), position, result.ended.why)
+            runs.report_loss(plan.read_call(lines[position]), position, result.ended.why)
         status, why, out, err = result.ended
         if early_output is not None:
             out, err = early_output.rest(out, err)

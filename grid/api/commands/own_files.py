@@ -90,10 +90,10 @@ class OwnFiles:
         these logs, because the grid writes them, and calls this method because only the plan knows
         them.
         """
-        from grid.api.commands import slurm
+        from grid.api.commands.slurm import runs
 
         call = plan.read_call(self._lines[key[1]])
-        return os.path.join(self._root, name) in slurm.log_paths(call, key[1])
+        return os.path.join(self._root, name) in runs.log_paths(call, key[1])
 
     def check_errors(self, position: int, stderr: Any) -> None:
         """Warn of the files that a failed command lacked, and that its error output names."""

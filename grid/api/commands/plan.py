@@ -32,6 +32,8 @@ The task replaces such an argument with the local path of that copy.
 """
 JOB_PYTHON: Final = ""
 """As the first word of a command, this stands for the job's own Python interpreter."""
+REQUEUES_MAX: Final = 1_000
+"""The most restarts of one command by `scontrol requeue`. Each gets the whole time limit."""
 NOTICE_FIELD: Final = 6
 """The position of `notice` among the fields of a `Batch`."""
 
@@ -56,6 +58,16 @@ class Pace(NamedTuple):
     """True if the first command that fails stops all others."""
 
 
+class Notice(NamedTuple):
+    """A signal that announces the time limit, as sbatch's `--signal` asks for."""
+
+    name: str
+    """A name such as "USR1", whose number depends on the machine, or else a number."""
+    ahead_s: float
+    is_for_script: bool
+    """True if only the command's own process gets the signal, and False if only its steps do."""
+
+
 class Batch(NamedTuple):
     """The facts about a Slurm script that are the same for all of its commands."""
 
@@ -68,7 +80,7 @@ class Batch(NamedTuple):
     input: str = ""
     appends: bool = False
     notice: Sequence[Any] = ()
-    """If the script has `--signal` and a time limit, the fields of a `process.Notice`. They say
+    """If the script has `--signal` and a time limit, the fields of a `Notice`. They say
     which signal to send, and how long before the limit.
     """
 

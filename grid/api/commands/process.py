@@ -30,6 +30,7 @@ from io import FileIO
 from typing import IO, Any, Final, NamedTuple, Protocol
 
 from grid.api import patches
+from grid.api.commands.plan import Notice
 from grid.api.folders import changes, outside_writes, tmp_hooks
 from grid.api.folders import folder as folders
 from grid.api.scratch import scratch
@@ -104,16 +105,6 @@ class Ended(NamedTuple):
     def is_unfinished(self) -> bool:
         """True if the command was stopped, and so has neither succeeded nor failed."""
         return self.why == STOPPED
-
-
-class Notice(NamedTuple):
-    """A signal that announces the time limit, as sbatch's `--signal` asks for."""
-
-    name: str
-    """A name such as "USR1", whose number depends on the machine, or else a number."""
-    ahead_s: float
-    is_for_script: bool
-    """True if only the command's own process gets the signal, and False if only its steps do."""
 
 
 class Attempt(NamedTuple):
@@ -196,7 +187,8 @@ class _Limit:
     """Sends a command the signals that belong to its time limit.
 
     The `notice`, if any, is sent once, some time before the limit. SIGTERM follows at the limit, or
-    when the peer orders a stop. `steps` is None unless the command is a Slurm script.
+    when the peer orders a stop, or when `why_recalled` gives a reason.
+    `steps` is None unless the command is a Slurm script.
     """
 
     def __init__(
@@ -205,7 +197,9 @@ class _Limit:
         notice: Notice | None,
         steps: Steps | None,
         before_signal: Callable[[], None],
+        why_recalled: Callable[[], str],
     ) -> None:
+        self._why_recalled = why_recalled
         self._notice = notice
         self._steps = steps
         self.before_signal = before_signal
@@ -243,15 +237,17 @@ class _Limit:
                     os.kill(target, int(name) if name.isdecimal() else signal.Signals[f"SIG{name}"])
                     self.why = f"ended after the signal for its time limit of {self._timeout_s:g} s"
         is_ordered = current().stop_order is not None
-        if (is_ordered or age_s >= self._timeout_s) and not self.is_reached:
-            self.is_reached = True
-            self.why = (
-                STOPPED if is_ordered else f"stopped at its time limit of {self._timeout_s:g} s"
-            )
+        if not self.is_reached and (why := STOPPED if is_ordered else self._why_due(age_s)):
+            self.is_reached, self.why = True, why
             # Many programs take a second SIGTERM as the order to end without saving.
             if not self._is_shutdown():
                 self.before_signal()
                 self._terminate(pid, is_ordered)
+
+    def _why_due(self, age_s: float) -> str:
+        if age_s >= self._timeout_s:
+            return f"stopped at its time limit of {self._timeout_s:g} s"
+        return self._why_recalled()
 
     def _terminate(self, pid: int, is_ordered: bool) -> None:
         if self._steps is None or is_ordered:
@@ -363,13 +359,15 @@ def execute(
     folder: str = "",
     attempt: Attempt | None = None,
     guards: Guards | None = None,
+    why_recalled: Callable[[], str] = str,
 ) -> Ended:
     """Run a command to its end, with the file at the path `stdin`, or else ours, as its input.
 
     The command is stopped after `timeout_s`, unless that is 0. The two `logs` get copies of its
     stdout and its stderr while it runs, and may be the same file. `steps` is given for a Slurm
     script. It starts in `folder`, if that is given. The warnings of the `guards` join its stderr.
-    Raises OSError if its output can't be stored.
+    It is also stopped once `why_recalled` returns a reason. Raises OSError if its output can't be
+    stored.
     """
     if current().stop_order is not None:
         return Ended(128 + signal.SIGTERM, STOPPED)
@@ -377,7 +375,8 @@ def execute(
         # Output in Python's buffer would be lost with the machine.
         env = {"PYTHONUNBUFFERED": "1", **env, "GRID_ATTEMPT": str(attempt.number)}
     processes.adopt_orphans()
-    limit = _Limit(timeout_s, notice, steps, attempt.before_signal if attempt else lambda: None)
+    before_signal = attempt.before_signal if attempt else lambda: None
+    limit = _Limit(timeout_s, notice, steps, before_signal, why_recalled)
     # The worker must survive a shutdown's signals, and a script's `kill 0`. A handler is used
     # because the command would inherit SIG_IGN. We bypass the grid's patch of `signal`, which would
     # have the handlers restored after each task: this worker runs only commands.

@@ -32,6 +32,7 @@ import threading
 from collections import deque
 from collections.abc import Iterator
 from functools import partial
+from itertools import groupby
 from typing import Final
 
 from grid.api.call_types import Deadline
@@ -41,6 +42,7 @@ from grid.api.session.current import current
 from grid.api.stages import feed
 from grid.api.stages.map_stage import Arrived, MapStage
 from grid.ipc import segment_format, wire
+from grid.ipc.job_numbers import ARRAY_RUNS_MAX
 from grid.ipc.units import STOP_S
 
 TIMEOUT_GRACE_S: Final = 60.0
@@ -50,6 +52,8 @@ Whatever the job's `--grace` adds to the usual `STOP_S` comes on top.
 """
 RESUMABLE_GRACE_S: Final = 7200.0
 """The same for a resumable command, which also restores a snapshot and takes a last one."""
+GRID_FAILED: Final = 125
+"""The status of a command that the grid could not run to its end, as for lack of memory."""
 HELD_BYTES_MAX: Final = 64 << 20
 """Results wait for their turn in memory up to this total size, and in files beyond it."""
 
@@ -78,7 +82,13 @@ class CommandStage(MapStage):
         """The position in the plan of each result that `outcomes` is about to yield."""
         grace_s = RESUMABLE_GRACE_S if current().setup.is_resumable else TIMEOUT_GRACE_S
         grace_s += current().setup.grace_s - STOP_S
-        timeout_s = settings.timeout_s + grace_s if settings.timeout_s else None
+        batch = plan.read_call(lines[0]).slurm if lines else ()
+        may_requeue = batch and not current().setup.is_resumable
+        runs_max = plan.REQUEUES_MAX + 1 if may_requeue else 1
+        timeout_s = (settings.timeout_s + grace_s) * runs_max if settings.timeout_s else None
+        is_listed = batch and settings.has_items and len(lines) <= ARRAY_RUNS_MAX
+        self._statuses: list[int | None] = [None] * len(lines) if is_listed else []
+        """The exit status of each run of a Slurm array that has ended."""
         options = wire.Options(task_timeout_s=timeout_s, pure=False)
         run = partial(task.run, settings)
         is_ordered = not pace.fails_fast
@@ -134,7 +144,21 @@ class CommandStage(MapStage):
         done_max = (
             self.returned if self._is_stopped else self._total - self._unfinished
         ) - self._failures
-        current().send(wire.CommandCounts(self._total, self._failures, done_max))
+        current().send(wire.CommandCounts(self._total, self._failures, done_max, self._ranges()))
+
+    def _ranges(self) -> tuple[tuple[int, int, int], ...]:
+        """Return the value of `wire.CommandCounts.statuses`."""
+        ranges = []
+        end = 0
+        for status, equal in groupby(self._statuses):
+            start, end = end, end + len([*equal])
+            if status is not None:
+                ranges.append((start, end, status))
+        return tuple(ranges)
+
+    def _note_statuses(self, first: int, statuses: list[int | None]) -> None:
+        if self._statuses:
+            self._statuses[first : first + len(statuses)] = statuses
 
     def _take(self, deadline: Deadline) -> Arrived | None:
         """Return the next result in the order of the items, and hold those that arrive early.
@@ -166,20 +190,25 @@ class CommandStage(MapStage):
     def _hold(self, arrived: Arrived) -> None:
         """Count the failures among these results, and keep the results until their turn."""
         if arrived.error is not None:
+            self._note_statuses(arrived.lo, [GRID_FAILED] * arrived.tasks)
             # The leader has counted this failure itself, but `--fail-fast` must still stop the job.
             self.add_failures(0)
         else:
             # The pickled results are in a file or in memory. The first `skip` aren't this batch's.
             data = serialize.map_file(arrived.path) if arrived.path else arrived.body
             results = serialize.load_results(data, arrived.skip, arrived.skip + arrived.tasks)
-            statuses = [each.ended.status for each in results if not each.ended.is_unfinished]
+            all_statuses = [
+                None if each.ended.is_unfinished else each.ended.status for each in results
+            ]
+            self._note_statuses(arrived.lo, all_statuses)
+            statuses = [status for status in all_statuses if status is not None]
             self.returned += len(statuses)
             self._unfinished += arrived.tasks - len(statuses)
             failure_count = sum(status != 0 for status in statuses)
             # A shell that ends for idleness has a status too. The job's state tells the two apart.
             if failure_count and not self.session.setup.is_shell:
                 self.add_failures(failure_count)
-            elif self._unfinished:
+            elif self._unfinished or self._statuses:
                 self._report()
             if arrived.body and self._early_bytes > HELD_BYTES_MAX:
                 arrived = arrived._replace(body=b"", path=self.session.requests.spool([data]))

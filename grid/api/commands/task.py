@@ -99,9 +99,9 @@ def run(settings: plan.Settings, line: str) -> Result:
         execute: Callable[..., process.Ended] = process.execute
         if call.slurm:
             # This import would take a third of the start of every other job's workers.
-            from grid.api.commands import slurm
+            from grid.api.commands.slurm import runs
 
-            execute = partial(slurm.execute, call, retries=settings.retries)
+            execute = partial(runs.execute, call)
         # A word with the prefix `SCRIPTS` stands for the submitted copy of a Slurm script.
         words = [fetch(word) if word.startswith(plan.SCRIPTS) else word for word in call.argv[1:]]
         if is_shell:
@@ -196,9 +196,9 @@ def _is_grids_fault(program: str, ended: process.Ended) -> bool:
 
 def _logs(call: plan.Call) -> list[str]:
     """Return the paths of a Slurm script's files for stdout and stderr."""
-    from grid.api.commands import slurm
+    from grid.api.commands.slurm import runs
 
-    return slurm.log_paths(call, current().task[1])
+    return runs.log_paths(call, current().task[1])
 
 
 def _runs_again(error: str, is_sigill: bool, retries: int) -> bool:

@@ -240,6 +240,12 @@ class Description(Struct):
     """The Git branch of that commit, unless HEAD was detached."""
     is_dirty: bool | UnsetType = UNSET
     """True if tracked files differed from that commit. The key is absent if that is unknown."""
+    array: str | UnsetType = UNSET
+    """The value of `#SBATCH --array`, for an array of up to 4,000 runs."""
+    statuses: list[tuple[Count, Count, int]] | UnsetType = UNSET
+    """The runs of that array that have ended. Each entry has the first place of a range of runs,
+    the place after its last, and their exit status. The lowest index has the place 0.
+    """
 
     @property
     def is_idle(self) -> bool:
@@ -349,6 +355,14 @@ class JobRow(Struct, kw_only=True):
     """The names of up to eight machines that have a job's unfinished commands."""
     is_shell: bool | UnsetType = UNSET
     """True for a job of `grid shell`."""
+    exit_code: int | UnsetType = UNSET
+    """The exit status of a job that has failed, if it has one."""
+    in_place: str | UnsetType = UNSET
+    """The folder in which a job with `--in-place` works."""
+    array: str | UnsetType = UNSET
+    """The job's Slurm array, as in `grid show`."""
+    statuses: list[tuple[Count, Count, int]] | UnsetType = UNSET
+    """The exit statuses of its runs, as in `grid show`."""
 
     @property
     def is_idle(self) -> bool:

@@ -5,6 +5,7 @@
 - `mentions.py` finds the files that a command mentions.
 - `packages.py` says what it needs of the user's Python environment.
 - `pack.py` chooses the files and writes the submission. Start there.
+- `plans.py` writes the list of its commands.
 - `command.py` describes the job as the user has typed it.
 - `programs.py` tells commands from Python scripts, and works out how to start a command.
 - `items.py` reads the items of `--each`, `--each-line` and `--array`.

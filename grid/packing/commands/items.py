@@ -14,6 +14,7 @@ import itertools
 import math
 import os
 import re
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from grid.ipc import patterns
@@ -116,6 +117,18 @@ def split_limit(text: str) -> tuple[str, int]:
     """Split Slurm's "1-100%5" into its numbers and its limit on running commands, or else 0."""
     match = re.fullmatch(r"(.*)%([0-9]{1,9})", text)
     return (match[1], int(match[2])) if match else (text, 0)
+
+
+def array_indexes(text: str) -> list[int]:
+    """Return the indexes of a Slurm array such as "1-100%5", in the order in which they run."""
+    return sorted({*map(int, numbers(split_limit(text)[0]))})
+
+
+def as_ranges(indexes: Iterable[int]) -> str:
+    """Write rising numbers as in "1-3,7"."""
+    steps = itertools.groupby(enumerate(indexes), lambda pair: pair[1] - pair[0])
+    spans = ([index for _, index in pairs] for _, pairs in steps)
+    return ",".join(f"{span[0]}-{span[-1]}" if span[1:] else str(span[0]) for span in spans)
 
 
 def check_count(count: int) -> None:

@@ -28,6 +28,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from grid.api.commands import driver, plan, task
+from grid.api.commands.stage import GRID_FAILED
 from grid.api.errors import tell
 from grid.api.folders import unsent_hooks, unsent_messages
 from grid.api.session.current import current
@@ -84,7 +85,7 @@ def main() -> int:
         return driver.main(_plan)
     except PackError as error:
         tell(f"the job can't start: {error}" + (f"; {error.hint}" if error.hint else ""))
-        return driver.GRID_FAILED
+        return GRID_FAILED
 
 
 def _plan(lines: list[str]) -> list[str]:

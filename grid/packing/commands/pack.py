@@ -29,12 +29,11 @@ whole or not at all. Start reading at `pack_command`.
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shutil
 import stat
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Container, Iterable
 from dataclasses import dataclass
 from itertools import filterfalse
 from pathlib import Path
@@ -46,7 +45,6 @@ from grid.ipc.errors import PackError
 from grid.ipc.phrases import warning_note
 from grid.packing import (
     auto_files,
-    borders,
     checks,
     credentials,
     databases,
@@ -72,12 +70,12 @@ from grid.packing.commands import (
     hidden_paths,
     packages,
     programs,
-    shell_lines,
     shell_reads,
 )
 from grid.packing.commands.command import Command
 from grid.packing.commands.mentions import NO_SCRIPT, collect_mentions, shell_scripts_of, words_of
 from grid.packing.commands.placeholders import Template
+from grid.packing.commands.plans import SCRIPT, add_script, calls_of, write_plan
 from grid.packing.commands.programs import Program, is_shell_script
 from grid.packing.job_options import with_header
 from grid.packing.named_folders import NamedFolders
@@ -107,9 +105,6 @@ from grid.protocol.job import JobKind
 from grid.protocol.traits import Trait
 
 BUILD_TOOLS: Final = re.compile(r"(?<![\w.-])([cg]?make|ninja|scons|snakemake)(?![\w.-])")
-SCRIPT: Final = ".grid/commands.py"
-"""The job's script in the tarball. It is above the working folder, out of the commands' sight."""
-SOURCE: Final = "from grid.api.commands.driver import main\n\nraise SystemExit(main())\n"
 ACTIVATES: Final = re.compile(
     r"(?m)(?:^|[;&])[ \t]*((?:conda|mamba|micromamba|source) +activate\b(?: +[^\s;&]+)?)"
 )
@@ -427,44 +422,6 @@ def _pack_contents(
     return own | plan_files | linked
 
 
-def write_plan(
-    command: Command, calls: list[plan.Call], submission: Submission, staging: Path
-) -> InputPaths:
-    """Write the plan and the job's script, and take the commands' stdin out of the options.
-
-    With `--after`, the items may depend on files that earlier jobs have yet to write. The job then
-    also gets a *recipe*, from which it rebuilds its plan when it starts (see `late.py`). Return the
-    paths of the plan, the recipe and the stdin by their names in the manifest.
-    """
-    has_items = command.items is not None
-    files = {plan.PLAN: str(staging / "plan")}
-    options = submission.options
-    (staging / "commands.py").write_text(SOURCE)
-    if "after" in options:
-        # Imported here because it loads much of what runs in a job.
-        from grid.packing.commands import late
-
-        if recipe := late.recipe_of(command):
-            files[plan.RECIPE] = str(staging / "recipe")
-            (staging / "recipe").write_text(json.dumps(recipe))
-            (staging / "commands.py").write_text(late.SCRIPT)
-    if stdin := options.pop("stdin", None):
-        files[plan.STDIN] = str(stdin)
-    retries = options.get("retries") or 0
-    timeout_s = options.get("task-timeout") or 0.0
-    settings = plan.Settings(has_items, bool(stdin), retries, timeout_s)
-    pace = plan.Pace(command.limit, command.fails_fast) if has_items else plan.Pace()
-    lines = [plan.first_line(settings, pace), *map(plan.line_of, calls)]
-    # Pad the plan, so that a machine that has a similar one downloads only the parts that differ.
-    borders.write_aligned(staging / "plan", names=lines, rows=lines)
-    return files
-
-
-def add_script(snapshot: tarball.FolderSnapshot, staging: Path) -> None:
-    """Add the script that runs the plan to the tarball."""
-    snapshot.substitutes[SCRIPT] = staging / "commands.py"
-
-
 def _list_paths(command: Command) -> list[str]:
     """Return the absolute paths of the files that list the command's items."""
     return [os.path.abspath(typed_paths.direct(source.file)) for source, _ in command.sources]
@@ -477,32 +434,6 @@ def _required_by(command: Command) -> list[str]:
         return [*program.required]
     template = Template(program.words, command.headings)
     return [name for name in program.required if not template.varies(name)]
-
-
-def calls_of(
-    command: Command, add_files: Callable[[plan.Call, list[str]], plan.Call] = lambda call, _: call
-) -> Iterator[plan.Call]:
-    """Yield the plan's entry for each item, or a single one. Raises PackError.
-
-    `add_files` gets each entry, and the texts that may name the entry's own files.
-    """
-    program = command.program
-    template = Template(program.words, command.headings, command.named)
-    for number, row in enumerate(command.items or [("",)], 1):
-        if command.items is None:
-            words = program.words
-            paths = []
-        elif command.lines_file:
-            words = [*program.words, *row]
-            paths = shell_lines.words_of(*row)
-        else:
-            words = template.command(row, number)
-            paths = template.paths(row, number)
-        call = add_files(
-            plan.Call(command.label(row), [*program.interpreter, *words], {}, []), paths
-        )
-        # Only a Slurm script has `adjust`, which adds its settings to the entry.
-        yield command.adjust(call) if command.adjust else call
 
 
 def _tarball_contents(prepared: Prepared, files: _SentFiles, top: Path) -> tarball.FolderSnapshot:

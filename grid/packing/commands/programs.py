@@ -112,6 +112,11 @@ def program_of(words: Words) -> Program:
     return _sent(executable, arguments, interpreter)._replace(required=required)
 
 
+def script_at(path: str, arguments: Words) -> Program:
+    """Return the way to start a script by its `#!` line, even if that names a Python."""
+    return _sent(path, arguments, _shebang(first_line(path)))
+
+
 def first_line(path: str) -> bytes:
     """Return the first line of a regular file, or b"" if there is no such readable file."""
     if os.path.isfile(path):

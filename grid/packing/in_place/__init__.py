@@ -23,7 +23,7 @@ from grid.ipc.errors import PackError
 from grid.ipc.phrases import first_few
 from grid.packing import inputs, job_code, job_path, variables
 from grid.packing.auto_files import FileCollector
-from grid.packing.commands import hidden_paths
+from grid.packing.commands import hidden_paths, plans
 from grid.packing.commands import pack as commands
 from grid.packing.commands.command import Command
 from grid.packing.commands.mentions import mentions_of, words_of
@@ -76,7 +76,7 @@ class InPlacePacker:
         prepared = commands.prepare(command, self.options, staging, self.recipient)
         submission = prepared.submission
         _inherit_variables(prepared, words_of(command), mentions_of(command))
-        calls = [*commands.calls_of(command)]
+        calls = [*plans.calls_of(command)]
         links = SharedLinks(prepared.collector, submission, self.recipient.members)
         if not program.is_python:
             hidden_paths.check(calls, prepared, links)
@@ -93,9 +93,9 @@ class InPlacePacker:
         else:
             submission.notes += _note_outside_code(prepared.code)
 
-        files |= commands.write_plan(command, calls, submission, staging)
+        files |= plans.write_plan(command, calls, submission, staging)
         snapshot = _InPlaceSnapshot()
-        commands.add_script(snapshot, staging)
+        plans.add_script(snapshot, staging)
         return self._finish(prepared, snapshot, files)
 
     def _finish(

@@ -216,6 +216,7 @@ class Leadership:
             self.retries.make,
             self.placer.place,
             partial(watched.place, self.placer),
+            self.queries.local.rows.ids,
         )
 
     def _send(self, peer: PeerId, message: Reserve | Insist | Offer) -> None:

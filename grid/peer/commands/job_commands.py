@@ -182,7 +182,8 @@ class Commands:
         """Create a job for `grid submit -d`, and report whether this machine may be switched off.
 
         The event "submitted" is sent once the job exists. "copying" and "preparing" report the
-        steps of `detaching.py`, and "accepted" has the result.
+        steps of `detaching.py`, and "accepted" has the result. With the parameter "hurries", those
+        steps are taken in the background, and the first event is the only one.
         """
 
         async def progress(missing: int | None) -> None:
@@ -209,6 +210,9 @@ class Commands:
             # This is this peer's record of the job, or None if it doesn't host the job.
             hosted_job = self.hosted.jobs.hosted_job(job)
             await call.event("submitted", Accepted(job.hex()))
+            if call.params.get("hurries"):
+                self.detaching.later(job)
+                return
             warning, reasons = await self.detaching.detach(
                 job, progress, stays=script_machine == "here"
             )

@@ -18,6 +18,7 @@ from dht.core.identity import PeerId, peer_from_hex
 from dht.core.membership import Membership
 from grid.ipc.answers.jobs import JobRow, Resolved
 from grid.ipc.control_client import ControlError
+from grid.ipc.job_numbers import id_start
 from grid.ipc.sweeps import rest_of_sweep
 from grid.peer.archive.archive import BATCH_JOBS, REMOVED
 from grid.peer.asking import for_each, request
@@ -153,7 +154,8 @@ class JobList:
         """Return the full id of the job that `text` refers to.
 
         This is the user's newest job named `text`, or else another owner's, or else the job whose
-        id starts with `text`. Raises ControlError if no job matches, or if several ids do.
+        id starts with `text`, or whose number it is.
+        Raises ControlError if no job matches, or if several ids do.
         """
         if len(text) == ID_CHARS and ID_START.fullmatch(text):
             return Resolved(text)
@@ -167,6 +169,8 @@ class JobList:
         if name_matches := [row for row in rows if row.name == text]:
             return self._by_name(name_matches, len(answered))
         id_matches = [row.id for row in rows if row.id.startswith(text.lower())]
+        if not id_matches and (start := id_start(text)):
+            id_matches = [row.id for row in await self.matching(start) if row.id.startswith(start)]
         if len(id_matches) > 1:
             examples = " or ".join(job[:12] for job in id_matches[:4])
             raise ControlError(

@@ -38,6 +38,11 @@ class JobRows:
             )
         )
 
+    def ids(self) -> list[bytes]:
+        """Return the id of each job that is live, kept or removed. A job may be listed twice."""
+        announced = (job for job, _ in self.jobs.announcements())
+        return [*announced, *self.jobs.open_jobs(), *(each.job for each in self.archive.listed())]
+
     def rows(self, jobs: Collection[JobId]) -> dict[JobId, JobRow]:
         """Return the rows of those of `jobs` that this peer knows, by job id, newest first.
 

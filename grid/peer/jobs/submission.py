@@ -33,6 +33,7 @@ from dht.core.identity import PeerId
 from dht.core.membership import Membership, Role
 from grid.ipc import gpu_memory, script_header
 from grid.ipc.control_client import ControlError
+from grid.ipc.job_numbers import ARRAY_RUNS_MAX, number_of
 from grid.ipc.phrases import format_size
 from grid.ipc.units import IDLE_S_MAX, checked_gpus, checked_grace, too_little_memory
 from grid.peer.asking import for_each
@@ -51,6 +52,7 @@ from grid.protocol.job import (
     SignedSpec,
     Steps,
     WheelRef,
+    job_id,
     sign_spec,
 )
 from grid.protocol.policy import ALLOW_NETWORK, Refusal
@@ -88,6 +90,8 @@ SEARCH_S: Final = 3.0
 """The time limit for making those connections."""
 FLUSH_AFTER_S: Final = 3.0
 """The delay before packs are flushed. Flushing at once would slow the writes that start the job."""
+NONCES_MAX: Final = 32
+"""The tries to find free numbers for a job. Beyond 50,000 known jobs, the best may have to do."""
 MORE_ROOM: Final = "free space, or give the peer a home on a larger disk"
 
 
@@ -112,6 +116,8 @@ class Submissions:
     """A function that says where a detached job may start (see `grid.peer.queue.placement`)."""
     place_watched: Callable[[JobSpec, dict[str, Any]], Awaitable[JobSpec]]
     """A function that does so for a watched job and its submission (`grid.peer.queue.watched`)."""
+    known_jobs: Callable[[], Iterable[bytes]]
+    """A function that returns the ids of all jobs that this peer knows of."""
     _unflushed: dict[BlobId, None] = field(default_factory=dict)
     """The packs that may not be on the disk yet. The store's quota bounds their number."""
     _adopted: trio.Event = field(default_factory=trio.Event)
@@ -256,7 +262,21 @@ class Submissions:
         except StoreFull as error:
             self.store.unpin(pin_owner)
             raise ControlError("disk-full", str(error), MORE_ROOM) from None
-        return spec, sign_spec(spec, self.membership.identity, self.membership.chain), blobs, key
+        return *self._sign(spec), blobs, key
+
+    def _sign(self, spec: JobSpec) -> tuple[JobSpec, SignedSpec]:
+        """Sign a spec, with a nonce that keeps its numbers apart from those of all known jobs."""
+        taken = [number_of(job.hex()) for job in self.known_jobs()]
+        by_distance = {}
+        for _ in range(NONCES_MAX):
+            signed = sign_spec(spec, self.membership.identity, self.membership.chain)
+            number = number_of(job_id(signed.payload).hex())
+            distance = min((abs(number - other) for other in taken), default=ARRAY_RUNS_MAX)
+            by_distance[distance] = spec, signed
+            if distance >= ARRAY_RUNS_MAX:
+                break
+            spec = replace(spec, nonce=secrets.token_bytes(len(spec.nonce)))
+        return by_distance[max(by_distance)]
 
     def notes(self, spec: JobSpec, submission: dict[str, Any]) -> list[str]:
         """Return notes for the submitter about lowered options and risks to the job."""
@@ -427,6 +447,7 @@ class Submissions:
             linked=msgspec.convert(submission.get("linked") or (), tuple[str, ...]),
             checkout=msgspec.convert(submission.get("checkout"), Checkout | None),
             inherited=msgspec.convert(submission.get("inherited") or (), tuple[str, ...]),
+            array=str(options.get("array") or ""),
         )
         return spec, blobs
 

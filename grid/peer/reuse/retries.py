@@ -231,7 +231,9 @@ def _edited_since_submission(spec: JobSpec, paths: Mapping[bytes, Path], folder:
         bare_name = name.removeprefix(patterns.COMMAND_FILES).removeprefix(patterns.SLURM_SCRIPTS)
         if not bare_name.startswith("@/"):
             base = posixpath.dirname(spec.script) if bare_name == name else spec.cwd
-            sent_mtimes[posixpath.join(base, patterns.plain_name(bare_name))] = file.changed_s
+            # A copy that was made for the job has no time.
+            changed_s = file.changed_s or spec.created_s
+            sent_mtimes[posixpath.join(base, patterns.plain_name(bare_name))] = changed_s
     edited = []
     for name, time_s in sent_mtimes.items():
         path = posixpath.relpath(f"/{name}", f"/{spec.cwd}")

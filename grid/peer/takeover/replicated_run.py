@@ -495,6 +495,7 @@ class ReplicatedRun(JobRun):
         if self.awaits_machine or self.scheduler is None:
             logged = logged_progress(self.replica.job_state)
             description.stages, description.peers = logged.stages, logged.peers
+            description.statuses = logged.statuses
         if self.spec.in_place and self.helpers is not None and self.helpers.reasons:
             unfit = list(self.helpers.reasons.items())[:PEERS_MAX]
             description.left_out = {peer.hex(): why[:REASON_CHARS_MAX] for peer, why in unfit}

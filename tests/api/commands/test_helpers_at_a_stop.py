@@ -19,7 +19,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not HAS_PROC, reason="it need
 
 WORKER = """
 import functools, json, os, sys, tempfile, types
-from grid.api.commands import process, slurm
+from grid.api.commands import process
+from grid.api.commands.slurm import runs as slurm
 from grid.api.commands.slurm.srun import step
 from grid.ipc import wire
 from grid.platform import termination

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from grid.api.commands import slurm
+from grid.api.commands.slurm import runs as slurm
 from grid.api.commands.slurm.srun import options, step
 from tests import PATIENCE_S
 

@@ -19,7 +19,8 @@ pytestmark = pytest.mark.slow
 
 WORKER = """
 import json, os, sys, tempfile, time, types
-from grid.api.commands import process, slurm
+from grid.api.commands import process
+from grid.api.commands.slurm import runs as slurm
 from grid.api.commands.slurm.srun import step
 
 start = [0]

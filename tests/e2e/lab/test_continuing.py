@@ -13,7 +13,6 @@ print(open("state").read() if os.path.exists("state") else 0)
 with open("state", "w") as file:
     file.write(sys.argv[1])
 """
-HINT = "--resumable --retries N"
 REQUEUE = "scontrol requeue $SLURM_JOB_ID"
 
 
@@ -34,29 +33,31 @@ def test_reuse_of_a_finished_job_starts_afresh_and_after_continues(grid):
     runs(desk("submit", "--after", later, *train, "15"), "12\n")
 
 
+COUNTING = """
+echo x >> runs
+if [ "$(wc -l < runs)" -lt 3 ]; then {}; fi
+"""
+
+
 @pytest.mark.parametrize(
-    ("shell", "body", "options", "hints"),
+    ("shell", "requeue", "options"),
     [
-        ("bash", f"#SBATCH --array=1-3\n{REQUEUE} 2>/dev/null", (), 1),
-        ("bash", f"{REQUEUE}; exit 3", ("--retries", "1"), 1),
-        ("bash", REQUEUE, ("--resumable",), 1),
-        ("bash", f"trap '{REQUEUE}; exit 124' USR1; kill -USR1 $$", (), 1),
-        ("sh", REQUEUE, (), 1),
-        ("bash", "python requeue.py", (), 1),
-        ("bash", REQUEUE, ("--resumable", "--retries", "1"), 0),
-        ("bash", f"{REQUEUE}; ! command -v scontrol", (), 1),
-        ("bash", f"trap '{REQUEUE}' USR1; scontrol show job 1", (), 0),
-        ("sh", f"trap '{REQUEUE}' USR1; scontrol show job 1", (), 1),
-        ("sh", f"trap '{REQUEUE}' USR1; false", (), 0),
+        ("bash -l", f"{REQUEUE}; sleep 1000", ()),
+        ("bash", f"trap '{REQUEUE}; exit 124' USR1; kill -USR1 $$", ()),
+        ("sh", REQUEUE, ()),
+        ("sh", REQUEUE, ("--resumable", "--retries", "2")),
     ],
 )
-def test_script_that_requeues_itself_and_fails_gets_a_hint(one, shell, body, options, hints):
-    one.script("import subprocess; subprocess.run(['scontrol', 'requeue', '1'])", "requeue.py")
-    # The tests' machine may have Slurm, whose programs the script must not find.
-    path = 'mkdir "$TMPDIR/bin"; ln -s "$(command -v python)" "$TMPDIR/bin"'
-    lines, _, command = f"#SBATCH --output=/dev/null\n{body}".rpartition("\n")
-    script = f'#!/bin/{shell}\n{lines}\n{path}; PATH="$TMPDIR/bin"\n{command}\n'
-    done = one("submit", *options, one.script(script, "job.sbatch"))
+def test_script_that_requeues_itself_goes_on_from_its_files(one, shell, requeue, options):
+    (one.folder / "runs").unlink(missing_ok=True)
+    script = f"#!/bin/{shell}\n#SBATCH --output=/dev/null{COUNTING.format(requeue)}"
+    runs(one("submit", *options, one.script(script, "job.sbatch")), "")
+    assert (one.folder / "runs").read_text() == "x\n" * 3
+
+
+def test_resumable_script_that_requeues_itself_needs_retries(one):
+    done = one(
+        "submit", "--resumable", one.script(f"#SBATCH -o /dev/null\n{REQUEUE}", "job.sbatch")
+    )
     assert done.status != 0
-    assert ("ended with work left" in " ".join(done.err.split())) == ("command -v" in body)
-    assert " ".join(done.err.split()).count(HINT) == hints, done.err
+    assert "more often than --retries allows" in " ".join(done.err.split())

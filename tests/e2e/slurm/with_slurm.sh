@@ -41,7 +41,7 @@ DefMemPerCPU=100
 SchedulerParameters=batch_sched_delay=0,sched_interval=1
 SlurmdParameters=config_overrides
 GresTypes=gpu
-NodeName=localhost CPUs=16 RealMemory=200000 Gres=gpu:a100:2
+NodeName=localhost CPUs=${CPUS:-16} RealMemory=200000 Gres=gpu:a100:2
 PartitionName=short Nodes=localhost Default=YES
 END
 echo "Name=gpu Type=a100 File=/dev/null,/dev/zero" > "$state/gres.conf"

@@ -15,7 +15,7 @@ import signal
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NoReturn
 
-from grid.api.commands.process import Notice
+from grid.api.commands.plan import Notice
 from grid.api.commands.slurm.srun import formats
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import warning_note
@@ -23,6 +23,8 @@ from grid.packing.commands import items
 from grid.packing.terms import Notes, Words
 
 PREFIX: Final = "#SBATCH"
+COMMAND_LINE: Final = "sbatch"
+"""The place of the options that were given to the program `sbatch`."""
 SIZE: Final = re.compile(r"([0-9]{1,12})(?:([KMGT])B?)?", re.IGNORECASE)
 GRES: Final = re.compile(r"(?:gres[:/])?gpu(?::(?![0-9]+$)[^:]+)?(?::([0-9]{1,9}))?")
 """Matches an entry of `--gres` that asks for GPUs. A type may be a name such as 2080ti."""
@@ -123,6 +125,12 @@ OTHERS: Final = """
     --resv-ports --spread-segments --stepmgr
 """
 """The other options of sbatch. They are listed to tell them from typing errors."""
+FLAGS: Final = """
+    --contiguous --exclusive --get-user-env --hold --ignore-pbs --nice --no-kill --no-requeue
+    --oom-kill-step --overcommit --oversubscribe --parsable --propagate --quiet --reboot --requeue
+    --resv-ports --spread-job --stepmgr --test-only --use-min-nodes --verbose --wait
+"""
+"""The long options that take no value, or take it only in the same word."""
 NAMES: Final = dict.fromkeys(OTHERS.split(), "") | ALIASES | {f"--{name}": name for name in READERS}
 """Maps each spelling of an option to its key in `READERS`, or to "" if it is ignored."""
 
@@ -137,6 +145,8 @@ class Directives:
         """Maps the keys of `READERS` to the values that the script gives them."""
         self.ignored: list[str] = []
         """The options that mean nothing on the grid, as they were written."""
+        self.others: dict[str, str] = {}
+        """The values of the options in `OTHERS`, by their whole spellings."""
         self.late: list[str] = []
         """The numbers of the `#SBATCH` lines that follow a command. sbatch doesn't read those."""
         self.exist = False
@@ -152,7 +162,7 @@ class Directives:
                 self.late.append(str(number))
             elif line.startswith(PREFIX):
                 self.exist = True
-                self._read(line.removeprefix(PREFIX), f"{self.script}, line {number}")
+                self._read_line(line.removeprefix(PREFIX), f"{self.script}, line {number}")
 
     def warn(self, name: str, text: str) -> None:
         """Add a warning that names the line of the option `name`, and continues with `text`."""
@@ -162,14 +172,17 @@ class Directives:
         """Raise a PackError that names the line of the option `name`."""
         raise PackError(f"{self._places.get(name, self.script)} {problem}", hint)
 
-    def _read(self, line: str, place: str) -> None:
-        """Store the options of one directive, or their errors. `place` names its line."""
+    def _read_line(self, line: str, place: str) -> None:
         try:
-            options = [*_options(shlex.split(line, comments=True))]
+            words = shlex.split(line, comments=True)
         except ValueError as error:
             self.errors.setdefault("", PackError(f"{place}: {str(error).lower()}", "correct it"))
-            return
-        for spelling, value, written in options:
+        else:
+            self.read(words, place)
+
+    def read(self, words: Words, place: str) -> None:
+        """Store the options in some words, or their errors. `place` says where they stand."""
+        for spelling, value, written in _options([*words]):
             # A long option may be abbreviated, as long as only one option begins that way.
             is_abbreviated = spelling not in NAMES and spelling.startswith("--")
             matches = [
@@ -186,10 +199,30 @@ class Directives:
                 parsed_value = READERS[name](value) if name else None
                 if parsed_value is not None:
                     self.values[name], self._places[name] = parsed_value, f"{place}: {written}"
+                    # The command line may replace a value that the script has left for it.
+                    if place == COMMAND_LINE:
+                        self.errors.pop(name, None)
                 else:
+                    self.others[matches[0]] = value
                     self.ignored.append(written)
             except PackError as error:
                 self.errors.setdefault(name, PackError(f"{place}: {written}: {error}", error.hint))
+
+
+def split_command_line(words: Words) -> tuple[Words, Words]:
+    """Return sbatch's options, each with its value in one word, and the script with its words."""
+    options = []
+    rest = [*words]
+    while rest and re.match("-.", rest[0]) and (word := rest.pop(0)) != "--":
+        is_long = word.startswith("--")
+        if is_long:
+            takes_next = "=" not in word and not any(n.startswith(word) for n in FLAGS.split())
+        else:
+            takes_next = bool(re.fullmatch(f"-[{SHORT_FLAGS}]*[^k{SHORT_FLAGS}]", word))
+        if takes_next and rest:
+            word += f"={rest.pop(0)}" if is_long else rest.pop(0)
+        options.append(word)
+    return options, rest
 
 
 def _options(words: Words) -> Iterator[tuple[str, str, str]]:

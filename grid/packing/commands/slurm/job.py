@@ -29,6 +29,7 @@ from grid.api.commands.plan import Batch, Call
 from grid.api.commands.slurm.srun import formats
 from grid.ipc import script_header
 from grid.ipc.answers.machines import Machine
+from grid.ipc.job_numbers import ARRAY_CHARS_MAX, ARRAY_RUNS_MAX
 from grid.packing.commands import items
 from grid.packing.commands.command import Command
 from grid.packing.commands.slurm import inputs, resources
@@ -93,7 +94,10 @@ def as_batch(
     # Step 1. `#SBATCH --array` applies only if the command line has listed no items.
     if uses_sbatch_array := command.items is None and "array" in sbatch_values:
         array, limit = items.split_limit(sbatch_values["array"])
-        indexes = sorted({*map(int, items.numbers(array))})
+        indexes = items.array_indexes(array)
+        # `squeue` and `sacct` list the single runs of such an array.
+        if len(indexes) <= ARRAY_RUNS_MAX and len(sbatch_values["array"]) <= ARRAY_CHARS_MAX:
+            options["array"] = sbatch_values["array"]
         command = command._replace(items=[(str(index),) for index in indexes], limit=limit)
     elif "array" in sbatch_values and array is None:
         directives.ignored.append(f"--array={sbatch_values['array']}")
@@ -204,7 +208,7 @@ def _array_variables(array: str | None) -> dict[str, int]:
     """Return the variables that describe an array such as "1-9:2", without "SLURM_"."""
     if array is None:
         return {}
-    indexes = {*map(int, items.numbers(items.split_limit(array)[0]))}
+    indexes = items.array_indexes(array)
     step = re.search(":([0-9]+)", array)
     return {
         "ARRAY_TASK_COUNT": len(indexes),

@@ -15,13 +15,10 @@ import math
 from collections.abc import Mapping
 from typing import Any, Final
 
-from grid.ipc.answers.machines import Gpu, Machine, SlotUse
+from grid.ipc.answers.machines import Machine
 from grid.ipc.phrases import format_size, plural
 from grid.packing.commands.slurm.directives import Directives
 from grid.packing.terms import JobOptions, OptionValues
-from grid.platform import capacity
-from grid.platform.resources import machine_bytes
-from grid.worker.gpu_devices import available
 
 MIB: Final = 1 << 20
 MEMORY_BYTES_MIN: Final = 128 * MIB
@@ -118,13 +115,6 @@ def request(
         key = "mem-per-node" if memory_option == "mem" else memory_option
         variables[key.upper().replace("-", "_")] = sbatch_values[memory_option]
     return {key: value for key, value in options.items() if value}, variables
-
-
-def local_peer(peers: int) -> Machine:
-    """Return the offer of one peer in a local grid of this many `peers` on this machine."""
-    slots = SlotUse(max(1, capacity.cpus() // peers))
-    gpus = [Gpu(device, "", 0) for device in available() or ()]
-    return Machine("", "", slots=slots, memory_bytes=machine_bytes()[0], gpus=gpus)
 
 
 def _last_given(asked: Mapping[str, Any], *names: str) -> str:
