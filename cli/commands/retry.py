@@ -101,8 +101,8 @@ class _Retrier:
         if missed and not (missed.is_answered() or missed.ask()):
             missed = None
         variables = self._variables(to_retry, is_anew=bool(missed))
-        # A job that has `stages` has made calls, whose finished results the retry may reuse.
-        if to_retry[0].in_place and to_retry[0].stages and not self._keep_finished:
+        has_results = any(stage.done for stage in to_retry[0].stages)
+        if to_retry[0].in_place and has_results and not self._keep_finished:
             console.note(
                 "a file that you edited while the job was still running counts as unchanged: "
                 "if there is one, submit the job again"

@@ -12,7 +12,7 @@ import os
 import re
 import time
 from collections.abc import Iterable
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from typing import Final, NoReturn
 
 from cli.display.console import console
@@ -128,7 +128,12 @@ def squeue(words: list[str]) -> None:
 
 
 def _time(text: str) -> float:
-    return time.time() if text == "now" else datetime.fromisoformat(text).timestamp()
+    """Parse a time such as "2027-01-31T12:00", "today" or "now-2hours"."""
+    if match := re.fullmatch(r"now(?:([+-]\d{1,9})(?:(second|minute|hour|day|week)s?)?)?", text):
+        offset = timedelta(**{f"{match[2] or 'second'}s": int(match[1] or 0)})
+        return time.time() + offset.total_seconds()
+    is_today = text in ("today", "midnight")
+    return datetime.fromisoformat(date.today().isoformat() if is_today else text).timestamp()
 
 
 def sacct(words: list[str]) -> None:
@@ -137,7 +142,7 @@ def sacct(words: list[str]) -> None:
     parser.add_list("-j", "--jobs", dest="jobs")
     parser.add_list("--name", dest="names")
     parser.add_list("-o", "--format", dest="fields")
-    parser.add_argument("-S", "--starttime", type=_time, default=date.today().isoformat())
+    parser.add_argument("-S", "--starttime", type=_time, default="today")
     parser.add_argument("-E", "--endtime", type=_time, default=float("inf"))
     parser.add_argument("-p", "--parsable", dest="line_end", action="store_const", const="|")
     parser.add_argument("-P", "--parsable2", dest="line_end", action="store_const", const="")

@@ -14,13 +14,14 @@ from pathlib import Path
 from typing import Final
 
 from cli.display.console import console
-from cli.errors import Exit, UsageError, status_of_outcome
+from cli.errors import GRID_FAILED, Exit, Failure, UsageError, status_of_outcome
 from cli.options import open_client
 from cli.slurm import runs, sharing, variables
+from grid import __version__
 from grid.api.commands import plan
 from grid.ipc.answers.following import Accepted, Ending
 from grid.ipc.answers.machines import Members
-from grid.ipc.control_client import Client, plain, typed
+from grid.ipc.control_client import Client, ControlError, plain, typed
 from grid.ipc.job_numbers import ARRAY_RUNS_MAX, number_of
 from grid.ipc.phrases import WarningNote
 from grid.packing import locale, staging
@@ -35,6 +36,13 @@ from grid.peer.home import Home
 from grid.protocol.job import InPlace, JobKind
 from grid.protocol.traits import Trait
 
+USAGE: Final = f"""\
+sbatch of peergrid {__version__}
+Usage: sbatch [OPTIONS] [SCRIPT [ARGS]]
+
+It takes Slurm's options, such as --array, --cpus-per-task, --mem, --gpus, --time, --output,
+--dependency, --export, --wrap, --parsable and --wait. It ignores those that change no result,
+such as --partition, and refuses the others."""
 SCRIPT_BYTES_MAX: Final = 4 << 20
 """This is Slurm's default limit."""
 REFUSED: Final = frozenset(
@@ -57,9 +65,13 @@ def sbatch(words: list[str]) -> None:
     option_words, operands = split_command_line(words)
     on_line = Directives("", "", [])
     on_line.read(option_words, COMMAND_LINE)
+    if {"-h", "--help", "--usage", "-V", "--version"}.intersection(words[:1]):
+        console.data(USAGE)
+        return
     name, script = _script(on_line.others.get("--wrap"), operands)
     directives = Directives(name, os.fsdecode(script), [])
     directives.read(option_words, COMMAND_LINE)
+    directives.is_for_sbatch = True
     _check(directives)
     home, client = open_client()
     with client, tempfile.TemporaryDirectory(prefix="submit-", dir=home.staging) as folder:
@@ -78,7 +90,12 @@ def sbatch(words: list[str]) -> None:
         is_parsable = "--parsable" in directives.others
         console.data(f"{'' if is_parsable else 'Submitted batch job '}{number_of(job)}")
         if directives.others.keys() & {"-W", "--wait"}:
-            raise Exit(status_of_outcome(client.ask(Ending, "wait", job=job)))
+            try:
+                ending = client.ask(Ending, "wait", job=job)
+            except ControlError as error:
+                hint = f"the job may still run. To wait for it, type: grid wait {number_of(job)}"
+                raise Failure(error.code, error.message, hint, status=GRID_FAILED) from None
+            raise Exit(status_of_outcome(ending))
 
 
 def _script(wrapped: str | None, operands: list[str]) -> tuple[str, bytes]:
@@ -142,9 +159,8 @@ def _pack(
 
     script = Path(program.file).read_text(errors="surrogateescape")
     environments = sharing.environments(script)
-    able = sharing.able_machines(
-        members, _written_folders(plan.Batch(*calls[0].slurm)), environments
-    )
+    written = _written_folders(plan.Batch(*calls[0].slurm), " ".join([script, *program.words]))
+    able = sharing.able_machines(members, written, environments)
     # A cluster's jobs have the network, but no machine should be lost by asking for it.
     options["network"] = all(machine.allows_network for machine in able)
     typed_variables = options.get("env", {})
@@ -173,10 +189,17 @@ def _pack(
     return submission
 
 
-def _written_folders(batch: plan.Batch) -> list[str]:
-    """Return the folders in which a script works, and to which its output goes."""
+def _written_folders(batch: plan.Batch, code: str) -> list[str]:
+    """Return the folders in which a script works, and to which its output goes.
+
+    A sandbox has only the links in the paths of its shares. So a folder that the job reaches
+    through a link is returned under both paths.
+    """
     logs = [each for each in (batch.output, batch.error) if each not in ("", os.devnull)]
     folders = [os.curdir, batch.directory]
     # A symbol such as %j may stand in the name of a folder that doesn't exist yet.
     folders += (os.path.join(batch.directory, os.path.dirname(log.split("%")[0])) for log in logs)
-    return [*dict.fromkeys(map(os.path.realpath, folders))]
+    typed = os.environ.get("PWD", os.curdir)
+    if typed in code and os.path.realpath(typed) == os.getcwd():
+        folders.append(typed)
+    return [*dict.fromkeys([*map(os.path.realpath, folders), *map(os.path.abspath, folders)])]

@@ -17,7 +17,7 @@ from cli.errors import UsageError
 from grid.ipc import shares
 from grid.ipc.advice import contains, objection
 from grid.ipc.answers.machines import Access, Members
-from grid.ipc.phrases import command, series
+from grid.ipc.phrases import series
 
 PYTHON: Final = r"""(?:(?<=['"])/[^'"\n]*?|(?<![^\s=])/[^\s'"]*?)/bin/python[\d.]*(?![\w/])"""
 """Matches the absolute path of a Python in shell code. Only a quoted one may hold blanks."""
@@ -61,20 +61,20 @@ def able_machines(members: Members, written: list[str], read: list[str]) -> list
         return able
     names_by_line = defaultdict(list)
     for machine, lacking in zip(members.access, lacks, strict=True):
-        # `grid set --share` replaces a machine's whole list.
         texts = [*machine.shares, *(shares.limited(each, members.owner) for each in lacking)]
-        line = " ".join(["grid set", *(command("--share", text) for text in texts)])
-        names_by_line[line].append(machine.name)
+        names_by_line[shares.line(texts)].append(machine.name)
     paths = [*dict.fromkeys(each.removesuffix(":rw") for lacking in lacks for each in lacking)]
     if private := next(filter(objection, paths), None):
         raise UsageError(
             f"the job needs {private}, which is not shared, and is too private to be",
             "keep the project, its logs and its environment in folders of their own",
         )
-    lines = "; ".join(f"on {series(names)}, type: {line}" for line, names in names_by_line.items())
+    lines = "; ".join(
+        f"on {series(names)} and type: {line}" for line, names in names_by_line.items()
+    )
     raise UsageError(
         f"sbatch needs a shared disk, but no machine shares all of {', '.join(paths)}",
-        f"without such a disk, use grid submit. To share them with only your jobs {lines}",
+        f"without such a disk, use grid submit. To share them with only your jobs, log in {lines}",
     )
 
 

@@ -192,7 +192,8 @@ class SubmitFlags(Flags, frozen=True):
     script_on: str | None = _rare(
         metavar="here|any",
         help="Start the script on this machine, or queue it for any that has room. "
-        "By default, one that queues starts on a machine that has this one's shared folders.",
+        "By default, one that queues, or that is submitted from a machine with --no-work, starts "
+        "on a machine that has this one's shared folders.",
     )
     strict: bool = _rare(help="Pause the job unless most machines with a copy of it are reachable.")
     alone_after: str | None = _rare(

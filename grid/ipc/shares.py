@@ -12,8 +12,10 @@ no job asks for.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final
+
+from grid.ipc.phrases import command
 
 OWNER_CHARS: Final = 16
 """The hex digits of an owner's id in a share. Anybody could make a key that matches only eight."""
@@ -42,6 +44,26 @@ def for_owner(texts: Iterable[str], owner: bytes) -> tuple[str, ...]:
 def unshared(wanted: Iterable[str], shares: Collection[str]) -> list[str]:
     """Return the paths of those `wanted` folders that the plain `shares` lack."""
     return [each.removesuffix(":rw") for each in wanted if not _has_share(shares, each)]
+
+
+def surprises(before: Collection[str], after: Collection[str]) -> Iterator[str]:
+    """Yield a warning for each folder of one owner that a new list of shares opens or drops."""
+    for text in before:
+        plain, owner = split(text)
+        path = plain.removesuffix(":rw")
+        was_private = owner and unshared([path], for_owner(before, b""))
+        if was_private and not unshared([path], for_owner(after, b"")):
+            yield (
+                f"{path} was shared with only one owner, and every member's jobs can now read it. "
+                f"To undo that, type: {line(before)}"
+            )
+        elif owner and after and text not in after:
+            yield f"the new list replaces the old one, which had: {command('--share', text)}"
+
+
+def line(texts: Iterable[str]) -> str:
+    """Return the command that replaces a machine's whole list of shares with this one."""
+    return " ".join(["grid set", *(command("--share", text) for text in texts)])
 
 
 def _has_share(shares: Collection[str], wanted: str) -> bool:

@@ -39,6 +39,7 @@ from cli.peer_process.join_options import check_ports, checked_gpus
 from cli.peer_process.migrating import open_migrated
 from cli.peer_process.restart import relaunch, restart, until_of
 from cli.peer_process.setting_flags import SettingFlags, rare
+from grid.ipc import shares
 from grid.ipc.answers.machines import Offer
 from grid.ipc.control_client import Client, ControlError, NoPeer, plain, typed
 from grid.ipc.phrases import format_size, plural
@@ -133,7 +134,10 @@ def set_(flags: SetFlags) -> None:
     # restart. The lock is on the folder itself, which a machine that never joined lacks.
     with folder_lock(home.path):
         before = saved_options(home)
-        _show(_apply(home, flags, before), before, saved_options(home))
+        offer = _apply(home, flags, before)
+        _show(offer, before, after := saved_options(home))
+    for warning in shares.surprises(before.shares or (), after.shares or ()):
+        console.warn(warning)
 
 
 def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:

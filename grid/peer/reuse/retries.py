@@ -198,7 +198,11 @@ class RetrySpecs:
         source = await self.reuse.with_results(old, pins)
         if not any(stage.results for stage in source.earlier.stages):
             return [], []
-        ended_s = (await self.reuse.queries.show(source.job)).ended_s or 0.0
+        shown = await self.reuse.queries.show(source.job)
+        # A failed command counts as a result, but runs again whatever has changed.
+        if shown.stages and all(stage.failed == stage.total for stage in shown.stages):
+            return [], []
+        ended_s = shown.ended_s or 0.0
 
         def search(folder: str, manifest: Path) -> tuple[list[str], list[str]]:
             edited = [*_changed_since(folder, ended_s)]

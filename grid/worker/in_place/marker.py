@@ -33,7 +33,7 @@ from dht.core.identity import PeerId, peer_from_hex
 from grid.ipc import patterns
 from grid.ipc.advice import objection
 from grid.ipc.attempts import Cause
-from grid.ipc.phrases import command
+from grid.ipc.shares import limited, line
 from grid.protocol.job import InPlace, JobId
 from grid.storage import trees
 from grid.worker.processes.fork_server import WorkerStartError
@@ -225,12 +225,10 @@ class Marker:
         path = self._folder.path
         if reason := objection(path):
             return f"the folder {path} is not shared for writing, and shouldn't be: {reason}"
-        # `grid set --share` replaces the whole list.
-        shares = [*(share.text for share in self._shares if share.text != path), f"{path}:rw"]
-        options = " ".join(command("--share", share) for share in shares)
+        shares = [*(share.text for share in self._shares), limited(f"{path}:rw", self._owner)]
         return (
-            f"the folder {path} is not shared for writing. Once it is, every member's jobs can "
-            f"change it. To share it, type on each machine that has it: grid set {options}"
+            f"the folder {path} is not shared for writing with your jobs. To share it with only "
+            f"those, type on each machine that has it: {line(shares)}"
         )
 
 

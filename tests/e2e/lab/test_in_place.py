@@ -87,8 +87,7 @@ def test_owner_must_share_the_folder(grid: Grid, tmp_path: Path, monkeypatch) ->
     peer = grid.home().start("--share", str(other))
     done = peer("submit", "-d", "--in-place", "--", "touch", "made")
     assert done.status == 125
-    assert f"grid set --share {other} --share {peer.folder}:rw" in done.err
-    assert "every member's jobs can change it" in done.err
+    assert f"grid set --share {other} --share {peer.folder}:rw@" in done.err
     until(lambda: not os.listdir(peer.folder), "the marker is removed")
 
     runs(peer("submit", "--local", "1", "--in-place", "--", "touch", "made"), "")

@@ -78,6 +78,38 @@ def test_requeued_script_is_stopped_and_starts_again(cluster: Cluster) -> None:
     assert [line for line in lines if line.startswith("run")] == ["run 0", "run 1", "run 2"]
 
 
+def test_failed_script_is_retried_after_a_fix_in_the_folder(cluster: Cluster) -> None:
+    job = cluster.out("sbatch --parsable -o /dev/null --wrap 'test -e mended'")
+    assert cluster.ended(job) == {"": "FAILED"}
+    assert job in cluster.out("sacct -nP -o jobid -S now-1hour").split()
+    (cluster.folder / "mended").touch()
+    done = cluster.laptop("retry", job)
+    assert (done.status, "counts as unchanged" in done.err) == (0, False)
+
+
+def test_help_needs_no_script(cluster: Cluster) -> None:
+    assert "Usage: sbatch" in cluster.out("sbatch --help")
+
+
+def test_folder_that_is_reached_through_a_link_is_shared_under_that_path(grid: Grid) -> None:
+    cluster = Cluster(grid)
+    cluster.share()
+    (link := cluster.folder.with_name("link")).symlink_to(cluster.folder)
+    for words in "-o $PWD/linked.log --wrap true", """--wrap "ls $PWD/" """:
+        line = f"cd {link}; sbatch --wait {words}"
+        refusal = cluster(line).err
+        assert f"--share {link}:rw@" in refusal
+    (typed,) = re.findall("type: grid (set .*)", refusal)
+    assert cluster.stations[0](*shlex.split(typed)).status == 0
+    cluster.stations[1]("leave")
+    until(lambda: "no machine shares" not in cluster(line).err, "the laptop knows of the share")
+    cluster.out(f'cd {link}; sbatch --wait -o $PWD/linked.log --wrap "echo $PWD/linked.l*"')
+    assert (cluster.folder / "linked.log").read_text() == f"{link}/linked.log\n"
+
+    opened = cluster.stations[0]("set", "--share", str(cluster.folder))
+    assert "every member's jobs can now read it" in opened.err
+
+
 def test_job_inherits_variables_but_no_secret_unasked(cluster: Cluster) -> None:
     variables = {"RUN_NAME": "baseline-v2.1", "WHERE": "/usr/share", "ODD": "hunter2-hunter2"}
     cluster.out("sbatch --wait -o env.log --wrap 'env; : $RUN_NAME'", **variables, MY_TOKEN="t0ken")
@@ -103,6 +135,7 @@ def test_job_inherits_variables_but_no_secret_unasked(cluster: Cluster) -> None:
         ("echo true | sbatch", "#!/bin/bash"),
         ("sbatch -o /var/log/%j.out --wrap true", "--share /var/log:rw@"),
         ("sbatch -D ~ --wrap true", "too private"),
+        ("sbatch --mem 900000G --wrap true", "Add --mem "),
         ("squeue -o '%i %C'", "%C"),
         ("squeue --sort=i", "--sort"),
         ("sacct -o JobID,MaxRSS", "MaxRSS"),

@@ -151,6 +151,8 @@ class Directives:
         """The numbers of the `#SBATCH` lines that follow a command. sbatch doesn't read those."""
         self.exist = False
         """True if the script has a line that sbatch would read."""
+        self.is_for_sbatch = False
+        """True if the user has typed `sbatch`, so that advice must name its options."""
         self.errors: dict[str, PackError] = {}
         """The first reason to refuse the script for each key of `READERS`, or under ""."""
         self._places: dict[str, str] = {}

@@ -63,6 +63,8 @@ def request(
     memory_factor = {"mem-per-cpu": cpus, "mem-per-gpu": gpus}.get(memory_option, 1)
     mebibytes = int(sbatch_values.get(memory_option, 0) * memory_factor)
 
+    mem, cores = ("--mem", "-c") if lines.is_for_sbatch else ("--memory", "--cpus")
+    waiting = "" if lines.is_for_sbatch else f"to wait for such a machine, add --gpus {gpus}; "
     # Too many cores cost only time, so they get a warning. Too many GPUs or bytes are refused.
     if gpu_machines := [machine for machine in machines if len(machine.gpus or ()) >= gpus]:
         machines = gpu_machines
@@ -70,7 +72,7 @@ def request(
         lines.refuse(
             gpu_option,
             f"asks for {plural(gpus, 'GPU')}, which no machine offers",
-            f"to wait for such a machine, add --gpus {gpus}. To run without any, add --gpus 0",
+            f"{waiting}to run without any, add --gpus 0",
         )
     memory_sizes = [machine.memory_bytes for machine in machines if machine.memory_bytes] or [0]
     memory = max(mebibytes * MIB, MEMORY_BYTES_MIN) if mebibytes else 0
@@ -82,7 +84,7 @@ def request(
             memory_option,
             f"asks for more than {format_size(max(memory_sizes))}, the most that a machine for "
             "this job offers",
-            f"add --memory {max(memory_sizes) // MIB}M, or the size that the script needs",
+            f"add {mem} {max(memory_sizes) // MIB}M, or the size that the script needs",
         )
     most_slots = max((machine.slots.total for machine in machines), default=cpus)
     if cpus > most_slots:
@@ -90,7 +92,7 @@ def request(
         lines.warn(
             "",
             f"asks for {cpus} cores, but no machine has more than {plural(most_slots, 'slot')}: "
-            f"each run takes a whole machine. To tell the script so, add --cpus {most_slots}",
+            f"each run takes a whole machine. To tell the script so, add {cores} {most_slots}",
         )
 
     # Express the result as the grid's options, and as the variables that Slurm would set. An option
