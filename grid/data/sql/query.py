@@ -58,6 +58,8 @@ task's threads.
 Larger queries run in stages even on one machine, so that a join holds only one partition in memory
 at a time.
 """
+RANDOM_WORDS = frozenset({"random", "rand", "uuid", "sample", "tablesample"})
+"""A query with one of these may give other rows each time."""
 
 
 def sql(text: str, /, **tables: Any) -> Result:
@@ -91,10 +93,16 @@ def sql(text: str, /, **tables: Any) -> Result:
 
 
 def run(
-    text: str, tables: Mapping[str, Any], check: Callable[[bytes], None] | None = None
+    text: str,
+    tables: Mapping[str, Any],
+    check: Callable[[bytes], None] | None = None,
+    types: Mapping[str, str] | None = None,
 ) -> Result:
-    """Do the work of `sql`. `check` gets the result's serialised schema before the query runs."""
-    query_tables = _tables(text, tables)
+    """Do the work of `sql`. `check` gets the result's serialised schema before the query runs.
+
+    `types` is passed on to `gather`.
+    """
+    query_tables = _tables(text, tables, types=types)
     with advising(text, query_tables):
         if check:
             with without_traceback():
@@ -103,11 +111,35 @@ def run(
     # `is_parsed` is false if our own parser, sqlglot, can't read the query.
     if not is_parsed(text) and first_word(text) != "show":
         tell(
-            "warning: the query has unusual syntax, so DataFusion ran it as it is, without "
-            "our checks for integer overflow and with case-sensitive names. If a sum or "
-            "a product may overflow, cast its operands to DECIMAL(38) or DOUBLE"
+            "warning: the query has unusual syntax, so DataFusion ran it as it is, with "
+            "case-sensitive names"
         )
+    if any(table.is_guessed for table in query_tables.values()):
+        queries = queries_of(text, query_tables)
+        result._retyped = functools.partial(_retyped, queries, tables, result)
     return result
+
+
+def _retyped(
+    queries: list[str], tables: Mapping[str, Any], result: Result, types: Mapping[str, str]
+) -> Result:
+    """Return the `result` of a query once more, with its files' columns read as `types`.
+
+    A guessed type may have changed a value, as from 1,234 to 1234. `queries` has the query and its
+    views. Raises SqlError if a second run gives other rows.
+    """
+    from grid.data.sql.reading import options, text_uses
+
+    types = {name: kind for name, kind in types.items() if text_uses.origins(queries, name)}
+    if not types:
+        return result
+    is_random = any(RANDOM_WORDS.intersection(tokens(each)) for each in queries)
+    if is_random or len(again := run(queries[0], tables, types=types)) != len(result):
+        raise SqlError(
+            f"can't append: the new rows have another type in the column {next(iter(types))}. "
+            f"Nothing was changed. Write read_csv('FILE', types = {options.literal(types)})"
+        )
+    return again
 
 
 def _with_shared_queries(text: str, original_tables: Tables) -> tuple[str, Tables]:
@@ -235,11 +267,13 @@ def explain(text: str, /, **tables: Any) -> str:
     return "".join(database_lines) + plan.text + note
 
 
-def _tables(text: str, given: Mapping[str, Any], read: bool = True) -> Tables:
+def _tables(
+    text: str, given: Mapping[str, Any], read: bool = True, types: Mapping[str, str] | None = None
+) -> Tables:
     """Check the query and return its tables. Unless `read` is true, fetch no database rows."""
     _check_installed()
     _check_supported(text, given)
-    return gather(text, given, read)
+    return gather(text, given, read, types)
 
 
 @functools.cache

@@ -9,7 +9,7 @@ from __future__ import annotations
 import importlib
 import io
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import grid
@@ -34,9 +34,15 @@ class Result:
     streams.
     """
 
+    _retyped: Callable[[dict[str, str]], Result] | None = None
+    """Runs the query again with these types for its columns, if it has guessed a file's types."""
+
     def __init__(self, schema: bytes, pieces: list[Piece]) -> None:
         self._schema = schema
         self._pieces = pieces
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"_schema": self._schema, "_pieces": self._pieces}
 
     @property
     def schema(self) -> Any:
@@ -135,8 +141,13 @@ class Result:
         model: Model | None = None,
     ) -> None:
         names = [partition_by] if isinstance(partition_by, str) else partition_by or ()
+
+        def rows(types: dict[str, str]) -> tuple[Any, list[Piece]]:
+            result = self._retyped(types) if self._retyped and types else self
+            return result.schema, result._pieces
+
         with without_traceback():
-            tables.write(self.schema, self._pieces, path, names, if_exists, model)
+            tables.write(self.schema, rows, path, names, if_exists, model)
 
     def preview(self, rows: int = ROWS_SHOWN) -> str:
         """Return the first `rows` rows as aligned text, followed by the number of rows."""

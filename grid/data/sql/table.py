@@ -106,6 +106,12 @@ class Table:
     """Further files of the table, in groups that store its columns under other names. Each group's
     schema has those names, in the order of the table's columns. `gather` makes a view of them all.
     """
+    is_guessed: bool = False
+    """True if the table was converted from files such as CSV, whose types are a guess."""
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out what only the script needs, since stored results are found by these pickles."""
+        return {name: value for name, value in vars(self).items() if name != "is_guessed"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Load a pickle. A stored one may lack some fields, which get their defaults."""

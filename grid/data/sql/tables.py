@@ -22,6 +22,7 @@ from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files import drift, listing, partitions, signatures
 from grid.data.sql.reading import copies, findings
+from grid.data.sql.reading.options import TABLE_TYPES
 from grid.data.sql.result import Result
 from grid.data.sql.table import Reader, Remark, Table, plain_schema
 
@@ -138,7 +139,8 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
         remarks += (
             table.remarks if file_format == "json" else (*map(drift.as_refusal, table.remarks),)
         )
-        return replace(table, remarks=remarks)
+        return replace(table, remarks=remarks, is_guessed=True)
+    options.pop(TABLE_TYPES, None)
     if options:
         raise SqlError(
             f"read_parquet has no option {next(iter(options))}. Its options are {', '.join(FLAGS)}"

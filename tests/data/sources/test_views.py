@@ -145,6 +145,23 @@ def test_stored_view_with_copies_fails_where_its_files_have_changed(
     assert "views" not in first("ls").out
 
 
+def test_stored_view_with_a_copy_of_sqlite_sees_rows_in_the_log(three_peers: ThreePeers) -> None:
+    first = three_peers.whole()[0]
+    path, copies = first.folder / "shop.db", "grid://views/shop.0123abcd"
+    with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as database:
+        database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE t AS SELECT 1 AS n")
+        database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        place = f"sqlite://{copies}{path}/t"
+        view = {"query": "FROM t", "tables": {"t": [place]}, "copies": copies}
+        assert first("put", str(path), f"{copies}{path}").status == 0
+        assert first("put", "-", "grid://views/shop.json", stdin=json.dumps(view)).status == 0
+        runs(first("sql", "FROM shop", within_s=INSTALL_S), "n\n1\n")
+        database.execute("INSERT INTO t VALUES (2)")
+        assert "shop.db-wal has changed" in " ".join(first("sql", "FROM shop").err.split())
+    assert "shop.db has changed" in " ".join(first("sql", "FROM shop").err.split())
+    runs(first("view", "shop", "--drop"), "")
+
+
 @pytest.mark.clocks("failures")
 def test_view_outlives_the_machine_that_had_its_files(three_peers: ThreePeers) -> None:
     first, second, _ = three_peers.whole()

@@ -46,7 +46,7 @@ def duckdbs(items: str) -> list:
     ("doubtful", "as_ours", "as_duckdbs"),
     [
         ("i / 2", "i // 2", "i::DOUBLE / 2"),
-        ("i >> 1 & 1", "i >> (1 & 1)", "(i >> 1) & 1"),
+        ("i | 8 & 1", "i | (8 & 1)", "(i | 8) & 1"),
         ("f::INT", "trunc(f)::INT", "round(f)::INT"),
         ("round(i * 0.35, 1)", "round(i * 0.35e0, 1)", "round(i * 0.35::DECIMAL(3, 2), 1)"),
         ("(f / 3)::NUMERIC", "(f / 3)::DECIMAL(38, 10)", "(f / 3)::DECIMAL(18, 3)"),
@@ -97,12 +97,6 @@ def duckdbs(items: str) -> list:
             "stamp::TIMESTAMPTZ",
             "regexp_extract(stamp, '^.{10}[ T0-9:.]*')::TIMESTAMP",
         ),
-        ("floor(p)::TEXT", "floor(p)::DECIMAL(38, 2)::TEXT", "floor(p)::BIGINT::TEXT"),
-        (
-            "(floor(p) + 1)::TEXT",
-            "(floor(p)::DECIMAL(30, 2) + 1)::TEXT",
-            "(floor(p)::INT + 1)::TEXT",
-        ),
         (
             "upper(s || ' ' || street)",
             "upper(replace(s || ' ' || street, 'ß', 'SS'))",
@@ -121,11 +115,6 @@ def duckdbs(items: str) -> list:
             r"regexp_replace(s, '(a)', '\\${}1')",
         ),
         (
-            "hour(d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo')",
-            "hour(d::TIMESTAMP)",
-            "hour((d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo')::TIMESTAMP)",
-        ),
-        (
             "try_cast('20240105' AS DATE)",
             "arrow_try_cast('20240105', 'Date32')",
             "try_strptime('20240105', '%Y-%m-%d')",
@@ -134,12 +123,6 @@ def duckdbs(items: str) -> list:
             "try_cast('1_000' AS DECIMAL(9, 2))",
             "arrow_try_cast('1_000', 'Decimal128(9, 2)')",
             "try_cast(replace('1_000', '_', '') AS DOUBLE)",
-        ),
-        ("ceiling(p)::TEXT", "ceiling(p)::DECIMAL(38, 2)::TEXT", "ceiling(p)::BIGINT::TEXT"),
-        (
-            "coalesce(p, 0.0)::TEXT",
-            "coalesce(p, 0.0::DECIMAL(30, 15))::TEXT",
-            "coalesce(p, 0.0::DECIMAL(2, 1))::TEXT",
         ),
         (
             "(d + INTERVAL '0.6 seconds')::TIMESTAMP(0)",
@@ -152,11 +135,6 @@ def duckdbs(items: str) -> list:
             "date_trunc('millisecond', d + INTERVAL '0.0016 seconds' + INTERVAL '0.0005 seconds')",
         ),
         (
-            "d::TIMESTAMP + '90'::INTERVAL",
-            "d::TIMESTAMP + arrow_try_cast('90', 'Interval(MonthDayNano)')",
-            "d::TIMESTAMP + ('90' || ' seconds')::INTERVAL",
-        ),
-        (
             "try_cast('2024-01-05 09:30' AS TIME)",
             "arrow_try_cast('2024-01-05 09:30', 'Time64(ns)')",
             "try_strptime('2024-01-05 09:30', '%Y-%m-%d %H:%M')::TIME",
@@ -166,16 +144,6 @@ def duckdbs(items: str) -> list:
             "CASE WHEN i > 0 THEN i ELSE '0' END",
             "CASE WHEN i > 0 THEN i::TEXT ELSE '0' END",
             "CASE WHEN i > 0 THEN i ELSE 0 END",
-        ),
-        (
-            "hour(to_timestamp(i) AT TIME ZONE 'Asia/Tokyo')",
-            "hour(to_timestamp(i)::TIMESTAMP AT TIME ZONE 'Asia/Tokyo')",
-            "hour(to_timestamp(i) AT TIME ZONE 'UTC' AT TIME ZONE 'Asia/Tokyo')",
-        ),
-        (
-            "d::TIMESTAMP::TEXT",
-            "strftime(d::TIMESTAMP, '%Y-%m-%dT%H:%M:%S')",
-            "strftime(d::TIMESTAMP, '%Y-%m-%d %H:%M:%S')",
         ),
     ],
 )
@@ -192,20 +160,10 @@ def test_both_spellings_of_a_warning_are_right(capsys, doubtful, as_ours, as_duc
         "SELECT round(x, 1) FROM (SELECT i * 0.35 AS x FROM t)",
         "SELECT (i * 0.35)::DECIMAL(10, 1) FROM t",
         "SELECT '$' || i * 1.10 FROM t",
-        "SELECT string_agg(d::TIMESTAMP, ',' ORDER BY i) FROM t",
         "SELECT sum(i) FILTER (WHERE s IS NOT NULL) / 3 FROM t",
-        "SELECT (INTERVAL 90 MINUTE)::TEXT",
         "SELECT ucase(street) FROM t",
         "SELECT lcase('İ')",
-        "WITH a AS (SELECT floor(p) AS x FROM t) SELECT y || '+' FROM (SELECT x + 1 AS y FROM a)",
         "SELECT upper(x) FROM (SELECT concat(street, i + 1) AS x FROM t)",
-        *(
-            f"SELECT {field}(d::TIMESTAMP AT TIME ZONE 'Asia/Kolkata') FROM t"
-            for field in ("minute", "isodow", "weekofyear", "weekday", "monthname", "last_day")
-        ),
-        "SELECT datepart('hour', d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo') FROM t",
-        "SELECT date_format(d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo', '%H') FROM t",
-        "SELECT x AT TIME ZONE 'Asia/Tokyo' FROM (SELECT d::TIMESTAMPTZ AS x FROM t)",
     ],
 )
 def test_other_use_of_a_doubtful_value_is_warned_of(capsys, query) -> None:
@@ -293,6 +251,17 @@ def test_query_gets_one_warning_for_all_its_findings(capsys) -> None:
         "d::TIMESTAMP + (i || ' days')::INTERVAL, d::TIMESTAMP + (i::TEXT || ' hours')::INTERVAL",
         "try_cast(d || ' 99:99' AS DATE), try_cast(d || ' 09:30.5' AS TIMESTAMP)",
         "5 = ANY(gaps), 2 = ANY(gaps)",
+        "i >> 1 & 1, i & 6 >> 1",
+        "floor(p)::TEXT, (ceiling(p) + 1)::TEXT, trunc(p, 1)::TEXT, coalesce(p, 0.0)::TEXT",
+        "d::TIMESTAMP::TEXT, 'at ' || (d + INTERVAL '0.5 seconds'), concat(d::TIMESTAMP, '!')",
+        "string_agg(d::TIMESTAMP, ',' ORDER BY i)",
+        "d::TIMESTAMP + '90'::INTERVAL, try_cast('0930' AS TIME), epoch(INTERVAL 14 MONTH)",
+        "(d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo') AS x, hour(x), x::DATE, x::TEXT, isodow(x)",
+        "hour(d::TIMESTAMP AT TIME ZONE 'Asia/Tokyo' + INTERVAL 1 HOUR)",
+        "hour(to_timestamp(i) AT TIME ZONE 'Asia/Tokyo')",
+        "hour(to_timestamp(i)::TIMESTAMP AT TIME ZONE 'Asia/Tokyo')",
+        "hour((d::TIMESTAMPTZ + INTERVAL 1 HOUR) AT TIME ZONE 'Asia/Tokyo')",
+        "hour((d + (to_timestamp(i) - to_timestamp(0))) AT TIME ZONE 'Asia/Tokyo')",
         "i > 0.1, f * 0.1 > 1, p * 0.1 > 1, i * 0.5 = 3.5",
         "(d + 1)::TEXT, try_cast('12' AS INT), try_cast('x' AS INT) IS NULL",
     ],
@@ -315,6 +284,11 @@ def test_date_plus_whole_days_stays_a_date(span) -> None:
         ("list_filter(l, x -> x > 1)", "unnest"),
         ("list_transform(l, lambda x: x + 1)", "unnest"),
         ("s[2:]", "substr"),
+        ("(INTERVAL 90 MINUTE)::TEXT", "epoch"),
+        ("to_timestamp(d || ' 10:00:00') AT TIME ZONE 'Asia/Tokyo'", "::TIMESTAMP AT TIME ZONE"),
+        ("substr(s FROM 2 FOR 1), i * i", r"substr\(s, 2, 1\)"),
+        ("substr(s FROM 2 FOR 1), sum(i) OVER ()", "not supported"),
+        ("substr(s FROM 2 FOR 1), p = 138.39", "not supported"),
         ("l[2:]", "both bounds"),
         ("quantile_cont(i, [0.25, 0.5])", "percentile"),
         ("date_diff('minute', TIME '09:00', TIME '10:00')", "epoch"),

@@ -171,18 +171,44 @@ def refusal(rows):
 
 
 @pytest.mark.parametrize(
-    ("first", "cell", "stored"),
+    "query",
     [
-        ("'x'", "1.50", "1.50"),
-        ("'x'", "TRUE", "TRUE"),
-        ("'x'", "2:30 PM", "2:30 PM"),
-        ("0.5::DOUBLE", '"1,50"', 1.5),
+        "FROM 'day.csv'",
+        "SELECT n, x AS note FROM (SELECT n, coalesce(Note, NULL) AS x FROM 'day.csv')",
+        "SELECT n, note FROM 'day.csv' WHERE n < 3 UNION ALL FROM 'day.csv' WHERE n > 2",
     ],
 )
-def test_the_advised_reader_stores_what_the_file_means(here, first, cell, stored):
+@pytest.mark.parametrize("cell", ["1,234,567", "1.50", "TRUE", "2:30 PM", "25.12.2024", "+7"])
+def test_file_is_read_with_the_types_of_the_table(here, query, cell):
+    append("SELECT 1 AS n, 'x' AS note")
+    (here / "day.csv").write_text(f'n,note\n2,"{cell}"\n3,n/a\n')
+    append(query)
+    assert sorted(grid.sql("FROM 'out'")) == [(1, "x"), (2, cell), (3, "n/a")]
+
+
+def test_appended_file_keeps_all_digits_of_a_decimal(here):
+    append("SELECT 1::DECIMAL(20, 2) AS price")
+    (here / "day.csv").write_text("price\n12345678901234567.89\n")
+    append("FROM 'day.csv'")
+    assert list(grid.sql("SELECT max(price) FROM 'out'")) == [(Decimal("12345678901234567.89"),)]
+
+
+def test_computed_column_of_an_append_keeps_its_meaning(here):
+    append("SELECT 'x' AS code")
+    (here / "day.csv").write_text("code\n9\n10\n")
+    append("SELECT max(code) AS code FROM 'day.csv'")
+    append("SELECT code * 2 AS code FROM 'day.csv'")
+    assert sorted(grid.sql("FROM 'out'")) == [("10",), ("18",), ("20",), ("x",)]
+
+
+@pytest.mark.parametrize(
+    ("first", "cell", "stored", "clause"),
+    [("'x'", "1.50", "1.50", "WHERE random() < 2"), ("0.5::DOUBLE", '"1,50"', 1.5, "")],
+)
+def test_the_advised_reader_stores_what_the_file_means(here, first, cell, stored, clause):
     append(f"""SELECT 1 AS n, {first} AS "Bo's note" """)
     (here / "day.csv").write_text(f"n,bo's note\n2,{cell}\n")
-    message = refusal("FROM 'day.csv'")
+    message = refusal(f"FROM 'day.csv' {clause}")
     assert not re.search("(?i)cast|wider|replace", message)
     append("FROM " + message[message.index("read_csv") :].replace("FILE", "day.csv"))
     assert list(grid.sql("FROM 'out' WHERE n = 2")) == [(2, stored)]

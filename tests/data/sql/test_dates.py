@@ -143,7 +143,7 @@ KNOWN = {
         "(a - d)::bigint / 1e9": "84605.25",
         "date_trunc('month', d)::bigint": "1704067200000000000",
         "year(text)": "2024",
-        "a::varchar": "2024-01-31T23:30:05.250",
+        "a::varchar": "2024-01-31 23:30:05.25",
         "date_bin(INTERVAL '1 hour', TIMESTAMP '9999-12-31 23:30:00')": "9999-12-31 23:00:00",
         "TIMESTAMP '2024-01-01 00:00:00.000000001' > TIMESTAMP '2024-01-01'": "True",
     },

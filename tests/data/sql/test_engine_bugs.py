@@ -57,7 +57,29 @@ COUNTED = "LATERAL (SELECT count(*) AS c FROM t b WHERE b.k = a.k HAVING count(*
 IS_SORTED = (
     "SELECT bool_and(y >= p), count(x) FROM (SELECT *, lag(y) OVER (ORDER BY y) AS p FROM {})"
 )
+PRICES = {"p": [Decimal("69.99"), Decimal("12.50")], "f": [69.99, 1.0]}
+PATHS = {"s": ["D:\\raw", "drawn"]}
+RAIN = {"day": [1, 2, 3, 4, 5], "rain": [4, 6, 0, 0, 3]}
+MOVING = "SELECT {} OVER (ORDER BY day ROWS 1 PRECEDING) AS n FROM t ORDER BY n"
+LATER = "SELECT a.day, x.rain FROM t a, LATERAL (SELECT {} FROM t b WHERE b.day > a.day {}) x"
+LATER_RAIN = [(1, 6), (1, 0), (1, 3), (2, 0), (2, 3), (3, 0), (3, 3), (4, 3)]
 BUGS = [
+    *(
+        Bug(28511, PRICES, f"SELECT count(*) FROM t WHERE {condition}", [1])
+        for condition in (
+            *("p = 69.99", "p = f", "p BETWEEN 20 AND 69.99", "p IN (1.5, 69.99)"),
+            *("nullif(p, 69.99) IS NULL", "CASE p WHEN 69.99 THEN true END"),
+            "p IN (SELECT f FROM t)",
+        )
+    ),
+    Bug(28511, PRICES, "SELECT count(*) FROM (SELECT p FROM t UNION SELECT 69.99)", [2]),
+    Bug(0, KEYS, "SELECT 69.99::DECIMAL(38, 18)", [Decimal("69.99")]),
+    Bug(26927, PATHS, r"SELECT s FROM t WHERE regexp_like(s, '\\raw')", ["D:\\raw"]),
+    Bug(26927, PATHS, r"SELECT s FROM t WHERE s ~* ('\x5c' || 'RAW')", ["D:\\raw"]),
+    Bug(27439, RAIN, MOVING.format("count(*) FILTER (WHERE rain > 0)"), [0, 1, 1, 1, 2]),
+    refused(0, RAIN, LATER.format("DISTINCT rain", ""), LATER_RAIN),
+    refused(0, RAIN, LATER.format("rain", "GROUP BY rain"), LATER_RAIN),
+    Bug(27214, KEYS, "SELECT extract(epoch FROM INTERVAL '1 year') / 86400", [365.25]),
     Bug(0, {"at": LATE}, "SELECT t.at >= DATE '2024-03-02' FROM t", [True]),
     Bug(
         8777,

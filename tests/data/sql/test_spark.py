@@ -106,7 +106,6 @@ def test_advice_gives_sparks_answer(capsys, sparks: str, advised: str) -> None:
         ("flatten([nums])", "flatten(array_compact([nums]))"),
         ("min_by(shop, n)", "first(shop ORDER BY n ASC NULLS LAST)"),
         ("avg(price)", "round(avg(price), 2)"),
-        ("CAST(ts AS STRING)", "strftime(ts, '%Y-%m-%d %H:%M:%S')"),
         ("substr(s, n, id)", "substr(substr(s, n), 1, id)"),
     ],
 )

@@ -18,7 +18,7 @@ from grid import GridError
 from grid.data.sql import is_datafusion_55, text
 from grid.data.sql.engine import messages
 from grid.data.sql.engine.resources import pool_bytes
-from grid.data.sql.errors import SqlError
+from grid.data.sql.errors import SqlError, at
 from grid.data.sql.language import PARSER_SETTINGS, udfs
 from grid.data.sql.table import Table, Tables, ViewScope
 
@@ -177,6 +177,8 @@ def frame_of(
     # A hidden table is one that only views use.
     visible_tables = [name for name, table in tables.items() if not table.hidden]
     translated = translate(query, visible_tables, plan, huge, check, is_view)
+    if not text.is_parsed(query):
+        _refuse_unguarded(query, plan(translated))
     if frugal and "DISTINCT" in translated:
         # If DataFusion can't plan the rewritten query, the original may still fit into memory.
         with contextlib.suppress(Exception):
@@ -189,6 +191,30 @@ def frame_of(
     if frugal and not is_view and _breaks_merge_join(plan, translated):
         configure(session, {"optimizer.prefer_hash_join": True})
     return plan(translated)
+
+
+def _refuse_unguarded(query: str, frame: Any) -> None:
+    """Raise SqlError if a query that our parser can't read may need the rules that it has missed.
+
+    Its integers could wrap around, and its decimals be compared with floats.
+    """
+    from grid.data.sql.language import parsing
+
+    written = frame.logical_plan().display_indent()
+    # The plan has the type of each column that is read, of each literal and of each cast.
+    types = frame.optimized_logical_plan().display_indent_schema()
+    has_integers = re.search(r"Int\d", types) or re.search(r"Int64\(-?\d{10}", written)
+    may_wrap = has_integers and re.search(r" [-+*] | << |\(- |\bsum\(", written)
+    if may_wrap or ("Decimal" in types and "Float" in written):
+        start = parsing.first_mistake(query)
+        raise at(
+            "this syntax is not supported in a query that computes with integers or decimals, "
+            "since the result could be wrong. Write it in another way, as in substr(s, 2, 1) for "
+            "substr(s FROM 2 FOR 1)",
+            query,
+            start,
+            start + 1,
+        )
 
 
 def _loses_join_key(session: Any, query: str, frame: Any) -> bool:

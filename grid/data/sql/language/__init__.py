@@ -12,8 +12,8 @@ query through these steps, and is the place to start reading:
 3. Rules replace parts of the tree. `rules.py` applies them, and a rule learns the type of an
    expression from `engine.py`.
    - `functions/` supplies the functions that DataFusion lacks. A few run in Python, in `udfs.py`.
-   - `operators.py`, `floats.py` and `coercions.py` correct arithmetic and comparisons, with the
-     help of `numbers.py`.
+   - `operators.py`, `decimals.py`, `floats.py` and `coercions.py` correct arithmetic and
+     comparisons, with the help of `numbers.py`. `conversions.py` corrects times as text.
    - `ambiguities.py` and `ambiguous_text.py` find the expressions about which engines disagree.
      `ambiguous_spark.py` refuses a query for Spark whose result would differ there.
    - `subqueries.py` and `correlation.py` rewrite the subqueries that DataFusion can't join.

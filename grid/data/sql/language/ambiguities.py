@@ -1,7 +1,8 @@
 """Finds the expressions to which common SQL engines give different meanings.
 
 For example, `7 / 2` is 3 here and 3.5 in DuckDB. Programs rely on our meaning, so it stays, and the
-query gets a warning. The text of such a warning is called a *finding*. It states our meaning and
+query gets a warning. (A meaning that no other engine shares is a bug, and is corrected or refused.)
+The text of such a warning is called a *finding*. It states our meaning and
 offers two unambiguous spellings, one for our meaning ("for that") and one for DuckDB's.
 
 A rule (see `rules.py`) notes a finding with `context.doubt`, and `checker.py` prints it. These
@@ -10,10 +11,7 @@ rules replace nothing. They are tried first, so that they see each node as the u
 A node's operands, however, may have been replaced by then. A rule that learns something about a
 value therefore leaves a flag in the `meta` of the node that uses it (`user_of`), where
 `_operand_has_flag` finds it. In `floor(x)::INT`, the rule for `floor` flags the cast, and the rule
-for the cast then knows that no fraction is dropped. There are two flags:
-
-- "has_no_fraction": the operand is a whole number, whatever its type.
-- "is_instant": the operand is an absolute time, such as `to_timestamp(n)`.
+for the cast then knows that no fraction is dropped. That flag is "has_no_fraction".
 
 These helpers occur throughout:
 
@@ -38,7 +36,7 @@ from typing import Final
 
 from sqlglot import exp
 
-from grid.data.sql.language.engine import UTC_NAMES, all_are, any_is_a, is_a, type_of, zone_of
+from grid.data.sql.language.engine import all_are, any_is_a, is_a, type_of
 from grid.data.sql.language.numbers import exact, has_literal_fraction, is_whole
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import item_behind
@@ -47,7 +45,6 @@ from grid.data.sql.language.tree import (
     COMPARISONS,
     branches,
     is_call,
-    is_constant,
     user_of,
     whole_call,
 )
@@ -56,8 +53,7 @@ DIVISION: Final = (
     "/ between integers drops the fraction. Write a::DOUBLE / b to keep it, or a // b to drop it"
 )
 BITS: Final = (
-    "& binds more tightly than a shift, and a shift more tightly than |. "
-    "Use brackets, as in a >> (n & 1) or (a >> n) & 1"
+    "& and the shifts bind more tightly than |. Use brackets, as in a | (b & c) or (a | b) & c"
 )
 TRUNCATION: Final = (
     "a cast to an integer drops the fraction. Write trunc(x)::BIGINT for that, or round(x)::BIGINT"
@@ -71,21 +67,9 @@ LITERAL: Final = (
     "Write 0.35e0 for that, or 0.35::DECIMAL(3, 2)"
 )
 NUMERIC: Final = "a bare DECIMAL has ten places. Write DECIMAL(38, 10) for that, or DECIMAL(18, 3)"
-TIME_TEXT: Final = (
-    "as text, a timestamp has a T before its time. "
-    "Write strftime(t, '%Y-%m-%dT%H:%M:%S') for that, or strftime(t, '%Y-%m-%d %H:%M:%S')"
-)
 DAY_TEXT: Final = (
     "a date plus days or months has no time as text. Cast it to DATE first for that, "
     "or write strftime(d, '%Y-%m-%d %H:%M:%S')"
-)
-SPAN_TEXT: Final = (
-    "an interval is spelled as '1 hours 30 mins' as text. Write arrow_cast(x, 'Utf8') for that, "
-    "or make the text from epoch(x)"
-)
-INSTANT: Final = (
-    "AT TIME ZONE takes a value of to_timestamp or TIMESTAMPTZ as local to that zone. "
-    "Write t::TIMESTAMP AT TIME ZONE z for that, or t AT TIME ZONE 'UTC' AT TIME ZONE z"
 )
 MIXED: Final = (
     "a CASE of numbers and text is text. Cast the numbers to TEXT for that, or the text to a number"
@@ -98,22 +82,10 @@ WHOLE_TEXT: Final = (
     "Write try_cast(regexp_extract(trim(s), '^[-+]?[0-9]+$') AS BIGINT) for that, "
     "or round(try_cast(s AS DOUBLE))::BIGINT"
 )
-PLACES: Final = (
-    "floor, ceil and trunc keep a decimal's places, as in '19.00'. "
-    "Cast the result to DECIMAL(38, 2) for that, or to BIGINT"
-)
-PADDED: Final = (
-    "a choice between a decimal and a literal such as 0.0 has 15 places. "
-    "Write 0.0::DECIMAL(30, 15) for that, or 0.0::DECIMAL(2, 1)"
-)
 PRECISION: Final = (
     "a cast to TIMESTAMP(0) or TIMESTAMP(3) cuts off the other digits. "
     "Write date_trunc('second', t) for that, or date_trunc('second', t + INTERVAL '0.5 seconds') "
     "to round. For three digits, use 'millisecond' and '0.0005 seconds'"
-)
-FIELDS: Final = (
-    "the day and the hour of t AT TIME ZONE z are those of t. "
-    "Write t alone for that, or (t AT TIME ZONE z)::TIMESTAMP for those in UTC"
 )
 SORTED_NULLS: Final = (
     "list_sort puts nulls first. Write list_sort(l, 'ASC', 'NULLS FIRST') for that, "
@@ -131,16 +103,8 @@ UNORDERED: Final = (
     "or first(x ORDER BY day)"
 )
 _ROUNDINGS: Final = "round", "trunc", "floor", "ceil", "ceiling"
-_CALENDAR: Final = re.compile(
-    r"millennium|century|decade|year|quarter|month(?!s)|week|day|dow$|hour|minute"
-    r"|date(_?(part|trunc|diff|format))?$|time_bucket|strftime|to_char",
-    re.IGNORECASE,
-)
-"""Finds the functions whose result depends on the zone of a timestamp, under all their names."""
 _COMPUTED: Final = exp.Add, exp.Sub, exp.Mul, exp.Column
 """The sides of a comparison that may have been computed with a literal."""
-_FLOAT_PLACES: Final = 15
-"""The number of places that DataFusion gives a float when it needs a decimal."""
 _OPAQUE: Final = exp.Cast, exp.Predicate, exp.Where, exp.Ordered
 """The nodes whose operands have no effect on the type of the expression around them."""
 
@@ -205,8 +169,6 @@ def _cast(node: exp.Expr, context: Context) -> None:
         _check_as_text([value], context)
     elif target_type.is_type("decimal"):
         _check_float_literals([value], context)
-    elif target_type.is_type("timestamptz") and not is_constant(value):
-        user_of(node).meta["is_instant"] = True
     # The parser (`dialect.py`) keeps the text of a type in `meta["text"]`.
     spelling = target_type.meta.get("text", "").upper()
     if spelling in ("TIMESTAMP(0)", "TIMESTAMP(3)") and is_a(value, "timestamp", "text"):
@@ -252,26 +214,11 @@ def _concatenation(node: exp.Expr, context: Context) -> None:
 def _check_as_text(values: list[exp.Expr], context: Context) -> None:
     """Note the values that become other text than in DuckDB."""
     for value in values:
-        if is_a(value, "timestamp"):
-            context.doubt(TIME_TEXT)
-        elif is_a(value, "interval", "duration"):
-            context.doubt(SPAN_TEXT)
-        elif is_a(value, "floating"):
+        if is_a(value, "floating"):
             _check_float_literals([value], context)
-        elif is_a(value, "decimal") and not is_whole(value):
-            _check_decimal_as_text(value, context)
         # DuckDB makes a timestamp of a date and any interval.
         elif is_a(value, "date") and any_is_a(_type_sources(value), "interval"):
             context.doubt(DAY_TEXT)
-
-
-def _check_decimal_as_text(value: exp.Expr, context: Context) -> None:
-    """Note a decimal whose text has more trailing zeros here than in DuckDB."""
-    for part in _type_sources(value):
-        if is_call(part, "floor", "ceil", "trunc") and is_a(part, "decimal"):
-            context.doubt(PLACES)
-        elif isinstance(exact(part), Decimal) and type_of(value).scale >= _FLOAT_PLACES:
-            context.doubt(PADDED)
 
 
 def _type_sources(value: exp.Expr) -> Iterator[exp.Expr]:
@@ -283,42 +230,6 @@ def _type_sources(value: exp.Expr) -> Iterator[exp.Expr]:
             yield part
             if (item := item_behind(part)) and not any(item is each for each in sources):
                 sources.append(item)
-
-
-@rule(exp.AtTimeZone)
-def _zone(node: exp.Expr, context: Context) -> None:
-    """Note AT TIME ZONE on an absolute time, which DuckDB converts to the zone's local time."""
-    if _operand_has_flag(node, "is_instant") and node.args["zone"].name not in UTC_NAMES:
-        context.doubt(INSTANT)
-
-
-@rule(exp.Anonymous, exp.Extract, exp.Cast)
-def _calendar_field(node: exp.Expr, context: Context) -> None:
-    """Note a calendar field of a time in a zone, as in `hour(t AT TIME ZONE 'Asia/Tokyo')`.
-
-    That is the hour in Tokyo here, and the hour in the session's zone in other engines. If `t` is
-    an absolute time, `_zone` warns instead.
-    """
-    is_day = isinstance(node, exp.Cast) and node.to.is_type("date")
-    is_calendar = isinstance(node, exp.Anonymous) and _CALENDAR.search(node.name)
-    if not (is_day or is_calendar or isinstance(node, exp.Extract)):
-        return
-    # The seconds since 1970 are the same in every zone.
-    if any(each.name.lower() == "epoch" for each in node.iter_expressions()):
-        return
-    if any(map(_is_given_a_zone, node.iter_expressions())):
-        context.doubt(FIELDS)
-
-
-def _is_given_a_zone(node: exp.Expr) -> bool:
-    """Return whether `node` is a naive time to which AT TIME ZONE gave a zone other than UTC."""
-    value = (item_behind(node) or node).unalias().unnest()
-    # `unalias` strips `AS name`, and `unnest` strips brackets. `timestamps.py` sets "is_local" on
-    # each result of AT TIME ZONE, to whether the operand already had a zone. We go on only if the
-    # flag is there and is False.
-    if value.meta.get("is_local", True) or zone_of(value) in UTC_NAMES:
-        return False
-    return not any(part.meta.get("is_instant") for part in value.walk())
 
 
 @rule(exp.Case)
@@ -405,9 +316,7 @@ def _call(node: exp.Expr, context: Context) -> None:
         return
     # A compacted list has no nulls, so the engines agree on its distinct values.
     is_compact = is_call(arguments[0], "list_compact", "array_compact")
-    if is_call(node, "to_timestamp"):
-        user_of(node).meta["is_instant"] = True
-    elif is_call(node, "sha256") and not is_call(user_of(node), "encode"):
+    if is_call(node, "sha256") and not is_call(user_of(node), "encode"):
         context.doubt(DIGEST)
     elif is_call(node, "concat", "concat_ws", "string_agg"):
         values = [each.this if isinstance(each, exp.Order) else each for each in arguments]

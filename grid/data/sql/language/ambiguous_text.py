@@ -86,15 +86,15 @@ _CHECKS_BY_CAST_TYPE: Final = {
         rf"{_UNUSUAL_DATE}|[ T]24:00|-\dT|^ *\d{{4}}[-/].*\d [AP]M *$",
     ),
     ("time",): (
-        "try_cast to a time reads '2:30 PM', takes '0930' as nanoseconds, and accepts no date. "
+        "try_cast to a time reads '2:30 PM', and accepts no date. "
         "Write arrow_try_cast(s, 'Time64(ns)') for that, or try_strptime(s, PATTERN)::TIME",
-        r"(?i)^[-+]?\d+$|^\d+[-/]\d+[-/]|\d ?[AP]M$|^24:00",
+        r"(?i)^\d+[-/]\d+[-/]|\d ?[AP]M$|^24:00",
     ),
     ("interval",): (
-        "a cast to an interval takes '90' as months, and can't read '01:30:00'. "
+        "try_cast to an interval gives null for '01:30:00' and '2 days ago'. "
         "Write arrow_try_cast(s, 'Interval(MonthDayNano)') for that, "
         "or add the units to the text, as in s || ' seconds'",
-        r"^ *-?[\d.]+ *$|\d:\d| ago$",
+        r"\d:\d| ago$",
     ),
     ("decimal",): (
         "try_cast to a decimal gives null for '1_000'. "
@@ -141,8 +141,7 @@ def _cast(node: exp.Expr, context: Context) -> None:
     kind = node.args["to"]
     if kind.is_type(*exp.DataType.TEMPORAL_TYPES) and not kind.is_type("timestamptz"):
         _warn_if_sample_matches(node.this, OFFSET, _WITH_OFFSET, context)
-    # Both engines read '90' as an interval, so there even a plain CAST differs without an error.
-    is_silent = isinstance(node, exp.TryCast) or kind.is_type("interval")
+    is_silent = isinstance(node, exp.TryCast)
     for types, (finding, pattern) in _CHECKS_BY_CAST_TYPE.items():
         if is_silent and kind.is_type(*types):
             _warn_if_sample_matches(node.this, finding, pattern, context)

@@ -55,7 +55,8 @@ _MIRRORED: dict[type[exp.Expr], type[exp.Expr]] = {
     exp.GTE: exp.LTE,
 }
 _MEMBERSHIP = frozenset({"array_has", "list_has", "array_contains", "list_contains"})
-_MATCHING = frozenset({"regexp_like", "regexp_matches", "rlike"})
+_MONOTONIC = "count", "sum", "min", "max", "bit_and", "bit_or", "bool_and", "bool_or"
+"""The aggregates whose value can move in only one direction as rows are added."""
 
 
 @rule(exp.Cast, exp.TryCast)
@@ -144,19 +145,6 @@ def _searched_list(node: exp.Expr, context: Context) -> Replacement:
     return hidden(node) if is_call(node.parent, *_MEMBERSHIP) and not is_constant(node) else None
 
 
-@rule(exp.Literal)
-def _any_text(node: exp.Expr, context: Context) -> Replacement:
-    """Keep a match with `.*` from becoming IS NOT NULL, which is false for null (24379).
-
-    The optimizer knows only that very spelling, so the equivalent `(?:.*)` serves as a barrier.
-    """
-    if node.name != ".*" or node.parent is None or node is node.parent.this:
-        return None
-    is_operator = isinstance(node.parent, exp.RegexpLike | exp.RegexpILike)
-    is_pattern = is_operator or (node.index == 1 and node.parent.name.lower() in _MATCHING)
-    return exp.Literal.string("(?:.*)") if is_pattern else None
-
-
 @rule(exp.Window)
 def _skipped_nulls(node: exp.Expr, context: Context) -> None:
     """Compute `lead(x, 2 IGNORE NULLS)` as `lag` in the opposite order.
@@ -193,6 +181,31 @@ def _skipped_nulls(node: exp.Expr, context: Context) -> None:
         key.set("this", call("least" if key.args.get("desc") else "greatest", key.this))
     # Drop the frame, such as ROWS BETWEEN, which has no effect on `lag`.
     node.set("spec", None)
+
+
+def hide_patterns(tree: exp.Expr) -> None:
+    """Keep the regular expressions in the translated `tree` from becoming simpler tests.
+
+    A match with `.*` would become IS NOT NULL, which is false for null (24379). Plain text would
+    become a pattern of LIKE, in which a backslash is an escape (26927). The barrier is a prefix
+    that may always match nothing.
+    """
+    for node in [*tree.find_all(exp.RegexpLike, exp.RegexpILike, exp.Anonymous)]:
+        is_match = not isinstance(node, exp.Anonymous) or is_call(node, "regexp_like")
+        for pattern in [*node.iter_expressions()][1:2] if is_match else ():
+            if not pattern.is_string or pattern.name == ".*" or "\\" in pattern.name:
+                pattern.replace(operand(build("'(?:x??)' || $1", pattern.copy())))
+
+
+def hide_moving_totals(tree: exp.Expr) -> None:
+    """Hide the windows in the translated `tree` whose values DataFusion may take for sorted.
+
+    It believes that a count only grows, even if rows leave the frame, and skips a sort by it
+    (27439).
+    """
+    for window in reversed([*tree.find_all(exp.Window)]):
+        if is_call(bare_call(window), *_MONOTONIC) and is_a(window, *SCALARS):
+            window.replace(hidden(window))
 
 
 def with_hidden_orders(tree: exp.Expr, is_view: bool) -> exp.Expr:

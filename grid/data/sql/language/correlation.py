@@ -122,6 +122,39 @@ def _having_after_comma(node: exp.Expr, context: Context) -> None:
             node.where(condition, copy=False)
 
 
+@rule(exp.Select)
+def _refuse_distinct(node: exp.Expr, context: Context) -> None:
+    """Refuse a correlated SELECT DISTINCT or GROUP BY whose rows DataFusion would repeat.
+
+    It applies the conditions on outer columns after DISTINCT, to which it therefore adds their
+    inner columns. That is harmless for a key of the join, for a column that is selected anyway, and
+    where only the presence of a row counts.
+    """
+    group = node.args.get("group")
+    user = node.parent.parent if isinstance(node.parent, exp.Subquery) else node.parent
+    is_test = isinstance(user, exp.Exists | exp.In | exp.Any | exp.All)
+    if not (group or node.args.get("distinct")) or (is_test and not node.args.get("limit")):
+        return
+    outer = outer_columns(node)
+    selected = [item.unalias() for item in node.expressions]
+    if group and not node.args.get("distinct"):
+        selected = [with_items(key, node) for key in group.expressions]
+    for column in outer:
+        if not column.find_ancestor(exp.Where, exp.Join) or _is_join_key(column, outer):
+            continue
+        term: exp.Expr = column
+        while term.parent and not isinstance(term.parent, exp.Where | exp.Join | exp.Query):
+            if isinstance(term.parent, exp.And) and not term.find_ancestor(exp.Or, exp.Not):
+                break
+            term = term.parent
+        if any(each not in outer and each not in selected for each in term.find_all(exp.Column)):
+            raise context.error(
+                "DISTINCT and GROUP BY are not supported in a subquery with this condition on the "
+                "outer query. Join the tables instead, and move that clause to the outer query",
+                column,
+            )
+
+
 def _look_up(node: exp.Expr, query: exp.Expr) -> Replacement:
     """Turn a subquery that picks one row into an aggregate, which DataFusion requires it to be.
 

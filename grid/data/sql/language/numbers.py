@@ -21,8 +21,15 @@ from decimal import Decimal
 
 from sqlglot import exp
 
-from grid.data.sql.language.engine import is_a, type_of
+from grid.data.sql.language.engine import cast, is_a, type_of
 from grid.data.sql.language.scopes import Field
+
+DIGITS_MAX = 38
+"""The number of digits in DataFusion's widest ordinary decimal."""
+PLACES_MAX = 24
+"""A literal stays a float if the result would have more decimal places than this. Too few digits
+would remain before the point.
+"""
 
 
 def exact(node: exp.Expr) -> int | Decimal | None:
@@ -36,6 +43,20 @@ def exact(node: exp.Expr) -> int | Decimal | None:
     if isinstance(node, exp.Literal) and node.is_number and "e" not in node.name.lower():
         return int(node.name) if node.is_int else Decimal(node.name)
     return node.meta.get("exact")
+
+
+def as_decimal(value: Decimal, other_places: int = 0) -> exp.Expr | None:
+    """Return the literal `value` as a decimal, or None if it has too many digits.
+
+    `other_places` are those that a product may add to its own.
+    """
+    integer_digits, _, places = f"{value:f}".lstrip("-").partition(".")
+    if other_places + len(places) > PLACES_MAX or len(integer_digits + places) > DIGITS_MAX:
+        return None
+    kind = f"DECIMAL({len(integer_digits + places)}, {len(places)})"
+    literal = cast(exp.Literal.string(f"{value:f}"), kind)
+    literal.meta.update(is_decimal=True, is_literal=True)
+    return literal
 
 
 def is_whole(node: exp.Expr) -> bool:

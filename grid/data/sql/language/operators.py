@@ -41,17 +41,17 @@ from grid.data.sql.language.engine import (
     is_a,
     type_of,
 )
-from grid.data.sql.language.numbers import exact, has_literal_fraction, is_whole
+from grid.data.sql.language.numbers import (
+    DIGITS_MAX,
+    as_decimal,
+    exact,
+    has_literal_fraction,
+    is_whole,
+)
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.scopes import Field, matching
 from grid.data.sql.language.tree import in_aggregate, is_constant
 
-DIGITS_MAX = 38
-"""The number of digits in DataFusion's widest ordinary decimal."""
-PLACES_MAX = 24
-"""A literal stays a float if the result would have more decimal places than this. Too few digits
-would remain before the point.
-"""
 _ARITHMETIC = {exp.Add: operator.add, exp.Sub: operator.sub, exp.Mul: operator.mul}
 
 
@@ -91,14 +91,7 @@ def _as_decimal(node: exp.Expr, value: int | Decimal | None, other: exp.Expr) ->
     """Make a literal such as 0.5 a decimal if `other` is one, since a float would lose cents."""
     if not isinstance(value, Decimal) or not is_a(other, "decimal") or is_whole(other):
         return
-    integer_digits, _, places = f"{abs(value):f}".partition(".")
-    if (
-        type_of(other).scale + len(places) <= PLACES_MAX
-        and len(integer_digits + places) <= DIGITS_MAX
-    ):
-        kind = f"DECIMAL({len(integer_digits + places)}, {len(places)})"
-        literal = cast(exp.Literal.string(f"{value:f}"), kind)
-        literal.meta.update(is_decimal=True, is_literal=True)
+    if literal := as_decimal(value, type_of(other).scale):
         node.replace(literal)
 
 

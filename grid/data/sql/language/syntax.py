@@ -107,12 +107,15 @@ def _refuse_lambda(node: exp.Expr) -> None:
 
 
 def _bit_operator(node: exp.Expr) -> None:
-    """Regroup `a | b << n` as DataFusion reads it. The parser has made it `(a | b) << n`."""
+    """Regroup `a | b << n` as `a | (b << n)`. The parser has made it `(a | b) << n`."""
     precedence = BIT_PRECEDENCE[type(node)]
     while BIT_PRECEDENCE.get(type(left := node.this), precedence) < precedence:
         node.replace(left)
         node.set("this", left.expression)
         left.set("expression", node)
+    # Without brackets, DataFusion would read `a >> n & 1` as `a >> (n & 1)`.
+    if type(node.this) in BIT_PRECEDENCE and type(node.this) is not type(node):
+        node.set("this", exp.Paren(this=node.this))
 
 
 def _group(node: exp.Expr) -> None:

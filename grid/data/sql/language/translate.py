@@ -23,7 +23,9 @@ from grid.data.sql.language import (  # noqa: F401
     ambiguous_text,
     clauses,
     coercions,
+    conversions,
     correlation,
+    decimals,
     floats,
     functions,
     operators,
@@ -35,7 +37,7 @@ from grid.data.sql.language import (  # noqa: F401
 )
 
 # These rules must be tried last, because they hide what the others look for.
-from grid.data.sql.language.barriers import with_hidden_orders
+from grid.data.sql.language.barriers import hide_moving_totals, hide_patterns, with_hidden_orders
 from grid.data.sql.language.dialect import write
 from grid.data.sql.language.names import Resolver
 from grid.data.sql.language.syntax import rewritten
@@ -93,6 +95,8 @@ def translate(
             tree.meta.update(doubts=context.doubts, suspicions=context.suspicions)
             if check:
                 check(tree, resolver.tables)
+            hide_patterns(tree)
+            hide_moving_totals(tree)
             return statement.prefix + write(with_hidden_orders(tree, is_view))
     except UnsupportedError as error:
         raise SqlError(

@@ -31,9 +31,9 @@ BIT_PRECEDENCE: dict[type[exp.Expr], int] = {
     exp.BitwiseOr: 0,
     exp.BitwiseLeftShift: 1,
     exp.BitwiseRightShift: 1,
-    exp.BitwiseAnd: 2,
+    exp.BitwiseAnd: 1,
 }
-"""The precedence of each bit operator in DataFusion. DuckDB evaluates them from left to right."""
+"""The precedence of each bit operator in our dialect. DuckDB evaluates them from left to right."""
 
 
 def own_nodes(root: exp.Expr) -> Iterator[exp.Expr]:

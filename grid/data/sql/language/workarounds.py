@@ -41,7 +41,7 @@ from grid.data.sql.language.engine import (
     type_of,
 )
 from grid.data.sql.language.functions.calls import Call, function
-from grid.data.sql.language.operators import DIGITS_MAX
+from grid.data.sql.language.numbers import DIGITS_MAX, exact
 from grid.data.sql.language.rules import Context, Replacement, rule
 from grid.data.sql.language.tree import (
     ORDERINGS,
@@ -364,19 +364,19 @@ def _rounded_decimal(node: exp.Expr, context: Context) -> Replacement:
     """Make room for the extra digit of `ceil(9.5)`, and fix the type of a rounded decimal.
 
     That type otherwise changes during planning, which breaks the operators that use the value.
+    As in other engines, the result has only the places to which it was rounded.
     """
-    if node.name.lower() not in ("round", "ceil", "floor") or not is_a(node, "decimal128"):
+    if not is_call(node, "round", "ceil", "floor", "trunc") or not is_a(node, "decimal128"):
         return None
-    value = node.expressions[0]
-    kind = type_of(node if node.name.lower() == "round" else value)
-    # `round` gets its present type fixed by a cast. The operand of `ceil` or `floor` gets the room,
-    # and the result keeps the operand's places, which DataFusion 56 would drop.
-    if node.name.lower() == "round":
-        return cast(node, f"DECIMAL({kind.precision}, {kind.scale})")
-    digits = f"({min(kind.precision + 1, DIGITS_MAX)}, {kind.scale})"
-    rounded = call(node.name, cast(value, f"DECIMAL{digits}"))
-    # A CAST would look like the user's own choice of places, and so suppress the warning on them.
-    return build("arrow_cast($1, $2)", rounded, f"Decimal128{digits}")
+    if is_call(node, "round"):
+        return cast(node, f"DECIMAL({type_of(node).precision}, {type_of(node).scale})")
+    value, *rest = node.expressions
+    kind = type_of(value)
+    wanted = exact(rest[0]) if rest else 0
+    places = kind.scale if wanted is None else max(0, min(int(wanted), kind.scale))
+    digits = min(kind.precision + 1, DIGITS_MAX)
+    rounded = call(node.name, cast(value, f"DECIMAL({digits}, {kind.scale})"), *rest)
+    return cast(rounded, f"DECIMAL({max(1, digits - kind.scale + places)}, {places})")
 
 
 @rule(exp.Window)

@@ -57,7 +57,7 @@ from grid.data.sql.reading.notations import (
     Digits,
     Notation,
 )
-from grid.data.sql.reading.options import Options, arrow_type
+from grid.data.sql.reading.options import TABLE_TYPES, Options, arrow_type
 
 SAMPLED_CELLS = 32
 """The number of a block's cells that tell whether a column of text is mostly numbers or dates."""
@@ -157,7 +157,8 @@ def rules_of(name: str, options: Options) -> Rules:
         )
         return value.get(name) or next(similar, None)
 
-    kind = arrow_type(column_option("types")) if column_option("types") else None
+    type_name = column_option("types") or column_option(TABLE_TYPES)
+    kind = arrow_type(type_name) if type_name else None
     if kind is None and options.get("all_varchar"):
         kind = pa.string()
     missing = ("",) if "nullstr" in options else notations.MISSING

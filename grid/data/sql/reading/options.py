@@ -30,6 +30,8 @@ ALIASES = {
 }
 RANGE = re.compile(r"([A-Z]{1,3})?([1-9][0-9]*)?(?::([A-Z]{1,3})?([1-9][0-9]*)?)?")
 """Matches cells of a sheet, such as `B2:D9`. A side that is left out is the sheet's edge."""
+TABLE_TYPES = "table types"
+"""The internal option with the types that an append wants, for those columns that a file has."""
 TYPE_NAMES = {
     "string": ("VARCHAR", "TEXT", "STRING", "CHAR", "UUID", "UTF8", "JSON"),
     "int64": ("BIGINT", "INT8", "LONG", "INT64"),
@@ -202,6 +204,9 @@ def checked(kind: str, given: Options) -> dict[str, Any]:
     function, allowed = others.get(kind, ("read_csv", CSV))
     options = {}
     for name, value in given.items():
+        if name == TABLE_TYPES:
+            options[name] = value
+            continue
         if (key := ALIASES.get(name, name)) not in allowed:
             option_names = [*allowed, "filename", "union_by_name", "hive_partitioning"]
             close_matches = difflib.get_close_matches(

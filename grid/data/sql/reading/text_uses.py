@@ -24,7 +24,7 @@ from collections.abc import Iterator, Sequence
 from sqlglot import exp
 
 from grid.data.sql.language import parsing
-from grid.data.sql.language.tree import ORDERINGS, branches, compared_by
+from grid.data.sql.language.tree import ORDERINGS, branches, compared_by, is_call
 
 _TAKES_TEXT = re.compile(
     r"regexp_\w+|(str|string)_(split|to)\w*|(try_)?strptime|split(_part)?|substr(ing)?(_index)?"
@@ -85,6 +85,35 @@ def find(queries: Sequence[str]) -> tuple[str, ...]:
     for name in text_names:
         text_names += links.pop(name, ())
     return tuple(sorted({*text_names}))
+
+
+def origins(queries: Sequence[str], column: str) -> list[str]:
+    """Return the names of the tables' columns whose values the result's `column` may pass on.
+
+    For `SELECT coalesce(a, '') AS b`, the origin of `b` is `a`. A computed column has none.
+    """
+    definitions: dict[str, list[str]] = defaultdict(list)
+    for statement in filter(None, map(parsing.parse, queries)):
+        for node in statement.tree.find_all(exp.Alias, exp.SetOperation):
+            is_alias = isinstance(node, exp.Alias)
+            for items in [[node]] if is_alias else _same_type(node):
+                # The greatest text need not be the greatest number.
+                values = [item for item in items if not any(map(_compares, item.walk()))]
+                definitions[items[0].alias_or_name.lower()] += _names(_values(*values))
+
+    def sources(alias: str) -> list[str]:
+        names = [*definitions.get(alias, [alias])]
+        # The list grows during the loop.
+        for name in names:
+            names += [each for each in definitions.get(name, ()) if each not in names]
+        return names
+
+    # A name that is among its own sources, as in `coalesce(a, 0) AS a`, is a table's too.
+    return [name for name in sources(column.lower()) if name in sources(name)]
+
+
+def _compares(node: exp.Expr) -> bool:
+    return is_call(node, "min", "max", "greatest", "least")
 
 
 def _takes_text(node: exp.Expr) -> bool:

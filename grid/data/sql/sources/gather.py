@@ -57,12 +57,16 @@ T = TypeVar("T")
 
 
 @errors.without_traceback()
-def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
+def gather(
+    query: str, given: Mapping[str, Any], read: bool = True, types: Mapping[str, str] | None = None
+) -> Tables:
     """Return the tables and views that `query` uses, by name. `given` has the user's named tables.
 
-    If `read` is false, database tables are left empty. Raises SqlError if a table can't be read.
+    If `read` is false, database tables are left empty. `types` has the SQL types of result columns,
+    with which the files' columns behind them are read. Raises SqlError if a table can't be read.
     """
     from grid.data.sql.reading import text_uses
+    from grid.data.sql.reading.options import TABLE_TYPES
 
     tables: Tables = {}
     database_tables: dict[str, databases.Described] = {}
@@ -73,7 +77,13 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
     if used_views and _sees_users_files():
         view_copies.check(used_views)
     # These are the columns that the queries treat as text, whatever their values look like.
-    as_text = text_uses.find([query, *(view.query for view in used_views.values())])
+    queries = [query, *(view.query for view in used_views.values())]
+    as_text = text_uses.find(queries)
+    file_types = {
+        origin: kind
+        for name, kind in (types or {}).items()
+        for origin in text_uses.origins(queries, name)
+    }
 
     def add(key: str, name: str, source: Any, reader: Reader, within: str, is_own: bool) -> None:
         """Add `source` to `tables` under `key`. The query `within` calls it `name`.
@@ -81,6 +91,8 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> Tables:
         `is_own` is true if `within` is the user's query, and false if it is a view's.
         """
         reader = replace(reader, as_text=as_text, takes_parts=True)
+        if file_types:
+            reader = replace(reader, options=reader.options | {TABLE_TYPES: file_types})
         try:
             found = _open(name, source, reader, within, is_own)
         except FileNotFoundError as error:

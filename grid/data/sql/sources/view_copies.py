@@ -84,7 +84,13 @@ def _check_table(view: str, folder: str, copy: places.Place) -> None:
     # An option selects one version of a lake table, which later writes don't change.
     if copy.options or not (paths := _local_files(original.path)):
         return
-    copies = {info.url.removeprefix(folder): info for info in fs.glob(copy.path)}
+    stored = [*fs.glob(copy.path)]
+    # The newest rows of a SQLite database may be only in its write-ahead log.
+    log = f"{original.path}-wal"
+    if copy.kind == "sqlite" and os.path.exists(log) and os.path.getsize(log):
+        paths.append(log)
+        stored += fs.glob(f"{copy.path}-wal")
+    copies = {info.url.removeprefix(folder): info for info in stored}
     for path in sorted({*paths, *copies}):
         if path not in copies or _differs(path, copies[path]):
             raise SqlError(

@@ -7,9 +7,10 @@ whatever differs in other files. An append therefore writes exactly that file's 
 from __future__ import annotations
 
 import re
+import sys
 from typing import Any, Final, NamedTuple
 
-from grid.data.sql import formats
+from grid.data.sql import formats, table
 from grid.data.sql.arrow import pa, pq
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files import partitions
@@ -99,6 +100,23 @@ def matched(names: list[str], columns: Columns) -> list[str]:
             "with AS to rename a column, or NULL AS NAME for one that you lack"
         )
     return found
+
+
+def demanding(schema: Any, columns: Columns) -> dict[str, str]:
+    """Return the SQL types of the table's columns that hold more than the result's types can.
+
+    Those are text, which keeps a value's spelling, and decimals that a float would round.
+    """
+    wanted = {field.name: field.type for field in columns.fields}
+    types = {}
+    for field, name in zip(schema, matched(schema.names, columns), strict=True):
+        kind = table.plain(wanted[name])
+        is_long = pa.types.is_decimal128(kind) and kind.precision > sys.float_info.dig
+        if lossless.family(kind) == "text" and lossless.family(field.type) not in ("text", "null"):
+            types[field.name] = "VARCHAR"
+        elif is_long and pa.types.is_floating(field.type):
+            types[field.name] = sql_type(kind)
+    return types
 
 
 def fitted(rows: Any, columns: Columns) -> Any:

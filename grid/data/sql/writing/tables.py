@@ -15,7 +15,7 @@ import contextlib
 import json
 import uuid
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -35,14 +35,15 @@ SHARE_BYTES: Final = 16 << 20
 
 def write(
     schema: Any,
-    pieces: list[Piece],
+    rows: Callable[[dict[str, str]], tuple[Any, list[Piece]]],
     table: str,
     names: Sequence[str],
     if_exists: str,
     model: Model | None = None,
 ) -> None:
-    """Write the rows in `pieces` as a table, partitioned by `names`. Raises SqlError or OSError.
+    """Write a result as a table, partitioned by `names`. Raises SqlError or OSError.
 
+    `rows` returns its schema and pieces, given the SQL types that some columns should rather have.
     `model` comes from the command, if it will append the files to a local table.
     """
     keys = hive.keys_among(schema, names)
@@ -54,6 +55,12 @@ def write(
     begin = progress.Named("begin", partial(_begin, table, if_exists, schema, keys))
     ((write_id, model, wanted),) = once.map(begin, [model])
     staging = targets.staging_of(table, write_id) if fs.is_url(table) else ""
+    try:
+        schema, pieces = rows(columns.demanding(schema, wanted) if model else {})
+    except Exception:
+        if staging:
+            _discard(staging)
+        raise
     pieces = [piece for piece in pieces if piece.rows]
     shares = [*_shares(pieces)] if pieces or not model else []
     task = partial(_write_share, schema, wanted, model is not None, write_id, staging)

@@ -2,7 +2,8 @@
 
 In a template, `{int}` stands for an expression of that kind, and `{int!r}` for a literal. `{T}` is
 the kind of the whole expression, and `{U}` is any one kind. `{op}` is a comparison operator, and
-`{no}` is NOT or nothing.
+`{no}` is NOT or nothing. `{price}` is a literal with a fraction, and `{pattern}` a regular
+expression.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ KINDS = ("int",) * 5 + ("text", "float") * 2 + ("wide", "decimal", "date", "bool
 """The kinds of expression, each as often as it should be chosen."""
 ZONE = "$zone"
 """The placeholder for the time zone of a case's tables."""
+AT = f"AT TIME ZONE '{ZONE}'"
 LITERALS = {
     "int": ("0", "1", "1", "2", "3", "5", "-1"),
     "wide": ("1", "-1", "127", "255", "-32768", "2147483647", "9223372036854775807"),
@@ -25,9 +27,15 @@ LITERALS = {
     "text": tuple(f"'{each}'" for each in tables.TEXTS),
     "date": tuple(f"DATE '{each}'" for each in tables.DATES),
     "bool": ("true", "false"),
-    "time": tuple(f"(TIMESTAMP '{each}' AT TIME ZONE '{ZONE}')" for each in tables.TIMES),
+    # The second conversion gives our value its zone. DuckDB needs a third to get back to it.
+    "time": tuple(f"(TIMESTAMP '{each}' {AT} {AT} /*{AT}*/)" for each in tables.TIMES),
 }
-WORDS = {"op": ("=", "=", "<>", "<", "<=", ">", ">="), "no": ("", "NOT ")}
+WORDS = {
+    "op": ("=", "=", "<>", "<", "<=", ">", ">="),
+    "no": ("", "NOT "),
+    "price": ("69.99", "69.99", "999.99", "0.07", "1.1", "-2.5", "69.990"),
+    "pattern": tuple(f"'{each}'" for each in (r"\\a", r"a\\", r"^\\a$", r"\x5c", "a_", "B%", ".*")),
+}
 GENERIC = (
     "coalesce({T}, {T})",
     "nullif({T}, {T})",
@@ -47,6 +55,7 @@ SCALARS = {
         "({int} - {int} * {int} + {int})",
         "({int} / nullif({int}, 0))",
         "({int} // 2)",
+        "(abs({int}) >> 1 & 1)",
         "({int} % 3)",
         "(- {int})",
         "abs({int})",
@@ -115,6 +124,8 @@ SCALARS = {
         # A rounded sum has 38 digits in DuckDB, which then rounds the decimals beside it, too.
         "ceil({decimal})/*::DECIMAL(20, 0)*/",
         "CASE WHEN {bool} THEN {int} ELSE {decimal} END",
+        "coalesce({decimal}, {price})",
+        "nullif({decimal}, {price})",
     ),
     "text": (
         "({text} || {text})",
@@ -129,6 +140,7 @@ SCALARS = {
         "replace({text}, 'a', {text})",
         "CAST({int} AS VARCHAR)",
         "CAST({date} AS VARCHAR)",
+        "CAST({time} AS VARCHAR)",
         "strftime({date}, '%d.%m.%Y')",
         "strftime({time}, '%d.%m. %H:%M')",
         "monthname({date})",
@@ -164,7 +176,13 @@ SCALARS = {
         "({int} {op} {float})",
         "({int} {op} {decimal})",
         "({int} {op} 1.5)",
-        "({decimal} {op} 1.1)",
+        "({decimal} {op} {price})",
+        "({price} {op} {decimal})",
+        "({decimal} {no}BETWEEN {price} AND {price})",
+        "({decimal} {no}IN ({price}, {price}, {int}))",
+        "({decimal} {op} {float})",
+        "regexp_matches({text}, {pattern})",
+        r"starts_with({text}, '\')",
         "({date} {op} '2024-01-01')",
         *["({time} {op} {date})", "({date!r} {op} {time})"] * 2,
         "({time} {no}BETWEEN {date} AND {date!r})",
@@ -221,7 +239,6 @@ OWN = {
     ),
     "decimal": ("({decimal} / 4)", "({decimal} % 2)"),
     "text": (
-        "CAST({time} AS VARCHAR)",
         "CAST({date} + INTERVAL 1 DAY AS VARCHAR)",
         "to_char({date}, 'DD.MM.YYYY')",
         "initcap({text})",

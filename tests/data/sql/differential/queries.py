@@ -94,6 +94,10 @@ class Generator:
             return self.used_twice()
         if self.chance(0.03):
             return self.reshaped()
+        if self.chance(0.04):
+            return self.sorted_window()
+        if self.chance(0.05):
+            return self.lateral()
         if self.chance(0.35):
             return self.small()
         if self.chance(0.15):
@@ -128,6 +132,34 @@ class Generator:
             f"SELECT * FROM (SELECT * FROM {table} {order}{limit}) ORDER BY k, id",
         )
         return Query(self.random.choice(forms), {}, is_sorted=True)
+
+    def sorted_window(self) -> Query:
+        """Return a query that sorts by an aggregate over a frame, whose order may seem known."""
+        source, scope = self.relation(0)
+        frame = self.random.choice(FRAMES)
+        over = f" OVER (ORDER BY {self.sort_keys(['id'])}{frame})"
+        value = self.aggregate(self.random.choice(("int", "int", *KINDS)), scope, over)
+        order = f"ORDER BY {self.sort_keys(['w'])}{self.random.choice(LIMITS)}"
+        return Query(f"SELECT {value} AS w FROM {source} {order}", {}, is_sorted=True)
+
+    def lateral(self) -> Query:
+        """Return a join with a LATERAL subquery."""
+        source, outer = self.relation(0)
+        rest, inner = self.inner(outer, 0)
+        column = self.qualified(self.pick(inner, self.random.choice(KINDS)))
+        body = self.random.choice(
+            (
+                f"SELECT {self.value('int', inner, 1)} AS x {rest}",
+                f"SELECT DISTINCT {column} AS x {rest}",
+                f"SELECT DISTINCT {self.value('int', inner, 1)} AS x {rest}",
+                f"SELECT {column} AS x {rest} GROUP BY 1",
+                f"SELECT {self.aggregate('int', inner)} AS x {rest}",
+                f"SELECT {self.aggregate('int', inner)} AS x {rest} GROUP BY {column}",
+            )
+        )
+        join = self.random.choice((", LATERAL ({}) l", " LEFT JOIN LATERAL ({}) l ON true"))
+        key = self.qualified(outer.columns[0])
+        return Query(f"SELECT {key}, l.x FROM {source}{join.format(body)}", {})
 
     def used_twice(self) -> Query:
         """Return a query that compares two uses of a WITH query which has several right answers."""

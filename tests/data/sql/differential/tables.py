@@ -34,7 +34,7 @@ partitioned.
 """
 SIGNED = (pa.int8(), pa.int16(), pa.int32(), pa.int64())
 UNSIGNED = (pa.uint8(), pa.uint16(), pa.uint32(), pa.uint64())
-TEXTS = ("", "a", "A", "ab", "a b", "b", "B%", "a_", " a", "é", "10", "9", "06")
+TEXTS = ("", "a", "A", "ab", "a b", "b", "B%", "a_", " a", "é", "10", "9", "06", "\\a", "a\\")
 CODES = ("01", "06", "10", "9")
 LONG_TEXTS = ("z" * 5000, " " * 5000)
 """Arrow writes no statistics for a row group that has one of these."""
@@ -127,7 +127,9 @@ def _domain(random: Random, kind: str, zone: str) -> tuple[Any, list[Any]]:
         return random.choice((pa.float32(), pa.float64(), pa.float64())), values
     if kind == "decimal":
         chosen = pa.decimal128(*random.choice(((5, 2), (12, 2), (20, 4))))
-        return chosen, list(map(Decimal, ("0", "0.07", "1", "1.1", "-2.5", "2.5", "999.99")))
+        return chosen, list(
+            map(Decimal, ("0", "0.07", "1", "1.1", "-2.5", "2.5", "69.99", "999.99"))
+        )
     if kind == "time":
         local = (datetime.fromisoformat(each).replace(tzinfo=ZoneInfo(zone)) for each in TIMES)
         return pa.timestamp(random.choice(("ms", "us", "ns")), zone), list(local)

@@ -147,6 +147,9 @@ def _field(name: str, value: exp.Expr) -> exp.Expr:
     name = unit_named(name)
     if is_a(value, "duration") and name == "epoch":
         return seconds(value)
+    if is_a(value, "interval") and name == "epoch":
+        # DataFusion gives a year 360 days, and other engines 365.25 (apache/datafusion#27214).
+        return build("date_part('epoch', $1) + date_part('year', $1) * 5.25e0 * 86400", value)
     if is_a(value, "duration") and name in _DURATION_FIELDS:
         micros = "arrow_cast(arrow_cast($1, 'Duration(us)'), 'Int64')"
         return build(f"CAST({micros} {_DURATION_FIELDS[name]} AS INT)", value)

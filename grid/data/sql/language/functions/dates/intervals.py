@@ -16,6 +16,7 @@ import re
 
 from sqlglot import exp
 
+from grid.data.sql.language.conversions import with_unit
 from grid.data.sql.language.dialect import build
 from grid.data.sql.language.engine import all_are, any_is_a, cast, is_a, type_of
 from grid.data.sql.language.functions.dates.timestamps import timestamp
@@ -196,6 +197,6 @@ def _comparison(node: exp.Expr, context: Context) -> None:
     if node.args.get("query") or not all_are(sides, "interval", "duration", "text", "null"):
         return
     for side in sides:
-        span = cast(side.copy(), "INTERVAL") if is_a(side, "text", "null") else side.copy()
+        span = cast(with_unit(side), "INTERVAL") if is_a(side, "text", "null") else side.copy()
         # Rounding gives equal spans the same float, whatever their types.
         side.replace(build("round($1, 9)", seconds(span)))

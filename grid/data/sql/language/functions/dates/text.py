@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from sqlglot import exp
 
 from grid.data.sql.language.dialect import build
-from grid.data.sql.language.engine import cast, is_a
+from grid.data.sql.language.engine import any_is_a, cast, is_a
 from grid.data.sql.language.functions.calls import Call, function
 from grid.data.sql.language.functions.dates import patterns
 from grid.data.sql.language.functions.dates.patterns import PatternError, Piece
@@ -190,7 +190,20 @@ def _suits_chrono(pattern: exp.Expr) -> bool:
     return bool(letters) and not lacks_day and not lacks_minutes
 
 
-@function("to_date", "to_timestamp", "try_to_date", "try_to_timestamp")
+@function("to_timestamp", "try_to_timestamp")
+def _to_timestamp(call: Call) -> Replacement:
+    """Translate the call, and note for AT TIME ZONE what its result was made from."""
+    arguments = call.arguments
+    flags = {
+        "is_instant": len(arguments) == 1 and is_a(arguments[0], "number"),
+        "is_parsed": any_is_a(arguments, "text"),
+    }
+    result = _to_time(call)
+    (result or call.node).meta.update(flags)
+    return result
+
+
+@function("to_date", "try_to_date")
 def _to_time(call: Call) -> Replacement:
     """Convert a value to a date or a timestamp, by a pattern if one is given.
 

@@ -38,7 +38,6 @@ from grid.data.sql.language.engine import (
     UTC_NAMES,
     all_are,
     any_is_a,
-    cast,
     cast_in_place,
     hidden,
     is_a,
@@ -52,7 +51,6 @@ from grid.data.sql.language.tree import (
     ALL_COMPARISONS,
     branches,
     compared_by,
-    is_call,
     is_constant,
     selects,
 )
@@ -61,6 +59,8 @@ NANOSECOND_YEARS = range(1678, 2262)
 """The years that a timestamp in nanoseconds can hold completely."""
 _COMMON_TYPE_FUNCTIONS = frozenset({"coalesce", "ifnull", "nvl", "nullif", "greatest", "least"})
 """The functions that convert all their arguments to one type."""
+_CLAUSES = "from_", "joins", "where", "group", "having", "order", "partition_by"
+"""The parts of a query or a window that give it no values."""
 _TIME_OF_DAY = (
     "[ T]+(?:(?:[01]?[0-9]|2[0-3]):[0-5]?[0-9](?::[0-5]?[0-9](?:[.][0-9]+)?)?|24:00(?::00)?)"
     " ?(?:Z|UTC|[AP]M)?$"
@@ -147,11 +147,25 @@ def _is_stored(field: Field | None) -> bool:
 
 def _is_unlabelled_utc(node: exp.Expr) -> bool:
     """Return whether `node` is an instant that DataFusion gives no zone, such as `now()`."""
-    return is_constant(node) and any(
-        isinstance(each, exp.CurrentTimestamp)
-        or is_call(each, "now", "current_timestamp")
-        or (isinstance(each, exp.DataType) and each.is_type("timestamptz"))
-        for each in node.walk()
+    return _comes_from(node, "is_instant")
+
+
+def _comes_from(node: exp.Expr, flag: str) -> bool:
+    """Return whether the timestamp `node` is computed from one that has `flag` in its `meta`.
+
+    "is_instant" marks an absolute time, and "is_parsed" a result of `to_timestamp` for text. A cast
+    to TIMESTAMP makes either a local time.
+    """
+    if node.meta.get(flag):
+        return True
+    if item := item_behind(node):
+        return _comes_from(item, flag)
+    if isinstance(node, exp.Cast | exp.Predicate | exp.Ordered) or node.arg_key in _CLAUSES:
+        return False
+    # The type of a fragment, such as a window's call, must not be cached in the tree.
+    kind = type_of(node.copy()) if isinstance(node, exp.Anonymous | exp.Sub | exp.Extract) else None
+    return (kind is None or str(kind).startswith("timestamp")) and any(
+        _comes_from(each, flag) for each in node.iter_expressions()
     )
 
 
@@ -277,7 +291,7 @@ def _current_timestamp(node: exp.Expr, context: Context) -> Replacement:
 def _in_microseconds(now: exp.Expr) -> exp.Expr:
     """Round the present time down, because Spark can't read a file with nanoseconds."""
     result = timestamp(now)
-    result.meta["was_nanoseconds"] = True
+    result.meta.update(was_nanoseconds=True, is_instant=True)
     return result
 
 
@@ -324,12 +338,13 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
 
     - TRY_CAST accepts more spellings, such as '2024/1/5', and 20240131 can be cast to a date.
     - A cast to a number gives nanoseconds wherever DataFusion alone would.
-    - A cast to TIMESTAMP keeps the local time of a zone (see `_keeps_local_time`). It gives
-      microseconds, unless the value has nanoseconds already or is a constant with such digits.
+    - A cast to TIMESTAMP keeps the local time of a zone. It gives microseconds, unless the value
+      has nanoseconds already or is a constant with such digits.
     """
     value = node.this
     target_type = node.args["to"]
     is_try_cast = isinstance(node, exp.TryCast)
+    is_instant = node.meta["is_instant"] = target_type.is_type("timestamptz")
     # 1. Handle casts to a date.
     if is_try_cast and target_type.is_type("date") and is_a(value, "text"):
         # Turn '2024/1/5 9:30' into '2024-1-5'. Other engines read such dates, but DataFusion would
@@ -352,8 +367,7 @@ def _cast(node: exp.Expr, context: Context) -> Replacement:
         return None
     if is_try_cast and is_a(value, "text"):
         value = _in_iso_form(value)
-    is_instant = target_type.is_type("timestamptz")
-    if _keeps_local_time(value) and not is_instant:
+    if zone_of(value) not in UTC_NAMES and not is_instant:
         value = build("to_local_time($1)", value)
     if not is_a(value, "date", "timestamp", "text", "null"):
         return None
@@ -373,40 +387,26 @@ def _in_iso_form(text: exp.Expr) -> exp.Expr:
     return build(r"regexp_replace($1, '^(.{11}[0-9]{2}:[0-9]{2})($|[-+Z ])', '\1:00\2')", text)
 
 
-def _keeps_local_time(node: exp.Expr) -> bool:
-    """Return whether a cast of `node` to TIMESTAMP must keep the local time of its zone.
-
-    That holds for a timestamp in any zone but UTC, with one exception. If `t` has no zone,
-    `(t AT TIME ZONE 'Europe/Oslo')::TIMESTAMP` is the usual way to convert it from Oslo's time to
-    UTC. `_at_time_zone` sets `meta["is_local"]` to False in that case.
-    """
-    node = node.unalias().unnest()
-    # For a column of a subquery, ask about the expression that computes it.
-    if item := item_behind(node):
-        return _keeps_local_time(item)
-    return bool(node.meta.get("is_local", zone_of(node) not in UTC_NAMES))
-
-
 @rule(exp.AtTimeZone)
 def _at_time_zone(node: exp.Expr, context: Context) -> Replacement:
-    """Translate `value AT TIME ZONE zone` into a cast to a timestamp with that zone."""
+    """Translate `value AT TIME ZONE zone`, so that its fields are those in PostgreSQL.
+
+    An absolute time gets the zone, and so the fields of its local time there. Any other value is
+    such a local time, and becomes the absolute time in UTC.
+    """
     value = node.this
     zone = node.args["zone"]
     if not zone.is_string or not is_a(value, "date", "timestamp", "text"):
         return None
     unit = "ns" if unit_of(value) == "ns" else "us"
-    if not zone_of(value) and _is_unlabelled_utc(value):
-        value = timestamp(value, unit, "UTC")
-    result = timestamp(value, unit, zone.name)
-    # If the value had a zone, other engines return its local time in the new zone, without any
-    # zone. Our result has one, so a cast to TIMESTAMP must keep the local time (see
-    # `_keeps_local_time`).
-    result.meta["is_local"] = bool(zone_of(value))
-    return result
-
-
-@rule(exp.Like, exp.ILike)
-def _like(node: exp.Expr, context: Context) -> None:
-    """Match a date or a timestamp as the text that a result shows, as in `day LIKE '2024-%'`."""
-    if is_a(node.this, "date", "timestamp"):
-        node.set("this", build("replace($1, 'T', ' ')", cast(node.this, "VARCHAR")))
+    if zone_of(value):
+        return timestamp(value, unit, zone.name)
+    if zone.name not in UTC_NAMES and _comes_from(value, "is_parsed"):
+        raise context.error(
+            "to_timestamp gives a time in UTC, but this text may be local to the zone. "
+            "If it is, write to_timestamp(…)::TIMESTAMP AT TIME ZONE z. "
+            "Otherwise write to_timestamp(…) AT TIME ZONE 'UTC' AT TIME ZONE z",
+            node,
+        )
+    first, second = ("UTC", zone.name) if _is_unlabelled_utc(value) else (zone.name, "UTC")
+    return timestamp(timestamp(value, unit, first), unit, second)
