@@ -44,7 +44,10 @@ class StageTask:
         """
         with local.scratch() as folder:
             sorts = sum(node.partitions for node in root.walk() if node.kind == Kind.SORT)
-            context = session.open_session(folder, frugal=self._frugal, sorts=sorts)
+            has_hash_join = any(node.kind == Kind.HASH_JOIN for node in root.walk())
+            context = session.open_session(
+                folder, frugal=self._frugal, sorts=sorts, has_hash_join=has_hash_join
+            )
             from datafusion import ExecutionPlan
 
             data = _with_paths(root, folder)

@@ -91,6 +91,7 @@ def open_session(
     frugal: bool = False,
     sorts: int = 8,
     cores: int = 1,
+    has_hash_join: bool = False,
 ) -> Any:
     """Return a new `SessionContext` that spills to disk in `folder`.
 
@@ -114,6 +115,11 @@ def open_session(
     config = SessionConfig(
         {f"datafusion.{key}": str(value).lower() for key, value in all_settings.items()}
     )
+    # A hash join holds its rows twice while it concatenates them. DataFusion 56 counts that copy,
+    # for which `pool_bytes` has left room already. The join can't spill, so it would make the whole
+    # query start again in frugal mode.
+    if has_hash_join and not (frugal or is_datafusion_55()):
+        pool *= 2
     runtime = RuntimeEnvBuilder().with_temp_file_path(folder)
     runtime = (
         runtime.with_fair_spill_pool(pool) if frugal else runtime.with_greedy_memory_pool(pool)
