@@ -201,7 +201,7 @@ class _Retrier:
 
                 # The end of a script's stdin would end the shell at once.
                 if not keyboard.has_terminal():
-                    console.say(f"To enter it: grid shell {short(new_id)}")
+                    _say_how_to_enter(home, new_id)
                     continue
 
                 visit = Visit(home, new_id, is_new=True, syncs=True)
@@ -236,6 +236,13 @@ class _Retrier:
             if status:
                 return status
         return 0
+
+
+def _say_how_to_enter(home: Home, shell: str) -> None:
+    console.say(f"To enter it: grid shell {short(shell)}")
+    if ports := [f"{local}:{port}" for local, port in folders.ports_of(home, shell)]:
+        line = command("grid", "forward", short(shell), *ports)
+        console.say(f"That forwards its ports again, and so does: {line}")
 
 
 def _check(home: Home, client: Client, job: Description, *, has_later_jobs: bool) -> Retryable:
@@ -278,13 +285,13 @@ def _submit(
     stream = client.stream("submit", submission=submission, detach=True)
     if (status := detached(job, home, stream, ids.append)) == DETACHED:
         raise Exit(status)
+    folders.remember_ports(home, ids[0], folders.ports_of(home, old.id))
     if detach and job.is_shell:
-        console.say(f"To enter it: grid shell {short(ids[0])}")
+        _say_how_to_enter(home, ids[0])
     # On a terminal, `detached` has said this already.
     elif detach and not is_terminal(sys.stderr):
         say_how_to_fetch(old.name, ids[0], in_place=job.in_place)
     folders.remember(home, ids[0], folders.of_job(home, old.id))
-    folders.remember_ports(home, ids[0], folders.ports_of(home, old.id))
     if target := folders.target_of(home, old.id):
         folders.remember_target(home, ids[0], target)
     return ids[0], status

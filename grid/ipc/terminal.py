@@ -71,6 +71,8 @@ class Attach(Message, tag=1, frozen=True):
     """With a ticket, the number of bytes of output that have arrived."""
     modes: dict[str, int] = {}
     """The modes of the user's terminal (see `terminal_modes.py`), which a new command gets."""
+    waits: bool = False
+    """True to pass on a command's pipes until all its background programs have closed them."""
 
 
 class Input(Message, tag=2, frozen=True):

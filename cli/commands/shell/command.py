@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,7 +34,7 @@ from grid.protocol.traits import Trait
 SSH_CONFIG = """\
 # Put these lines above any "Host *", because ssh takes the first value that it finds.
 Host *.grid
-    ProxyCommand {} '%n'
+    ProxyCommand {} '%h'
     ForwardAgent no
     ForwardX11 no
     # SSH ends in that command, on this machine. The grid's own keys identify the job's host.
@@ -68,20 +68,26 @@ def shell(flags: ShellFlags, line: Sequence[str]) -> None:
     raise Exit(_start(flags, command, ports))
 
 
-def _resolve(home: Home, client: Client, word: str) -> str:
-    """Return the id of the job that `word` names. A name stands for the user's only live job."""
+def _resolve(home: Home, client: Client, word: str, fold: Callable[[str], str] = str) -> str:
+    """Return the id of the job that `word` names. A name stands for the user's only live job.
+
+    `fold` is applied to the jobs' names before they are compared.
+    """
     status = client.ask(Status, "status")
     owner = next(machine.owner for machine in status.peers if machine.id == status.me)
     rows = job_rows(client.call("jobs"))
     live = [
-        row.id for row in rows if (row.name, row.owner) == (word, owner) and row.state not in ENDED
+        row.id
+        for row in rows
+        if (fold(row.name), row.owner) == (word, owner) and row.state not in ENDED
     ]
     if len(live) > 1:
         raise UsageError(
             f"{len(live)} of your unfinished jobs are named {word}",
             f"name one by its id, newest first: {first_few([*map(short, live)], 5)}",
         )
-    return live[0] if live else resolve_job(home, client, word)
+    name = next((row.name for row in rows if fold(row.name) == word), word)
+    return live[0] if live else resolve_job(home, client, name)
 
 
 def _enter(flags: ShellFlags, job: str, command: Sequence[str], ports: forwarding.Ports) -> int:
@@ -203,7 +209,8 @@ def ssh_config(
 
     home, client = open_client()
     with client:
-        job = _resolve(home, client, proxy.removesuffix(".grid"))
+        # ssh gives us the name in lower case.
+        job = _resolve(home, client, proxy.lower().removesuffix(".grid"), str.lower)
     try:
         # This waits for a job that is queued, and says why.
         Visit(home, job).enter()[0].close()

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import os
 import random
+import re
 import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
+import asyncssh
+import paramiko
 import pytest
 
+from grid.worker.child.shell.session import LINGER_S
 from tests import PATIENCE_S
 from tests.cli.watching.terminal_window import Window
 from tests.e2e.grids import Grid, Peer, until
@@ -62,7 +67,7 @@ class Ssh:
 
     def line(self, program: str, *words: str) -> list[str]:
         # When the far rsync reports a failure on stdout, the near one kills ssh with SIGUSR1. The
-        # reason travels on stderr, and would be shown only if it won that race.
+        # reason is ahead on stderr, but a machine that stalls ssh could still lose it.
         patient_ssh = f"""sh -c 'trap "" USR1; exec ssh "$@"' ssh -F {self.config}"""
         options = ["-e", patient_ssh] if program == "rsync" else ["-F", self.config]
         return [program, *map(str, options), *words]
@@ -117,6 +122,9 @@ def test_commands_get_their_input_and_return_their_status(desk: Desk) -> None:
         assert (done.returncode, done.stderr, done.stdout == b"42\n" + DATA) == (7, b"red\n", True)
         assert ssh("ssh", "-T", "Box.grid", data=b"test -t 0 || echo piped\n") == b"piped\n"
         assert ssh("ssh", "Box.grid", "head -c 3", data=DATA) == DATA[:3]
+        # The program is silent for longer than `grid shell` would wait.
+        assert ssh("ssh", "Box.grid", f"(sleep {LINGER_S + 1}; echo late) &") == b"late\n"
+        assert b"ran" in ssh.run("ssh", "Box.grid", "scp --version; echo ran").stdout
         settings = ssh("ssh", "-G", "-T", "Box.grid").splitlines()
         assert {b"forwardagent no", b"forwardx11 no"} <= set(settings)
 
@@ -170,6 +178,12 @@ def test_scp_sftp_and_rsync_copy_both_ways(desk: Desk) -> None:
             done = ssh.run(*words, *paths)
             assert (done.returncode > 0, b"No such file" in done.stderr) == (True, True), done
 
+    (tree / "empty").chmod(0o600)
+    ssh("scp", "-Or", "tree", f"{host}:copy3")
+    ssh("scp", "-O", "tree/empty", f"{host}:copy0/run.sh")
+    modes = ssh("ssh", host, "stat -c %a copy3/run.sh copy3/empty copy0/run.sh")
+    assert modes.split() == [b"750", b"600", b"750"]
+
     batch = b"""
         mkdir made
         cd made
@@ -192,6 +206,40 @@ def test_scp_sftp_and_rsync_copy_both_ways(desk: Desk) -> None:
     assert not (ssh.folder / "made").exists()
     looks = "cd made; ls; readlink soft; cd ..; rm -r made copy?"
     assert ssh("ssh", host, looks).split() == [b"hard", b"new", b"soft", b"new"]
+    release(desk.laptop, job)
+
+
+def test_paramiko_and_asyncssh_work_with_the_printed_lines(desk: Desk) -> None:
+    ssh = Ssh(desk.laptop)
+    job = running(desk.laptop)
+    settings = paramiko.SSHConfig.from_path(ssh.config).lookup(f"{job}.grid")
+    # OpenSSH 8.0 and paramiko both know only these tokens.
+    assert set(re.findall("%.", ssh.config.read_text())) <= {"%h", "%p", "%r"}
+    sock = paramiko.ProxyCommand(settings["proxycommand"])
+    with sock.process, paramiko.SSHClient() as client:
+        client.set_missing_host_key_policy(paramiko.MissingHostKeyPolicy)
+        client.connect("job", sock=sock, password="", allow_agent=False, look_for_keys=False)
+        assert client.exec_command("echo hello | tee made")[1].read() == b"hello\n"
+        assert client.open_sftp().open("made").read() == b"hello\n"
+        # Its thread signals the proxy at its end, so that must not have been reaped by then.
+        transport = client.get_transport()
+        client.close()
+        transport.join()
+
+    async def use_extensions() -> None:
+        async with (
+            asyncssh.connect(f"{job}.grid", config=ssh.config, known_hosts=None) as connection,
+            connection.start_sftp_client() as sftp,
+        ):
+            await sftp.copy("made", "copied")
+            await sftp.get("copied", ssh.folder / "fetched")
+            async with sftp.open("made") as file:
+                assert (await file.statvfs()).blocks
+            await sftp.remove("made")
+            await sftp.remove("copied")
+
+    asyncio.run(use_extensions())
+    assert (ssh.folder / "fetched").read_bytes() == b"hello\n"
     release(desk.laptop, job)
 
 

@@ -1,5 +1,6 @@
 """Tests that edits at home follow into a shell job, on real peers."""
 
+import mmap
 import shutil
 import subprocess
 
@@ -18,6 +19,20 @@ def write(folder, files):
 
 def wait_for(shell, condition):
     shell.run(f"until {condition}; do sleep 0.05; done")
+
+
+@pytest.mark.parametrize("polls", ["false", "true"])
+def test_edit_without_an_event_follows(desk, monkeypatch, polls):
+    monkeypatch.setenv("WATCHFILES_FORCE_POLLING", polls)
+    write(desk.laptop.folder, {"labels.bin": "cat"})
+    with Shell(desk.laptop, "shell") as shell:
+        shell.ready()
+        path = desk.laptop.folder / "labels.bin"
+        with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as labels:
+            labels[:] = b"dog"
+        wait_for(shell, "grep -q dog labels.bin")
+        shell.press("exit\r")
+        assert shell.finish() == 0
 
 
 def test_edits_follow_and_do_not_come_home(desk):

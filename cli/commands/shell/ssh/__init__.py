@@ -10,6 +10,6 @@ software, and never talks to the user's `ssh` or its agent. The server has no po
 asyncssh speaks the protocol, and that makes this the only package that uses asyncio.
 
 - `server.py` serves one SSH connection, with its sessions and forwarded ports.
-- `files.py` serves `sftp` and `scp`.
+- `files.py` serves `sftp`, and `scp.py` the old protocol of `scp`.
 - `link.py` connects to the job.
 """

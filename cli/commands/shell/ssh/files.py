@@ -1,4 +1,4 @@
-"""Serves `sftp`, and both protocols of `scp`, from the job's files.
+"""Gives `sftp` and `scp` the job's files.
 
 asyncssh parses the requests, and calls a method for each. The methods pass the work on to
 `grid.worker.child.shell.file_calls`. An open file is the number of its descriptor in the job.
@@ -12,6 +12,7 @@ from typing import Any, Final, NoReturn
 
 import asyncssh
 from asyncssh import SFTPAttrs
+from asyncssh.sftp import SFTPServerHandler
 
 from cli.commands.shell.ssh.link import Link
 
@@ -22,6 +23,13 @@ OPEN_FLAGS: Final = {
     asyncssh.FXF_EXCL: "O_EXCL",
 }
 """The flags travel by name, because their values differ between Linux and macOS."""
+UNSERVED: Final = b"lsetstat@openssh.com", b"ranges@asyncssh.com"
+"""The extensions that need a local file. A client that isn't offered them does without."""
+
+# asyncssh has no setting for this. The process serves nothing but this one connection.
+SFTPServerHandler._extensions = [
+    each for each in SFTPServerHandler._extensions if each[0] not in UNSERVED
+]
 
 
 def _passed_on(name: str) -> Any:
@@ -42,6 +50,8 @@ class JobFiles(asyncssh.SFTPServer):
     def __init__(self, channel: asyncssh.SSHServerChannel[bytes], link: Link) -> None:
         super().__init__(channel)
         self._link = link
+        self.file_mode, self.folder_mode = 0o666, 0o777
+        """The modes for requests that name none. The job's umask applies to them."""
 
     close = _passed_on("close")
     fsync = _passed_on("fsync")
@@ -65,7 +75,7 @@ class JobFiles(asyncssh.SFTPServer):
         flags = [name for bit, name in OPEN_FLAGS.items() if pflags & bit]
         if pflags & asyncssh.FXF_WRITE:
             flags.append("O_RDWR" if pflags & asyncssh.FXF_READ else "O_WRONLY")
-        mode = 0o666 if attrs.permissions is None else attrs.permissions
+        mode = self.file_mode if attrs.permissions is None else attrs.permissions
         return await self._link.call("open", path, flags, mode)
 
     async def read(self, file_obj: object, offset: int, size: int) -> Any:
@@ -84,7 +94,7 @@ class JobFiles(asyncssh.SFTPServer):
     async def lstat(self, path: bytes) -> SFTPAttrs:
         return _attributes(await self._link.call("lstat", path))
 
-    async def statvfs(self, path: bytes) -> asyncssh.SFTPVFSAttrs:
+    async def statvfs(self, path: object) -> asyncssh.SFTPVFSAttrs:
         values = await self._link.call("statvfs", path)
         return asyncssh.SFTPVFSAttrs.from_local(os.statvfs_result(values))
 
@@ -100,6 +110,7 @@ class JobFiles(asyncssh.SFTPServer):
 
     # The functions of `os` take a descriptor in place of a path.
     fstat: Any = stat
+    fstatvfs: Any = statvfs
     fsetstat: Any = setstat
 
     async def scandir(self, path: bytes) -> AsyncIterator[asyncssh.SFTPName[bytes]]:
@@ -107,7 +118,7 @@ class JobFiles(asyncssh.SFTPServer):
             yield asyncssh.SFTPName(name, attrs=_attributes(values))
 
     async def mkdir(self, path: bytes, attrs: SFTPAttrs) -> None:
-        mode = 0o777 if attrs.permissions is None else attrs.permissions
+        mode = self.folder_mode if attrs.permissions is None else attrs.permissions
         await self._link.call("mkdir", path, mode)
 
     def exit(self) -> None:

@@ -12,6 +12,7 @@ from typing import Final
 
 import asyncssh
 
+from cli.commands.shell.ssh import scp
 from cli.commands.shell.ssh.files import JobFiles
 from cli.commands.shell.ssh.link import Link, enter
 from cli.display.text import short
@@ -28,6 +29,8 @@ FORWARDS_MAX: Final = 32
 """This many connections are forwarded at once, and further ones wait. Each counts against the
 peer's limit on commands, of which they must leave enough for the user.
 """
+ERROR_LEAD_S: Final = 0.05
+"""rsync kills ssh as soon as stdout reports a failure, so the reason gets this much of a start."""
 LOCALHOST: Final = "localhost", "127.0.0.1", "::1"
 IN_BEST_SHELL: Final = b"sh", b"-c", b'exec "$(command -v bash || echo sh)" -c "$0"'
 """Runs the command line that follows in bash, or else in sh."""
@@ -87,7 +90,6 @@ class JobServer(asyncssh.SSHServer):
                 server_host_keys=[asyncssh.generate_private_key("ssh-ed25519")],
                 process_factory=self._run_session,
                 sftp_factory=self._open_files,
-                allow_scp=True,
                 agent_forwarding=False,
                 encoding=None,
                 line_editor=False,
@@ -135,7 +137,12 @@ class JobServer(asyncssh.SSHServer):
         term = "" if process.term_type is None else process.term_type or "dumb"
         columns, rows, _, _ = process.term_size
         with contextlib.closing(await Link.open(self.home, self.job)) as link:
-            await link.send(terminal.Attach(command, term, (rows, columns), modes=_modes(process)))
+            if process.command and scp.REMOTE_END.match(process.command):
+                await scp.serve(process, process.command, link)
+                return
+            await link.send(
+                terminal.Attach(command, term, (rows, columns), modes=_modes(process), waits=True)
+            )
             tasks = [
                 asyncio.create_task(_pass_input(process, link)),
                 asyncio.create_task(_pass_output(process, link)),
@@ -181,3 +188,5 @@ async def _pass_output(process: asyncssh.SSHServerProcess[bytes], link: Link) ->
                 stream = process.stderr if message.fd == 2 else process.stdout
                 stream.write(body)
                 await stream.drain()
+                if message.fd == 2 and (process.command or "").startswith("rsync "):
+                    await asyncio.sleep(ERROR_LEAD_S)

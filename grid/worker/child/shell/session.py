@@ -69,6 +69,7 @@ class Session:
         self.exit: terminal.Exit | None = None
         """The last message, once all output has been sent."""
         self._is_main = is_main
+        self._waits = attach.waits and not self.has_terminal
         self._lock = threading.Lock()
         """Held while output is added and sent, so that a new reader misses and repeats none."""
         self._reader: Channel | None = None
@@ -141,9 +142,10 @@ class Session:
             # A command closes its output just before it exits.
             wait_s = LOOK_S if files else LOOK_S / 10
             events = poll.poll(1000 * (linger_s if has_exited else wait_s))
-            if has_exited and not events:
+            if has_exited and (self._reader is None if self._waits else not events):
                 break
-            for fd, _ in events:
+            # An error comes first, since the output that follows it may make the user's end leave.
+            for fd, _ in sorted(events, key=lambda event: -self._outputs[files[event[0]]]):
                 if data := _read(files[fd]):
                     self.emit(self._outputs[files[fd]], data)
                 else:
