@@ -70,6 +70,8 @@ URGENCIES = {
     "failed": 5,
 }
 """The sort rank of each `state_word` in `by_urgency`. Lower ranks are listed first."""
+COMPARED_CHARS = 16
+"""Neither a name nor the text of the arguments is cut before this length."""
 _ARGUMENT = re.compile(r"-[^ =]+ [^ -]\S*|\S+")
 """Matches an option with its value, or else one word."""
 
@@ -204,7 +206,22 @@ def time_running(job: Description | JobRow) -> str:
 
 def job_label(job: JobRow) -> str:
     """Return a job's name with its arguments."""
-    return clean(f"{job.name} {job.arguments}" if job.arguments else job.name)
+    return clean(" ".join(filter(None, name_and_arguments(job))))
+
+
+def name_and_arguments(job: JobRow) -> tuple[str, str]:
+    """Return the two parts of a job's label, in which no argument stands twice.
+
+    A command's default name, such as `make -j4`, has its arguments already, or their beginning.
+    """
+    program, _, named = job.name.partition(" ")
+    arguments = job.arguments or ""
+    # The two are quoted and cut in different ways.
+    in_name, given = (re.sub("['\" ]+", " ", f" {each} ") for each in (named, arguments))
+    if in_name == given:
+        return job.name, ""
+    is_repeated = named and given.startswith(in_name[:COMPARED_CHARS])
+    return program if is_repeated else job.name, arguments
 
 
 def _fitted_label(job: JobRow, width: int) -> str:

@@ -23,7 +23,7 @@ from cli.top.job_rows import holds
 from cli.top.page import HELP_KEY, JOB_KEYS, Page
 from cli.top.rows import TASKS
 from cli.top.widgets import Graph, Pane, Table
-from cli.ui.readers import TAIL_BYTES, GridView, JobReader
+from cli.ui.readers import GridView, JobReader, task_output
 from grid.ipc.answers.jobs import Description, Explanation, JobRow
 from grid.ipc.answers.machines import Machine
 from grid.ipc.control_client import Client
@@ -155,13 +155,7 @@ class TaskPage(_Detail):
         yield Pane(id="output")
 
     def read(self, client: Client) -> str:
-        task = self._run
-        data = b""
-        for _, _, body in client.stream(
-            "logs", job=self._job.id, stage=task.stage, index=task.index
-        ):
-            data = (data + body)[-TAIL_BYTES:]
-        return data.decode(errors="replace") or f"{task.error}\n\n{NO_OUTPUT}"
+        return task_output(client, self._job.id, self._run) or f"{self._run.error}\n\n{NO_OUTPUT}"
 
     def show(self, result: str) -> Line:
         task = self._run

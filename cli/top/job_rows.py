@@ -17,6 +17,7 @@ from cli.display.jobs import (
     drop_common_arguments,
     job_cells,
     job_label,
+    name_and_arguments,
     owner_of,
     retries_by_job,
     state_word,
@@ -66,10 +67,11 @@ def labels(jobs: Sequence[JobRow], width: int) -> list[str]:
 
 
 def _label_with_end(job: JobRow, width: int) -> str:
-    if cell_len(job_label(job)) <= width or not job.arguments:
+    name, arguments = name_and_arguments(job)
+    if cell_len(job_label(job)) <= width or not arguments:
         return fit(job_label(job), width)
-    name = fit(clean(job.name), width // 2)
-    reversed_end = fit(clean(job.arguments)[::-1], width - cell_len(name) - 1)
+    name = fit(clean(name), width // 2)
+    reversed_end = fit(clean(arguments)[::-1], width - cell_len(name) - 1)
     return f"{name} {reversed_end[::-1]}"
 
 
@@ -144,7 +146,8 @@ def _screen_cells(retries: Mapping[str, JobRow], jobs: Sequence[JobRow], width: 
 def plain_cells(job: JobRow, retries: Mapping[str, JobRow]) -> Cells:
     """Return a job's cells for a pipe. Long arguments come last, so that they pad no other row."""
     cells = without(_all_cells(job, CELL_CHARS_MAX, retries), [BAR])
-    return cells | {"job": job.name, "arguments": job.arguments or ""}
+    name, arguments = name_and_arguments(job)
+    return cells | {"job": name, "arguments": arguments}
 
 
 def summary(job: JobRow) -> str:

@@ -56,7 +56,10 @@ _NO_LANE: Final = PlacedLane("", 0.0, Lane("", 0, [], [], [], []))
 
 @dataclass
 class JobTrace:
-    """A job's trace. Its times are seconds since the job's first leader began to start the job."""
+    """A job's trace. Its times are seconds since the job's start.
+
+    What happened while the job was in the queue has negative times.
+    """
 
     job: Description
     """The job's description. It has `errors` if the leader has recorded no lane."""
@@ -160,7 +163,21 @@ class TraceReader:
             PlacedLane(packed_lane.key[0].hex(), packed_lane.began_s - first_began_s, lane)
             for packed_lane, lane in oldest_first
         ]
-        return JobTrace(typed(Traced, stream.result).job, lanes)
+        job = typed(Traced, stream.result).job
+        queued_s = job.started_s - first_began_s if job.started_s else 0.0
+        return JobTrace(job, without_queue(lanes, queued_s))
+
+
+def without_queue(lanes: list[PlacedLane], queued_s: float) -> list[PlacedLane]:
+    """Return the lanes with their times counted from the end of the job's time in the queue."""
+    # The machines' clocks may differ, and no work may fall before the start.
+    work = (
+        placed.offset_s + span.start_us / 1e6
+        for placed in lanes
+        for span in placed.spans(trace.SCRIPT, *trace.ROW_KINDS)
+    )
+    start_s = max(min(queued_s, min(work, default=queued_s)), 0.0)
+    return [placed._replace(offset_s=placed.offset_s - start_s) for placed in lanes]
 
 
 def _row(job: JobTrace, lane: PlacedLane, task: Task, is_live: bool) -> TaskRun:

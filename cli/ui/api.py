@@ -73,7 +73,9 @@ class Api:
             Route("/api/pause", self.pause, methods=["POST"]),
             Route("/api/invite", self.invite, methods=["POST"]),
             Route("/api/jobs/{job}", functools.partial(self.read_job, self._job_view)),
-            Route("/api/jobs/{job}/output", functools.partial(self.read_job, JobReader.output)),
+            Route(
+                "/api/jobs/{job}/output", functools.partial(self.read_job, JobReader.page_output)
+            ),
             Route("/api/jobs/{job}/files", functools.partial(self.read_job, JobReader.files)),
             Route("/api/jobs/{job}/file", self.file),
             Route("/api/jobs/{job}/ticket", self.download_token, methods=["POST"]),

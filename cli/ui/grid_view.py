@@ -40,11 +40,12 @@ def job_lists(status: Status) -> JsonObject:
 
 def job_row(job: JobRow, retry: JobRow | None = None) -> JsonObject:
     """Return a job's row. `retry` is the job that has repeated it, if any."""
+    name, arguments = display.name_and_arguments(job)
     is_pending = job.state == "pending"
     return {
         "id": job.id,
-        "name": job.name,
-        "arguments": job.arguments or "",
+        "name": name,
+        "arguments": arguments,
         "state": display.state_and_place(job),
         "where": display.where(job, retry=retry),
         "time": display.time_running(job),

@@ -25,11 +25,15 @@ TASKS_MAX: Final = 100
 
 
 def job_view(
-    trace: JobTrace, row: JobRow | None = None, explanation: Explanation | None = None
+    trace: JobTrace,
+    row: JobRow | None = None,
+    explanation: Explanation | None = None,
+    retry: JobRow | None = None,
 ) -> JsonObject:
     """Return all that the page shows about a job, apart from its output and its files.
 
     `row` and `explanation` say whether and why an unfinished job waits, which its trace doesn't.
+    `retry` is the job that has repeated it, if any.
     """
     lines = [*remark_lines(trace.job), *reason_lines(trace.job, explanation or Explanation([]))]
     job_advice = advice(trace)
@@ -43,6 +47,7 @@ def job_view(
     return {
         "job": msgspec.to_builtins(trace.job),
         "row": job_row(row or summary(trace.job)),
+        "retry": retry and retry.id,
         "lines": styled_texts,
         "advice": job_advice.text if job_advice else "",
         "missing": trace.missing_text(),

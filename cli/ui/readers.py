@@ -20,8 +20,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import asdict, replace
 
+from cli.display.jobs import retries_by_job
 from cli.job_files import FileList
 from cli.options import job_rows
+from cli.records import TaskRun
 from cli.trace.reading import JobTrace, TraceReader
 from cli.ui.grid_view import JsonObject, job_lists
 from cli.ui.job_view import job_view
@@ -31,8 +33,11 @@ from grid.ipc.answers.machines import Machine, MachineChange
 from grid.ipc.answers.status import Status
 from grid.ipc.answers.watching import MachineLoad, Pulse, Tail
 from grid.ipc.control_client import Client, ControlError, plain
+from grid.ipc.progress_bars import collapsed
 from grid.protocol.job import FINAL, PENDING, RUNNING
 from grid.protocol.queueing import places
+from grid.protocol.reports.trace import RUNNING as RUNNING_TASK
+from grid.protocol.traits import Trait
 
 STATUS_S: Final = 5.0
 STATUS_S_PER_MACHINE: Final = 0.5
@@ -49,6 +54,8 @@ JOBS_MAX: Final = 10_000
 FILES_LISTED_MAX: Final = 1_000
 TAIL_BYTES: Final = 64 << 10
 """The amount that is shown of the end of a job's stdout, and of its stderr."""
+COMMANDS_SHOWN_MAX: Final = 4
+"""The most running commands whose output a page shows. Each costs a request to its machine."""
 NO_PULSE: Final = Pulse({}, {}, [], paused=False)
 
 
@@ -91,9 +98,9 @@ class GridReader:
 
     def describe(self, client: Client, trace: JobTrace) -> JsonObject:
         """Return a job's page. An unfinished job gets its state from the list of all jobs."""
-        if trace.job.state in FINAL:
-            return job_view(trace)
         rows = self.snapshot(client).status.jobs
+        if trace.job.state in FINAL:
+            return job_view(trace, retry=retries_by_job(rows).get(trace.job.id))
         row = next((row for row in rows if row.id == trace.job.id), None)
         return job_view(trace, row, client.ask(Explanation, "explain", job=trace.job.id))
 
@@ -218,6 +225,14 @@ def _updated(machine: Machine, change: MachineChange | None) -> Machine:
     return replace(machine, **new_values)
 
 
+def task_output(client: Client, job: str, task: TaskRun) -> str:
+    """Return the end of what a task has printed so far."""
+    data = b""
+    for _, _, body in client.stream("logs", job=job, stage=task.stage, index=task.index):
+        data = collapsed(data + body)[-TAIL_BYTES:]
+    return data.decode(errors="replace")
+
+
 class JobReader:
     """Reads one job's trace, output and files."""
 
@@ -226,28 +241,48 @@ class JobReader:
         self._job = job
         self._trace = TraceReader(job)
         self._trace_lock = threading.Lock()
-        self._tails = dict.fromkeys(("stdout", "stderr"), (0, b""))
-        """The length of each stream, and its last bytes."""
+        self._tails = dict.fromkeys(("stdout", "stderr"), (0, b"", 0))
+        """For each stream, the number of bytes before its tail, that tail, and its length."""
+        self._running_commands: list[TaskRun] = []
         self._files: FileList | None = None
 
     def trace(self, client: Client) -> JobTrace:
         """Return the job's trace as it is now."""
         with self._trace_lock:
-            return self._trace.read(client)
+            trace = self._trace.read(client)
+        tasks = trace.tasks() if Trait.COMMANDS in trace.job.needs else ()
+        running = [task for task in tasks if task.state == RUNNING_TASK]
+        self._running_commands = running[:COMMANDS_SHOWN_MAX]
+        return trace
 
     def output(self, client: Client) -> JsonObject:
         """Return the ends of the script's stdout and stderr, and the bytes skipped before them."""
         answer: JsonObject = {}
-        for name, (old_length, data) in list(self._tails.items()):
+        for name, (skipped, data, old_length) in list(self._tails.items()):
             tail = client.ask(
                 Tail, "tail", job=self._job, stream=name, start=old_length, size=TAIL_BYTES
             )
             # If the new bytes don't continue where the old ones end, the old ones are dropped.
-            data = ((data if tail.offset == old_length else b"") + tail.data)[-TAIL_BYTES:]
-            length = tail.offset + len(tail.data)
-            self._tails[name] = length, data
-            answer |= {name: data.decode(errors="replace"), f"{name}_skipped": length - len(data)}
+            if tail.offset != old_length:
+                skipped, data = tail.offset, b""
+            data = collapsed(data + tail.data)
+            skipped += max(len(data) - TAIL_BYTES, 0)
+            data = data[-TAIL_BYTES:]
+            self._tails[name] = skipped, data, tail.end
+            answer |= {name: data.decode(errors="replace"), f"{name}_skipped": skipped}
         return answer
+
+    def page_output(self, client: Client) -> JsonObject:
+        """Return the `output`, and that of the commands which the last trace has shown running.
+
+        A command's output joins the job's only when it has ended.
+        """
+        commands = [
+            {"name": f"{task.stage}:{task.index}", "text": text, "arguments": task.arguments}
+            for task in self._running_commands
+            if (text := task_output(client, self._job, task))
+        ]
+        return self.output(client) | {"commands": commands}
 
     def files(self, client: Client) -> JsonObject:
         """Return the first of the job's files, and their total number. A running job has none."""

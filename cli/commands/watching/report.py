@@ -41,7 +41,7 @@ def report(
         reader = JobReader(job_id)
         trace = reader.trace(client)
         view = GridReader().describe(client, trace)
-        page = report_html(view, reader.output(client), reader.files(client)).encode()
+        page = report_html(view, reader.page_output(client), reader.files(client)).encode()
     if output == "-":
         console.raw(page)
         return

@@ -46,7 +46,12 @@ async function signIn() {
   if (code) {
     fragment.delete("code");
     history.replaceState(null, "", `#${fragment}`);
-    localStorage.setItem("token", (await request("session", { code })).token);
+    try {
+      localStorage.setItem("token", (await request("session", { code })).token);
+    } catch (error) {
+      // This browser may have used the link before, and then has a valid token.
+      await request("grid").catch(() => Promise.reject(error));
+    }
   }
   if (!localStorage.getItem("token")) {
     throw new Problem(`This browser has no access to the grid. ${START_AGAIN}`, true);

@@ -5,7 +5,7 @@
 const SLOWEST_SHOWN = 10;
 
 /** Return the part above the timeline, for the JSON of cli/ui/job_view.py. */
-function jobHead({ job, row, lines, advice, missing, lanes }, isReport) {
+function jobHead({ job, row, retry, lines, advice, missing, lanes }, isReport) {
   const facts = [
     `Submitted ${formatDate(job.submitted_s)} by ${row.by}`,
     row.time_queued && `${row.time_queued} in the queue`,
@@ -15,14 +15,22 @@ function jobHead({ job, row, lines, advice, missing, lanes }, isReport) {
   ];
   const line = ({ text, style }) => h(style === "yellow" ? "li.warning" : "li", sentence(text));
   const jobArguments = row.arguments && h("code", row.arguments);
+  const attempt = (words, id) => {
+    const link = h("a", isReport ? {} : { href: `#job=${encodeURIComponent(id)}` }, id.slice(0, 8));
+    return [` · ${words} `, link];
+  };
+  const attempts = [
+    job.reuses && attempt("retry of", job.reuses),
+    retry && attempt("retried as", retry),
+  ];
   const isUntraced = !missing && !lanes.length && job.state !== "pending";
   return [
     h(
       "div.heading",
       h(
         "div",
-        h("div.title", h("h1", job.name), jobArguments, stateBadge(row)),
-        h("p.faint", facts.filter(Boolean).join(" · ")),
+        h("div.title", h("h1", row.name), jobArguments, stateBadge(row)),
+        h("p.faint", facts.filter(Boolean).join(" · "), attempts),
       ),
       isLive(job) && !isReport && button("Cancel job", "askToCancel", { class: "danger" }),
     ),
@@ -52,13 +60,16 @@ function jobBody({ view, output, files }, isReport) {
   const running = longestFirst(inState("running"));
   const slowest = inState("done").slice(0, SLOWEST_SHOWN);
   const doneCount = sum(job.stages, (stage) => stage.done);
+  const commands = (output.commands ?? []).map(({ name, text, arguments: words }) =>
+    outputBox(`running command ${name}`, words && [" ", h("code", words)], text),
+  );
   const slowestNote = cutNote(slowest.length, doneCount, `${command} --slowest`);
   return [
     card("Stages", stages),
     card("Failed tasks", failed, cutNote(failed.length, failedCount, `${command} --failed`)),
     card("Running tasks", taskTable(running), cutNote(running.length, counts.running, command)),
     card("Slowest tasks", taskTable(slowest), slowestNote),
-    card("Output", stream(output, "stdout"), stream(output, "stderr")),
+    card("Output", stream(output, "stdout"), stream(output, "stderr"), commands),
     card("Files", fileTable(files, job, isReport)),
   ];
 }
@@ -109,17 +120,18 @@ function asOnTerminal(output) {
 
 function stream(output, name) {
   const skipped = output[`${name}_skipped`];
-  const text = asOnTerminal(output[name]);
+  const note = skipped > 0 && `, without its first ${formatSize(skipped)} (see grid logs)`;
+  return outputBox(name, note, output[name]);
+}
+
+function outputBox(name, note, output) {
+  const text = asOnTerminal(output);
   return (
     text &&
     h(
       "div",
       { "data-key": name },
-      h(
-        "h3.faint",
-        name,
-        skipped > 0 && `, without its first ${formatSize(skipped)} (see grid logs)`,
-      ),
+      h("h3.faint", name, note),
       h("div.tail", { tabindex: 0, role: "region", "aria-label": name }, h("pre", text)),
     )
   );

@@ -4,9 +4,10 @@
 const timeline = new Timeline();
 const dialog = document.querySelector("dialog");
 let watching = new AbortController(); // Aborting this ends the polling of the current page.
+const scrollPositions = new Map(); // Where the reader has left each page, by its job.
 
-const jobPath = () => {
-  const id = new URLSearchParams(location.hash.slice(1)).get("job");
+const jobPath = (url = location.href) => {
+  const id = new URLSearchParams(new URL(url).hash.slice(1)).get("job");
   return id && `jobs/${encodeURIComponent(id)}`;
 };
 
@@ -53,7 +54,13 @@ function refresh() {
   watching = new AbortController();
   const path = jobPath();
   const [load, show] = path ? [() => loadJob(path), showJob] : [() => request("grid"), showGrid];
-  poll(load, show, showProblem, watching.signal);
+  const showInPlace = (data) => {
+    const mayChange = show(data);
+    if (scrollPositions.has(path)) scrollTo(0, scrollPositions.get(path));
+    scrollPositions.delete(path);
+    return mayChange;
+  };
+  poll(load, showInPlace, showProblem, watching.signal);
 }
 
 async function navigate() {
@@ -136,7 +143,10 @@ if (byId("report")) {
   byId("home").removeAttribute("href");
   showJob(JSON.parse(byId("report").textContent), true);
 } else {
-  addEventListener("hashchange", () => {
+  // The browser would restore a position before the page has loaded its content.
+  history.scrollRestoration = "manual";
+  addEventListener("hashchange", ({ oldURL }) => {
+    scrollPositions.set(jobPath(oldURL), scrollY);
     // The link that had the focus is about to disappear.
     document.querySelector("main").focus({ preventScroll: true });
     navigate();

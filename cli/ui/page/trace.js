@@ -43,6 +43,7 @@ function readTrace(view) {
   const byName = (a, b) => a.name.localeCompare(b.name, "en", { numeric: true });
   trace.lanes = view.lanes.map(readLane).sort(byName);
   dropWaitingLeaders(trace);
+  for (const lane of trace.lanes) dropQueueTime(lane);
   trace.functions = sumFunctions(trace.lanes);
   const peakOf = (lane) => largest(ofKind(lane, "memory"), (span) => span.size);
   trace.memoryScale = Math.max(largest(trace.lanes, peakOf), MEMORY_SCALE_MIN);
@@ -90,6 +91,19 @@ function readLane({ peer, name, offset_s: offset, until_s: until, peers, functio
   return lane;
 }
 
+/** Remove what a machine did while the job was in the queue, which is before the time 0. */
+function dropQueueTime(lane) {
+  if (lane.offset >= 0) return;
+  for (const [kind, spans] of lane.spans) {
+    const later = spans.filter((span) => span.end > 0);
+    for (const span of later.filter((span) => span.start < 0)) {
+      Object.assign(span, { start: 0, busy: Math.min(span.busy, span.end) });
+    }
+    if (later.length) lane.spans.set(kind, later);
+    else lane.spans.delete(kind);
+  }
+}
+
 /** Return true if a record ends in the middle of an activity. Others end because all was done. */
 const isOpen = (lane) =>
   lane.spans.has("running") || ofKind(lane, "lead").some((span) => span.end >= lane.until);
@@ -105,7 +119,7 @@ function dropWaitingLeaders(trace) {
     Infinity,
   );
   const early = everywhere("lead").filter((span) => span.start <= begun);
-  const since = largest(early, (span) => span.start);
+  const since = Math.max(...early.map((span) => span.start));
   for (const lane of trace.lanes) {
     const leads = ofKind(lane, "lead").filter((span) => span.start >= since);
     if (leads.length) lane.spans.set("lead", leads);
@@ -176,7 +190,7 @@ function activeTime(spans) {
 function sendsOf(lane, fetched) {
   const offered = ofKind(lane, "upload");
   const own = fetched.filter(
-    (span) => span.end >= lane.offset && !(lane.isCut && span.start > lane.until),
+    (span) => span.end >= Math.max(lane.offset, 0) && !(lane.isCut && span.start > lane.until),
   );
   return activeTime(own) > activeTime(offered) / 2 ? own : offered;
 }

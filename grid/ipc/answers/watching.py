@@ -44,10 +44,12 @@ class Pulse(Struct):
 
 
 class Tail(Struct):
-    """The answer to "tail": the end of a job's stdout or stderr, which begins at `offset`."""
+    """The answer to "tail": the end of a job's stdout or stderr, from `offset` to `end`."""
 
     offset: int
     data: bytes
+    """Those bytes, without the overwritten states of progress bars."""
+    end: int
 
 
 class Place(Struct):

@@ -21,6 +21,7 @@ from msgspec.structs import asdict, replace
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.watching import MachineLoad, Pulse, Tail
 from grid.ipc.control_client import ControlError
+from grid.ipc.progress_bars import collapsed
 from grid.peer.control import job_in
 from grid.peer.jobs.queries import recently_live
 from grid.peer.members.inventory import Inventory, change_of, held_by_job
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
     from grid.peer.jobs.queries import JobQueries
     from grid.peer.wiring import Wiring
 
+SEARCHED_BYTES_MAX: Final = 32 << 20
+"""A tail reads back at most this far for the lines before a progress bar."""
 REQUESTS_PER_S: Final = 5.0
 """The average rate at which machines are asked for their load."""
 JOBS_MAX: Final = 24
@@ -166,9 +169,14 @@ class Polls:
 
         length = await length_of(read, client_offset)
         # If the stream is shorter than the client believes, the client's offset is ignored.
-        offset = max(length - size, client_offset if client_offset <= length else 0)
-        data = await read(offset) if offset < length else b""
-        return Tail(offset, data[: length - offset])
+        first = max(length - SEARCHED_BYTES_MAX, client_offset if client_offset <= length else 0)
+        offset, data = length, b""
+        while offset > first and len(data) < size:
+            step = min(offset - first, CHUNK_BYTES_MAX if data else size)
+            offset -= step
+            data = collapsed((await read(offset))[:step] + data)
+        excess = max(len(data) - size, 0)
+        return Tail(offset + excess, data[excess:], length)
 
 
 async def length_of(read: Callable[[int], Awaitable[bytes]], guess: int) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ import pytest
 from msgspec.structs import replace
 from playwright.sync_api import Browser, Page, expect
 
+from cli.trace.reading import without_queue
 from cli.ui.job_view import job_view
 from cli.ui.report import report_html
 from grid.protocol.reports import trace
@@ -275,6 +277,72 @@ def test_a_progress_bar_overwrites_its_line(open_page: Open, peer: Peer) -> None
     page = open_page(serve(peer)[1])
     page.get_by_role("link", name="bars").click()
     assert page.get_by_label("stdout").text_content() == "first\n100 %\nsecond: 2"
+
+
+def test_lines_before_a_long_progress_bar_are_shown(open_page: Open, peer: Peer) -> None:
+    script = "print('first')\nprint(*(f'step {n}' for n in range(200_000)), sep='\\r')"
+    assert peer.job(script, "--name", "long-bar").status == 0
+    page = open_page(serve(peer)[1])
+    page.get_by_role("link", name="long-bar").click()
+    assert page.get_by_label("stdout").text_content() == "first\nstep 199999\n"
+
+
+def test_a_command_shows_its_output_while_it_runs_and_links_to_its_retry(
+    open_page: Open, peer: Peer
+) -> None:
+    line = "sh -c 'echo begun; exec tail -f /dev/null'"
+    assert peer("submit", "-d", "--", *shlex.split(line)).status == 0
+    first = peer.show("last")["id"]
+    link = serve(peer)[1]
+    page = open_page(link, refused=True)
+    expect(section(page, "Jobs").locator('[data-title="Job"]')).to_have_text(line)
+    page.get_by_role("link", name=line).click()
+    expect(page.get_by_label("running command 0:0")).to_contain_text("begun")
+    assert peer("cancel", first).status == peer("retry", "-d", first).status == 0
+    second = peer.show("last")["id"]
+    # The link has been used, but this browser is signed in.
+    page = page.context.new_page()
+    page.goto(f"{link}&job={first}")
+    page.get_by_role("link", name=second[:8]).click()
+    expect(page.locator(".heading .faint")).to_contain_text(f"id {second[:8]}")
+    page.get_by_role("link", name=first[:8]).click()
+    expect(page.locator(".heading .faint")).to_contain_text(f"id {first[:8]}")
+    assert peer("cancel", second).status == 0
+
+
+@pytest.mark.parametrize("width", [700, 900, 1000])
+def test_words_stay_whole_and_going_back_keeps_the_position(
+    open_page: Open, peer: Peer, width: int
+) -> None:
+    name = f"preprocess_measurements_{width}.py"
+    assert peer.job("pass", "--name", name).status == 0
+    page = open_page(serve(peer)[1], viewport={"width": width, "height": 300})
+    link = page.get_by_role("link", name=name)
+    assert link.evaluate("(link) => link.getClientRects().length") == 1
+    assert_fits_the_window(page)
+    link.scroll_into_view_if_needed()
+    position = page.evaluate("scrollY")
+    assert position > 0
+    link.click()
+    expect(page.locator("h1")).to_have_text(name)
+    page.go_back()
+    expect(link).to_be_visible()
+    assert page.evaluate("scrollY") == position
+
+
+def test_timeline_leaves_out_the_time_in_the_queue(open_page: Open, tmp_path: Path) -> None:
+    job = MadeJob()
+    job.span("b", trace.DOWNLOAD, 0, 58)
+    job.script(15)
+    job.map([10, 10, 10])
+    made = job.trace(state="finished", submitted_s=1e9)
+    made.lanes = without_queue(made.lanes, 58)
+    output, files = {"stdout": "", "stderr": ""}, {"files": [], "total": 0}
+    (path := tmp_path / "report.html").write_text(report_html(job_view(made), output, files))
+    page = open_page(path.as_uri())
+    expect(page.locator("#summaries")).to_contain_text("25 s in all")
+    expect(page.locator("#summaries")).not_to_contain_text("change of leader")
+    expect(page.locator(".notice.warn")).to_contain_text("60 % of the time")
 
 
 def test_buttons_pause_this_machine_and_invite_another(open_page: Open, peer: Peer) -> None:

@@ -178,6 +178,7 @@ def test_output_is_the_end_of_each_stream(ui, job):
         "stdout_skipped": 3_000_004 - TAIL_BYTES,
         "stderr": "</script>\n",
         "stderr_skipped": 0,
+        "commands": [],
     }
 
 

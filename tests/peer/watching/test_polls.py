@@ -111,6 +111,6 @@ def test_another_machines_job_is_followed_until_the_client_has_seen_its_end():
         assert (await desk.ask("pulse", {"newest_s": row["submitted_s"]}))["jobs"] == []
         tail = await desk.ask("tail", {"job": row["id"], "stream": "stdout", "start": 0, "size": 5})
         whole = (laptop.home / "jobs" / row["id"] / "stdout").read_bytes()
-        assert tail == {"offset": len(whole) - 5, "data": whole[-5:]}
+        assert tail == {"offset": len(whole) - 5, "data": whole[-5:], "end": len(whole)}
 
     play(plot, 2)
