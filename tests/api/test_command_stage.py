@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from grid.api.commands import stage as stage_module
-from grid.api.commands.plan import Pace, Settings
+from grid.api.commands.plan import Call, Pace, Settings
 from grid.api.commands.process import Ended
 from grid.api.commands.stage import CommandStage
 from grid.api.commands.task import Result
@@ -25,9 +26,9 @@ def peer(tmp_path: Path) -> Iterator[FakePeer]:
 
 
 def begin(peer: FakePeer, pace: Pace) -> CommandStage:
-    stage = CommandStage(
-        Settings(has_items=True, has_stdin=False, retries=0, timeout_s=0.0), pace, [*"abcde"]
-    )
+    settings = Settings(has_items=True, has_stdin=False, retries=0, timeout_s=0.0)
+    lines = [json.dumps(Call(item, ["true"], {}, [])) for item in "abcde"]
+    stage = CommandStage(settings, pace, lines)
     peer.wait_for(lambda: sent(peer) == (pace.limit or 5))
     return stage
 

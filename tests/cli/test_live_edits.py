@@ -76,12 +76,12 @@ def test_many_removals_outwait_a_pause_unless_a_file_is_written(tmp_path, writte
 
     def take(timeout_ms):
         nonlocal now_ms
-        now_ms += timeout_ms
+        now_ms = min([now_ms + timeout_ms, *due])
         return {*due.pop(min(due))} if due and min(due) <= now_ms else set()
 
     with contextlib.closing(watch.Watch(lambda: {str(tmp_path)}, threading.Event())) as watcher:
         watcher._take = take
-        assert len(watcher.wait(files)) == count
+        assert len(watcher.wait(files) - watch.EVERYTHING) == count
 
 
 def test_each_save_of_a_module_gets_a_later_second(driver):

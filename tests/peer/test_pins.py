@@ -50,6 +50,7 @@ def submissions(store: BlobStore) -> Submissions:
         retry=unused,
         place_detached=unused,
         place_watched=unplaced,
+        known_jobs=list,
     )
 
 

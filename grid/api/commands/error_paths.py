@@ -11,8 +11,14 @@ from grid.api.folders import unsent_hooks
 
 def unsent_in(text: str) -> str:
     """Return the absolute path of an unsent file of the user's that `text` names, or else ""."""
-    words = re.findall(r"[\w./-]+", text)
-    return named_in(text, unsent_hooks.lacked(words, lambda path: path.rpartition("/")[2] in text))
+    here = os.getcwd()
+
+    def may_be_named(path: str) -> bool:
+        # Folders above, such as /tmp, hold files that are called like any word of a message.
+        folder, _, name = path.rpartition("/")
+        return (f"/{name}" if here.startswith(f"{folder}/") else name) in text
+
+    return named_in(text, unsent_hooks.lacked(re.findall(r"[\w./-]+", text), may_be_named))
 
 
 def named_in(text: str, names: Iterable[str]) -> str:

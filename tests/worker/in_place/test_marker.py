@@ -10,6 +10,7 @@ from grid.worker.in_place.marker import FolderError, Marker
 from grid.worker.sandbox.shares import resolved
 
 JOB = bytes(range(32))
+OWNER = b"\xab" * 32
 
 
 @pytest.fixture
@@ -20,7 +21,7 @@ def folder(tmp_path):
 
 def marker_of(folder, *shares, path=None):
     found = InPlace(str(path or folder), folder.stat().st_ino)
-    return Marker(JOB, found, resolved(shares or [f"{folder.parent}:rw"]))
+    return Marker(JOB, found, resolved(shares or [f"{folder.parent}:rw"]), OWNER)
 
 
 async def test_marker_comes_and_goes_and_is_as_writable_as_its_folder(folder):
@@ -51,7 +52,7 @@ async def test_copy_with_the_marker_is_another_folder(folder):
 )
 async def test_folder_needs_a_writable_share_that_covers_it(folder, shares):
     marker = marker_of(folder, *(share.format(lab=folder.parent) for share in shares))
-    with pytest.raises(FolderError, match=f"grid set .*--share {folder}:rw$"):
+    with pytest.raises(FolderError, match=f"grid set .*--share {folder}:rw@(ab)+$"):
         await marker.create()
     assert not os.listdir(folder)
 
