@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 
 from cli import options
 from cli.display.console import console
+from cli.display.jobs import job_label
 from cli.display.text import listed, one_line, short
 from cli.errors import UsageError, status_of
 from cli.parameters import Repeated
@@ -296,8 +297,7 @@ class Selection:
     def label(self, job: str) -> str:
         """Return the words that tell a job from the others, such as `job 2fe0c454 (fit.py 0.1)`."""
         if row := self.rows.get(job):
-            command_line = one_line(f"{row.name} {row.arguments or ''}")
-            return f"job {short(job)} ({command_line})"
+            return f"job {short(job)} ({one_line(job_label(row))})"
         return f"job {short(job)}"
 
     def each(

@@ -37,6 +37,8 @@ from grid.packing.whole_project import Project
 
 CLOCK_SLACK_S: Final = 2.0
 """Some disks round a file's times by this much."""
+WRITEBACK_S: Final = 60.0
+"""Until a page has been written back, further edits through a memory map change no file's time."""
 SMALL_BYTES: Final = 1 << 20
 """A project that is at the limit on bytes still gets edits that add no more than this to a file."""
 CHANGES_MAX: Final = 200
@@ -180,7 +182,7 @@ class Mirror:
             stamp = status.st_ino, status.st_ctime_ns
             if self._compared.get(path) == stamp:
                 return False
-            is_settled = status.st_ctime < time.time() - CLOCK_SLACK_S
+            is_settled = status.st_ctime < time.time() - WRITEBACK_S
             # `grid shell JOB -- cat a > a` has emptied the file before it reads the shell's.
             if any(os.path.samestat(status, os.fstat(fd)) for fd in (1, 2)):
                 return False

@@ -154,7 +154,7 @@ KNOWN = {
         f"date_diff('hour', {OSLO}, {OSLO} + INTERVAL 1 DAY)": "25",
         f"{OSLO} = TIMESTAMPTZ '2024-10-26 23:30:00+01'": "True",
         "date_trunc('month', utc AT TIME ZONE 'Europe/Oslo')": "2024-02-01 00:00:00+01:00",
-        "time_bucket(INTERVAL 1 HOUR, utc AT TIME ZONE 'Asia/Tokyo')": "2024-02-01 08:00:00+09:00",
+        "time_bucket(INTERVAL 1 HOUR, utc AT TIME ZONE 'Asia/Tokyo')": "2024-02-01 08:00:00",
         "(hour(now() AT TIME ZONE 'Asia/Tokyo') - hour(now()) + 24) % 24": "9",
         "from_utc_timestamp(a, 'America/New_York')": "2024-01-31 18:30:05.250000",
         "to_utc_timestamp(d, 'Asia/Tokyo')": "2024-01-30 15:00:00",

@@ -73,6 +73,7 @@ BUGS = [
         )
     ),
     Bug(28511, PRICES, "SELECT count(*) FROM (SELECT p FROM t UNION SELECT 69.99)", [2]),
+    Bug(0, PRICES, "SELECT count(*) FROM t WHERE p + 0.000000000000000001 IN (SELECT 69.99)", [0]),
     Bug(0, KEYS, "SELECT 69.99::DECIMAL(38, 18)", [Decimal("69.99")]),
     Bug(26927, PATHS, r"SELECT s FROM t WHERE regexp_like(s, '\\raw')", ["D:\\raw"]),
     Bug(26927, PATHS, r"SELECT s FROM t WHERE s ~* ('\x5c' || 'RAW')", ["D:\\raw"]),

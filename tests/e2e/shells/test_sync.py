@@ -30,7 +30,9 @@ def test_edit_without_an_event_follows(desk, monkeypatch, polls):
         path = desk.laptop.folder / "labels.bin"
         with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as labels:
             labels[:] = b"dog"
-        wait_for(shell, "grep -q dog labels.bin")
+            wait_for(shell, "grep -q dog labels.bin")
+            labels[:] = b"elk"
+        wait_for(shell, "grep -q elk labels.bin")
         shell.press("exit\r")
         assert shell.finish() == 0
 

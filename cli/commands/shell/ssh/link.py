@@ -62,7 +62,8 @@ class Link:
         answer, body = await self.receive()
         result = msgpack.decode(body)
         if isinstance(answer, terminal.Exit) and answer.status:
-            raise OSError(answer.status, result)
+            paths = (each for each in arguments[:1] if isinstance(each, bytes))
+            raise OSError(answer.status, result, *paths)
         return result
 
     def close(self) -> None:

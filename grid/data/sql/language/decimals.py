@@ -49,7 +49,9 @@ def _rows(node: exp.Expr) -> Iterator[list[exp.Expr]]:
     inner = node.this if isinstance(node, exp.Any | exp.All) else node
     if isinstance(inner.unnest(), exp.Values):
         yield from (row.expressions[:] for row in inner.unnest().expressions)
-    elif isinstance(inner, exp.Query) and (inner is not node or "field" not in node.meta):
+    elif isinstance(inner, exp.Query) and (
+        inner is not node or node.arg_key == "query" or "field" not in node.meta
+    ):
         yield from ([item.unalias() for item in each.expressions] for each in selects(inner))
     elif isinstance(inner := inner.unnest(), exp.Array):
         yield from ([each] for each in inner.expressions)

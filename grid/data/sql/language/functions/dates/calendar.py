@@ -41,6 +41,7 @@ from grid.data.sql.language.functions.dates.intervals import (
 from grid.data.sql.language.functions.dates.timestamps import (
     NANOSECOND_YEARS,
     date,
+    has_chosen_zone,
     in_one_zone,
     moment,
     timestamp,
@@ -246,13 +247,15 @@ def _truncated(value: exp.Expr, unit: str) -> exp.Expr:
 
 @function("time_bucket", "date_bin")
 def _time_bucket(call: Call) -> Replacement:
-    """Round a time down to `origin + n * width`. The buckets are aligned in UTC.
+    """Round a time down to `origin + n * width`, in UTC unless AT TIME ZONE asks for local time.
 
     For example, `time_bucket(INTERVAL '5 minutes', t)` turns 10:07 into 10:05. `time_bucket` is
     DuckDB's name. `date_bin` is DataFusion's (`is_builtin`), which has another default origin and
     returns a timestamp even for a date.
     """
     width, value, *given_origin = call.plain(2, 3)
+    if has_chosen_zone(value) and zone_of(value) not in UTC_NAMES:
+        value = value.replace(build("to_local_time($1)", value.copy()))
     # `INTERVAL '5 minutes'` gives (5, "minute"). The count is 0 if the width is no such constant.
     count, unit = written(width) or (0, "")
     is_builtin = call.name == "date_bin"

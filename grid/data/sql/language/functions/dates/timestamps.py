@@ -150,6 +150,11 @@ def _is_unlabelled_utc(node: exp.Expr) -> bool:
     return _comes_from(node, "is_instant")
 
 
+def has_chosen_zone(node: exp.Expr) -> bool:
+    """Return whether `node` has its zone from AT TIME ZONE, which asks for the local time there."""
+    return bool(zone_of(node)) and _comes_from(node, "has_chosen_zone")
+
+
 def _comes_from(node: exp.Expr, flag: str) -> bool:
     """Return whether the timestamp `node` is computed from one that has `flag` in its `meta`.
 
@@ -207,6 +212,18 @@ def align(sides: Sequence[exp.Expr]) -> None:
         elif unit_of(side) == "ns" != unit:
             # The zone is right, but the side has nanoseconds and we have chosen microseconds.
             side.replace(timestamp(side, unit, zone_of(side)))
+
+
+def _merge(sides: Sequence[exp.Expr], context: Context) -> None:
+    """Align the values that make up one column, and refuse to give one another's local time."""
+    if len({*filter(None, map(zone_of, sides))}) > 1:
+        for side in filter(has_chosen_zone, sides):
+            raise context.error(
+                "a column has only one time zone. For each row's own local time, write "
+                "(t AT TIME ZONE z)::TIMESTAMP",
+                side,
+            )
+    align(sides)
 
 
 def _midnight(day: exp.Expr, unit: str, zone: str) -> exp.Expr:
@@ -272,7 +289,7 @@ def _common_type_call(node: exp.Expr, context: Context) -> None:
     """Align the arguments of a call such as `coalesce`. Beside a date, a literal is a date."""
     if node.name.lower() not in _COMMON_TYPE_FUNCTIONS:
         return
-    align(list(node.expressions))
+    _merge(list(node.expressions), context)
     if any_is_a(node.expressions, "date"):
         for each in [each for each in node.expressions if each.is_string]:
             cast_in_place(each, "DATE")
@@ -297,7 +314,7 @@ def _in_microseconds(now: exp.Expr) -> exp.Expr:
 
 @function("if", "iff", "iif")
 def _if(call: Call) -> None:
-    align(call.arguments[1:])
+    _merge(call.arguments[1:], call.context)
 
 
 @rule(exp.Case)
@@ -305,7 +322,7 @@ def _case(node: exp.Expr, context: Context) -> None:
     # In `CASE x WHEN a THEN …`, `node.this` is `x`, which is compared with each `a`.
     if node.this:
         _align_zoned(compared_by(node))
-    align(branches(node))
+    _merge(branches(node), context)
 
 
 @rule(exp.Union, exp.Intersect, exp.Except)
@@ -321,7 +338,7 @@ def _union(node: exp.Expr, context: Context) -> None:
     for items in zip(*item_lists, strict=False):
         # A union of timestamps and text is text.
         if all(isinstance(each, exp.Alias) and not is_a(each, "text") for each in items):
-            align([each.this for each in items])
+            _merge([each.this for each in items], context)
 
 
 @rule(exp.Values)
@@ -399,14 +416,15 @@ def _at_time_zone(node: exp.Expr, context: Context) -> Replacement:
     if not zone.is_string or not is_a(value, "date", "timestamp", "text"):
         return None
     unit = "ns" if unit_of(value) == "ns" else "us"
-    if zone_of(value):
-        return timestamp(value, unit, zone.name)
-    if zone.name not in UTC_NAMES and _comes_from(value, "is_parsed"):
+    if not zone_of(value) and zone.name not in UTC_NAMES and _comes_from(value, "is_parsed"):
         raise context.error(
             "to_timestamp gives a time in UTC, but this text may be local to the zone. "
             "If it is, write to_timestamp(…)::TIMESTAMP AT TIME ZONE z. "
             "Otherwise write to_timestamp(…) AT TIME ZONE 'UTC' AT TIME ZONE z",
             node,
         )
-    first, second = ("UTC", zone.name) if _is_unlabelled_utc(value) else (zone.name, "UTC")
-    return timestamp(timestamp(value, unit, first), unit, second)
+    if not zone_of(value) and not _is_unlabelled_utc(value):
+        return timestamp(timestamp(value, unit, zone.name), unit, "UTC")
+    result = timestamp(value if zone_of(value) else timestamp(value, unit, "UTC"), unit, zone.name)
+    result.meta["has_chosen_zone"] = True
+    return result
