@@ -23,13 +23,14 @@ from grid.api.analysis import drawn_values, recorded_draws
 from grid.api.errors import warn
 from grid.api.folders import outside_writes
 from grid.api.pickling import paths
-from grid.api.settings import addresses, contents
+from grid.api.settings import contents
 from grid.api.settings.advice import use_setup
+from grid.api.settings.finding.object_graph import DEFINITION, OPAQUE, ROLES, Node
+from grid.api.settings.finding.reach import Reach
+from grid.api.settings.finding.watched_values import Target, WatchedValue, label_of
 from grid.api.settings.module_snapshot import Change
 from grid.api.settings.modules import MODULES
-from grid.api.settings.object_graph import DEFINITION, OPAQUE, ROLES, Node
-from grid.api.settings.reach import Reach
-from grid.api.settings.watched_values import Target, WatchedValue, label_of
+from grid.api.settings.sending import addresses
 
 SUMMARY: Final = "module summary 2"
 """The key of the entry in the process state. It is no part of a function's identity."""

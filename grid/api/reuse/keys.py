@@ -46,7 +46,7 @@ from grid.api.session.initializers import FRESH
 from grid.api.session.setups import Step
 from grid.api.settings.captured_objects import LINKED
 from grid.api.settings.modules import IMPORTS
-from grid.api.settings.update_format import pickles_in
+from grid.api.settings.sending.update_format import pickles_in
 from grid.ipc.wire import Buffer
 
 T = TypeVar("T")

@@ -227,7 +227,7 @@ def _capture_states(
     # These modules take some milliseconds to import, and most scripts have no modules of their own.
     from grid.api.analysis import import_differences
     from grid.api.settings import captured_objects, script_aliases
-    from grid.api.settings.reach import Reach, check_large_values
+    from grid.api.settings.finding.reach import Reach, check_large_values
 
     function_reach = Reach([function])
     arguments_reach = Reach(given, function_reach)

@@ -23,30 +23,20 @@ therefore sent with each function, and a worker applies them before it runs the 
 - `compiled.py` tells `modules.py` when a module in C or Cython has been imported.
 - `prototypes.py` covers the ctypes functions that the job's own modules hold.
 
-These files find the changes for `modules.py`:
+`modules.py` works in three steps. `finding/` finds the changes, with the help of these files:
 
 - `import_hook.py` tells it when one of the job's modules is imported.
-- `imported_modules.py` keeps the snapshots of all modules.
 - `module_snapshot.py` compares a module with its state after the import.
-- `watched_values.py` detects changes within one value, and `reach.py` says which a call can use.
-- `object_graph.py` records a value's objects. It reads them with `contents.py` or `checksums.py`,
-  and checks many at once with `batches.py`.
+- `contents.py` reads and replaces what an object holds.
 - `module_history.py` records which changes had been made before each import.
 - `unsent_changes.py` reports changes to closures and other state that tasks don't get.
 
-These files send them. Start with `updates.py`:
-
-- `module_capture.py` makes all that is sent about the modules.
-- `updates.py` turns the changes into diffs and copies, which `diffs.py` pickles.
-- `addresses.py` gives each of a module's objects a name that is the same in every process.
-- `change_groups.py` finds the changes that must be pickled together.
-- `hashed_keys.py` finds the changes that may alter a key's hash.
-- `past_views.py` describes the modules as they were at the time of each import.
-- `update_format.py` defines what is sent.
-
-These files apply them in a worker:
+`sending/` pickles the changes, and these files apply them in a worker:
 
 - `applied_changes.py` applies and undoes the changes, and `copies.py` handles a copy.
 - `captured_objects.py` and `script_aliases.py` give the script's functions the modules' objects.
 - `pristine.py` finds out whether tasks have left state in the modules.
+
+A file of this folder can move only if `pickling/newer_modules.py` lists it. A stored function may
+import any of the others by name.
 """

@@ -30,7 +30,7 @@ from grid.api.reuse import keys
 from grid.api.reuse.judge import Judge
 from grid.api.reuse.outline import Outline, digest
 from grid.api.reuse.reach import Reach, Sources, names_of
-from grid.api.settings.update_format import Update, dump_state
+from grid.api.settings.sending.update_format import Update, dump_state
 from grid.ipc.reuse import book
 from tests.api.reuse import projects
 

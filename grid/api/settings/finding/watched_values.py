@@ -26,8 +26,15 @@ from typing import Any, Final, NamedTuple
 
 from grid.api.call_types import SENTINEL
 from grid.api.errors import tell
-from grid.api.settings import checksums
-from grid.api.settings.object_graph import DEFINITION, IMMUTABLE, OPAQUE, ORIGINALS, Graph, Node
+from grid.api.settings.finding import checksums
+from grid.api.settings.finding.object_graph import (
+    DEFINITION,
+    IMMUTABLE,
+    OPAQUE,
+    ORIGINALS,
+    Graph,
+    Node,
+)
 
 QUICK_BYTES_MAX: Final = 16 << 10
 """A value of at most this size is *small*, and is checked at every call."""

@@ -11,13 +11,12 @@ import types
 from typing import Final
 
 from grid.api.module_lookup import if_imported, top_package
-from grid.api.settings import addresses
 from grid.api.settings.applied_changes import AppliedChanges
 from grid.api.settings.assignments import assigned
-from grid.api.settings.change_groups import value_at
-from grid.api.settings.checksums import are_equal
-from grid.api.settings.diffs import Values
-from grid.api.settings.imported_modules import ImportedModules
+from grid.api.settings.finding.checksums import are_equal
+from grid.api.settings.finding.imported_modules import ImportedModules
+from grid.api.settings.finding.object_graph import is_constant
+from grid.api.settings.finding.watched_values import AssignedValue, Target, module_of
 from grid.api.settings.module_snapshot import (
     MISSING,
     NOT_REBOUND,
@@ -28,12 +27,13 @@ from grid.api.settings.module_snapshot import (
     are_same,
     peek,
 )
-from grid.api.settings.object_graph import is_constant
-from grid.api.settings.past_views import PastViews
+from grid.api.settings.sending import addresses
+from grid.api.settings.sending.change_groups import value_at
+from grid.api.settings.sending.diffs import Values
+from grid.api.settings.sending.past_views import PastViews
+from grid.api.settings.sending.update_format import History, Import, Update, dump_state
+from grid.api.settings.sending.updates import Unsent, Updates
 from grid.api.settings.sources import SOURCES, is_outdated
-from grid.api.settings.update_format import History, Import, Update, dump_state
-from grid.api.settings.updates import Unsent, Updates
-from grid.api.settings.watched_values import AssignedValue, Target, module_of
 
 MODULES_WITH_INSTANCES_MAX: Final = 200
 """With more modules, workers don't compare the instances that their imports make. In a large

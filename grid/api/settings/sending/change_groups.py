@@ -10,7 +10,14 @@ from __future__ import annotations
 from collections.abc import Container, Hashable, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from grid.api.settings import contents, hashed_keys
+from grid.api.settings import contents
+from grid.api.settings.finding.object_graph import DEFINITION, GONE, OPAQUE, PLAIN, original
+from grid.api.settings.finding.watched_values import (
+    QUICK_BYTES_MAX,
+    Target,
+    WatchedValue,
+    module_of,
+)
 from grid.api.settings.module_snapshot import (
     NOT_REBOUND,
     Change,
@@ -18,8 +25,7 @@ from grid.api.settings.module_snapshot import (
     ModuleSnapshot,
     graphs_of,
 )
-from grid.api.settings.object_graph import DEFINITION, GONE, OPAQUE, PLAIN, original
-from grid.api.settings.watched_values import QUICK_BYTES_MAX, Target, WatchedValue, module_of
+from grid.api.settings.sending import hashed_keys
 
 UNCHANGED_BYTES_MAX: Final = 4 << 20
 """A copy includes an unchanged value that shares objects with it only up to this size."""

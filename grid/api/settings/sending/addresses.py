@@ -26,8 +26,7 @@ from typing import Any, Final, TypeAlias
 from grid.api.call_types import SCALARS, SENTINEL
 from grid.api.pickling import paths
 from grid.api.settings import contents
-from grid.api.settings.module_snapshot import ModuleSnapshot
-from grid.api.settings.object_graph import (
+from grid.api.settings.finding.object_graph import (
     CONSTANT,
     DEFINITION,
     IMMUTABLE,
@@ -36,7 +35,8 @@ from grid.api.settings.object_graph import (
     ROLES,
     Node,
 )
-from grid.api.settings.watched_values import Target, WatchedValue
+from grid.api.settings.finding.watched_values import Target, WatchedValue
+from grid.api.settings.module_snapshot import ModuleSnapshot
 
 Address: TypeAlias = tuple[Target, int]
 """The variable through which an original was first found, and the hash of its path from there."""
