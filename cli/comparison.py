@@ -44,9 +44,9 @@ from typing import Final
 from cli.destination import is_as_old
 from cli.history import UNKNOWN, History, Kind, Transfer
 from grid.ipc.answers.following import File
-from grid.packing.appended_rows import is_appended, rows_of
+from grid.packing.appended_rows import rows_of
 from grid.packing.versions import Version, chunks_of, is_at
-from grid.protocol.job import APPENDED, APPENDED_UNSEEN, MAYBE_UNSEEN
+from grid.protocol.job import Origin
 from grid.storage.blobs.manifest import DIGEST_BYTES
 
 EMPTY: Final = Version.of([])
@@ -54,25 +54,6 @@ COMPARED_BYTES_MAX: Final = 128 << 20
 """The size of the largest files whose rows are compared in memory."""
 
 
-class Origin(Enum):
-    """The ways in which a job can have written a file. Each value is the marks in its mode."""
-
-    OVERWRITTEN = 0
-    APPENDED_TO_SENT = APPENDED
-    BEGUN_BY_APPENDING = APPENDED_UNSEEN
-    """The file was not sent, so the job's has only the new rows."""
-    MAY_HAVE_BUILT_ON = MAYBE_UNSEEN
-    """The file was not sent, and the job might have kept some of its content."""
-    CREATED_THEN_APPENDED = MAYBE_UNSEEN | APPENDED
-    """The job has created the file and then appended, perhaps after finding its header missing."""
-
-    @classmethod
-    def of(cls, mode: int) -> Origin:
-        marks = mode & (APPENDED | APPENDED_UNSEEN | MAYBE_UNSEEN) if stat.S_ISREG(mode) else 0
-        return ORIGINS.get(marks, cls.MAY_HAVE_BUILT_ON)
-
-
-ORIGINS: Final = {origin.value: origin for origin in Origin}
 DOUBTFUL: Final = Origin.MAY_HAVE_BUILT_ON, Origin.CREATED_THEN_APPENDED
 
 
@@ -123,7 +104,7 @@ class Comparison:
         self._bodies = bodies
         self._history = history
         self._origin = Origin.of(file.mode or 0)
-        self.is_appended = is_appended(file.mode or 0)
+        self.is_appended = Origin.of(file.mode or 0).is_appended
 
     @cached_property
     def shared(self) -> Transfer | None:

@@ -241,10 +241,15 @@ def _fetch(
         console.live([])
         local_names.finish()
         download.aside.report()
+    _report(download, job, into, bounds, staging)
+
+
+def _report(download: _Download, job: str, into: str, bounds: Bounds, staging: Staging) -> None:
+    """Say what has been written, and end the download. Raises Failure if files are left out."""
     startup = download.startup
     refused = download.refused
     if download.written:
-        where = " in this folder" if is_working_folder else f" in {into}"
+        where = " in this folder" if into == os.getcwd() else f" in {into}"
         console.say_line(files_line(download.written, download.size, where))
     if download.lost:
         noun = "files" if len(download.lost) > 1 else "file"

@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 
 from cli import options
 from cli.display.console import console
-from cli.display.jobs import job_label
+from cli.display.jobs import name_and_arguments
 from cli.display.text import listed, one_line, short
 from cli.errors import UsageError, status_of
 from cli.parameters import Repeated
@@ -297,7 +297,8 @@ class Selection:
     def label(self, job: str) -> str:
         """Return the words that tell a job from the others, such as `job 2fe0c454 (fit.py 0.1)`."""
         if row := self.rows.get(job):
-            return f"job {short(job)} ({one_line(job_label(row))})"
+            command_line = one_line(" ".join(name_and_arguments(row)))
+            return f"job {short(job)} ({command_line})"
         return f"job {short(job)}"
 
     def each(

@@ -166,8 +166,14 @@ def installed(scene: Scene, checks: Checks) -> Iterator[None]:
         *(SMALL_VOLUMES if scene.scenario.small_volumes else []),
         *([(branches, "DEPTH_MAX", DRAWN_DEPTH_MAX)] if scene.scenario.is_drawn else []),
     ]
+    with _replacing(replaced, Faults(scene)):
+        yield
+
+
+@contextlib.contextmanager
+def _replacing(replaced: list[tuple[Any, str, Any]], faults: Faults) -> Iterator[None]:
+    """Set these attributes, and send logged errors to `faults`, for the duration of the block."""
     before = [(owner, name, getattr(owner, name)) for owner, name, _ in replaced]
-    faults = Faults(scene)
     loggers = [logging.getLogger(name) for name in ("grid", "dht")]
     told = [(logger.level, logger.propagate) for logger in loggers]
     for owner, name, value in replaced:

@@ -39,6 +39,7 @@ FIXED = (
     "tests/e2e/slurm/test_submitit.py",
     "tests/e2e/transfers/oracle/test_one_process.py",
     "tests/platform/test_open_monitor.py",
+    "tests/test_function_lengths.py",
     "tests/upgrade/test_homes_with_snapshots.py",
     "tests/upgrade/test_homes_with_transfers.py",
     "tests/upgrade/test_interface.py",

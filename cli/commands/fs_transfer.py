@@ -139,21 +139,7 @@ def put(
             fs.normal(f"{target}/{_name(source)}") if is_into_folder else target
             for source in sources
         ]
-        # This maps the path in grid:// of each file to its local path.
-        files: dict[str, str] = {}
-        for source, grid_root in zip(sources, grid_roots, strict=True):
-            for local, grid_path in _walk(source, grid_root, ()):
-                if files.setdefault(grid_path, local) != local:
-                    raise UsageError(
-                        f"{files[grid_path]} and {local} would both be stored at "
-                        f"grid://{grid_path}",
-                        "put them into different folders",
-                    )
-        if not files:
-            raise UsageError(
-                f"there is no file in {sources[0]}",
-                "store a file instead: in grid://, a folder exists only while it contains files",
-            )
+        files = _files_to_store(sources, grid_roots)
         progress = _Progress(len(files), sum(map(os.path.getsize, files.values())))
         folders = [
             grid_root
@@ -171,6 +157,24 @@ def put(
         )
     if copies < COPIES:
         name_unreachable()
+
+
+def _files_to_store(sources: list[str], grid_roots: list[str]) -> dict[str, str]:
+    """Map the path in grid:// of each file to its local path. Raises UsageError."""
+    files: dict[str, str] = {}
+    for source, grid_root in zip(sources, grid_roots, strict=True):
+        for local, grid_path in _walk(source, grid_root, ()):
+            if files.setdefault(grid_path, local) != local:
+                raise UsageError(
+                    f"{files[grid_path]} and {local} would both be stored at grid://{grid_path}",
+                    "put them into different folders",
+                )
+    if not files:
+        raise UsageError(
+            f"there is no file in {sources[0]}",
+            "store a file instead: in grid://, a folder exists only while it contains files",
+        )
+    return files
 
 
 def _warn_of_absent(path: str) -> None:

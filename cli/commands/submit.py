@@ -816,7 +816,14 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     if has_readers_note and not (client and client.call("has_other_owners")):
         submission.notes = [note for note in submission.notes if not isinstance(note, ReadersNote)]
     job.notes.extend([*remembered, *submission.notes])
-    # The versions of the user's files stay on this machine.
+    _note_originals(job, submission)
+    submission.checkout = checkout.record(submission)
+    public = replace(submission, versions={}, unsent_stamps={}, closed=[], project=[])
+    return plain(public) | {"locale": variables}
+
+
+def _note_originals(job: Job, submission: Submission) -> None:
+    """Keep the versions of the user's files, which stay on this machine."""
     job.originals.sent, job.originals.unsent = submission.versions, submission.unsent_stamps
     job.originals.closed = submission.closed
     job.named_variables[:] = submission.named_variables
@@ -824,9 +831,6 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
         job.originals.specs = [*job.options.get("files", ())]
         job.originals.needed = sorted(submission.versions.keys() - submission.project)
         job.originals.levels = submission.cwd.count("/")
-    submission.checkout = checkout.record(submission)
-    public = replace(submission, versions={}, unsent_stamps={}, closed=[], project=[])
-    return plain(public) | {"locale": variables}
 
 
 def _add_stdin(job: Job, options: OptionValues, staging: Path) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from cli.errors import UsageError
 from cli.submitting import dependencies
@@ -21,6 +22,9 @@ from grid.packing.commands.command import Command
 from grid.packing.commands.slurm.inputs import text_of
 from grid.packing.terms import Notes, OptionValues
 from grid.peer.home import Home
+
+if TYPE_CHECKING:
+    from grid.packing.commands.slurm.directives import Directives
 
 INDEX_VARIABLE = "SLURM_ARRAY_TASK_ID"
 GRID_BY_NAME = re.compile(r"""grid://|(?:backend|scheduler|filesystem)\W+["']grid["']""")
@@ -73,16 +77,7 @@ def adapt(
         # A command can't reach the grid, so such a script must remain a Python job.
         uses_grid = imports_grid(program) or (isinstance(found, list) and _names_grid(program))
         if uses_grid and not flags.resumable:
-            if "array" in directives.values:
-                directives.refuse(
-                    "array",
-                    "can't repeat a script that uses the grid itself",
-                    "remove that option, and have the script call grid.map",
-                )
-            notes.append(
-                f"{directives.script} uses the grid itself, so its #SBATCH lines are ignored: "
-                "give options such as --cpus and --memory to grid submit"
-            )
+            _ignore_lines(directives, notes)
             return found
         machines = [] if flags.dry_run else _machines(flags.local, options.get("tags", ()))
         # In sbatch, --output is a pattern for log files, such as out-%a.txt.
@@ -94,14 +89,8 @@ def adapt(
                 )
             )
         # The command line's --dependency overrides the script's.
-        if (dependency := directives.values.get("dependency")) and flags.dependency is None:
-            after += dependencies.parse(dependency)
-            try:
-                dependencies.check_supported(after)
-            except UsageError as error:
-                directives.refuse(
-                    "dependency", f"is refused: {error}", f"remove it, or {error.hint}"
-                )
+        if flags.dependency is None:
+            _add_dependencies(directives, after)
         found = as_batch(
             command,
             directives,
@@ -122,6 +111,29 @@ def adapt(
             f"ignored in the #SBATCH lines of {directives.script}: {', '.join(directives.ignored)}"
         )
     return found
+
+
+def _add_dependencies(directives: Directives, after: list[dependencies.Wanted]) -> None:
+    if dependency := directives.values.get("dependency"):
+        after += dependencies.parse(dependency)
+        try:
+            dependencies.check_supported(after)
+        except UsageError as error:
+            directives.refuse("dependency", f"is refused: {error}", f"remove it, or {error.hint}")
+
+
+def _ignore_lines(directives: Directives, notes: Notes) -> None:
+    """Say that the lines of a script that uses the grid have no effect, or refuse its array."""
+    if "array" in directives.values:
+        directives.refuse(
+            "array",
+            "can't repeat a script that uses the grid itself",
+            "remove that option, and have the script call grid.map",
+        )
+    notes.append(
+        f"{directives.script} uses the grid itself, so its #SBATCH lines are ignored: "
+        "give options such as --cpus and --memory to grid submit"
+    )
 
 
 def _names_grid(program: programs.Program) -> bool:

@@ -47,7 +47,7 @@ from grid.ipc.units import checked_gpus, parse_size, too_little_memory
 
 if TYPE_CHECKING:
     from grid.api.actors.handles import Actor
-    from grid.api.settings.finding.reach import Reach
+    from grid.api.settings.reach import Reach
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -435,7 +435,7 @@ class _Entry:
 
     def _check_large_values(self, function: Function, args: Args, kwargs: Kwargs) -> None:
         # Most scripts have no modules of their own, and should not wait for this import.
-        from grid.api.settings.finding.reach import Reach, check_large_values
+        from grid.api.settings.reach import Reach, check_large_values
 
         self.reach = self.reach or Reach([function]).without_objects()
         arguments = [*args, *kwargs.values()]

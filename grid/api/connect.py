@@ -135,32 +135,7 @@ def connect(
         if current.wants_in_process():
             _connection = Connection(current.start(), home, network, sent)
             return _connection
-        # This describes the process's script, import path and working folder, for workers to match.
-        process_origin = origin()
-        try:
-            client = Client.open(home_folder(home))
-            sock, notes = client.attach(
-                name=name or os.path.basename(process_origin["script"]) or "session",
-                python=platform.python_version(),
-                executable=sys.executable,
-                prefix=sys.prefix,
-                path=process_origin["path"],
-                cwd=process_origin["cwd"],
-                network=network,
-                library_path=os.pathsep.join(loader.library_path()),
-            )
-        except ControlError as error:
-            raise GridError(
-                f"{error.message}: {error.hint}" if error.hint else error.message
-            ) from None
-        channel = Channel(sock, wire.to_child_decoder)
-        setup = greet(channel)
-        if setup is None:
-            channel.close()
-            raise GridError(
-                "this machine's peer did not accept the connection: "
-                "to find out why, run grid doctor"
-            )
+        channel, setup, notes = _attach(home, name, network)
         # The embedded grid finishes its calls, but gets no new ones.
         if current.is_embedded():
             current.retire()
@@ -177,6 +152,36 @@ def connect(
         for note in notes:
             tell(note)
         return _connection
+
+
+def _attach(
+    home: str | os.PathLike[str] | None, name: str, network: bool
+) -> tuple[Channel, wire.Setup, list[str]]:
+    """Begin a job on this machine's peer. Return its channel, its setup and notes for the user."""
+    # This describes the process's script, import path and working folder, for workers to match.
+    process_origin = origin()
+    try:
+        client = Client.open(home_folder(home))
+        sock, notes = client.attach(
+            name=name or os.path.basename(process_origin["script"]) or "session",
+            python=platform.python_version(),
+            executable=sys.executable,
+            prefix=sys.prefix,
+            path=process_origin["path"],
+            cwd=process_origin["cwd"],
+            network=network,
+            library_path=os.pathsep.join(loader.library_path()),
+        )
+    except ControlError as error:
+        raise GridError(f"{error.message}: {error.hint}" if error.hint else error.message) from None
+    channel = Channel(sock, wire.to_child_decoder)
+    setup = greet(channel)
+    if setup is None:
+        channel.close()
+        raise GridError(
+            "this machine's peer did not accept the connection: to find out why, run grid doctor"
+        )
+    return channel, setup, notes
 
 
 def _pickle_by_value(module: types.ModuleType) -> None:

@@ -229,20 +229,13 @@ class Holdings:
         async def flush_downloads() -> None:
             """Flush the downloaded files to the disk in batches, and record them as copies."""
             async for first in receive_channel:
-                batch = [
-                    first,
-                    *(
-                        receive_channel.receive_nowait()
-                        for _ in range(receive_channel.statistics().current_buffer_used)
-                    ),
-                ]
-                for blob, status in await self.store.disk.run(
-                    self._flush_and_link, batch, self.temp()
-                ):
+                waiting_count = receive_channel.statistics().current_buffer_used
+                batch = [first, *(receive_channel.receive_nowait() for _ in range(waiting_count))]
+                linked = await self.store.disk.run(self._flush_and_link, batch, self.temp())
+                for blob, status in linked:
                     self._reserved_bytes -= reservations.pop(blob)
-                    self._add(
-                        blob, Copy(status.st_size, boot_time_s(), boot_time_s(), status.st_ctime_ns)
-                    )
+                    now_s = boot_time_s()
+                    self._add(blob, Copy(status.st_size, now_s, now_s, status.st_ctime_ns))
                     stored_blobs.append(blob)
 
         try:

@@ -24,6 +24,7 @@ Formats:
 - `ranges.py` stores sets of task numbers as ranges.
 - `patterns.py` names and finds a job's input files.
 - `project_listing.py` describes the files that were not sent, and each folder's order.
+- `unsent_facts.py` defines what it says of the paths that have no placeholder.
 - `sweeps.py` recognizes the jobs of a sweep, and names the folder for each one's files.
 - `advice.py` decides which paths no message may suggest sharing or sending.
 - `script_header.py` reads a script's `# /// script` comment. `units.py` parses sizes and durations.

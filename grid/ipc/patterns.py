@@ -17,7 +17,6 @@ directly in a folder that the machines share, instead of in a copy.
 from __future__ import annotations
 
 import functools
-import hashlib
 import os
 import posixpath
 import re
@@ -69,31 +68,8 @@ MARKER_PREFIX = ".grid-"
 """A job with `--in-place` has a hidden subfolder, its *marker*, whose name begins like this."""
 RECORDS = "commands"
 """The marker's subfolder that records finished commands (see `grid.api.commands.records`)."""
-LINKED = ".//"
-"""A job gets a list of the files in the user's folder that were not sent. In that list, this prefix
-marks an exception: a file that was sent, but is linked to another name on the user's machine (see
-`grid.packing.unsent`).
-"""
-FACT = LINKED + "/"
-"""The beginning of that list's further prefixes."""
-WITHHELD = FACT + "withheld/"
-"""This prefix marks a path that no message may suggest sending, nor any folder that contains it."""
-OUTSIDE = FACT + "outside/"
-"""This prefix marks an entry for a path that lies outside the job's folder."""
-ABSENT = FACT + "absent/"
-"""This prefix marks a pattern for paths that the job may find missing."""
-EMPTY = FACT + "empty/"
-"""This prefix marks a listed file that has no content."""
-INNER_LINK = FACT + "link/"
-"""This prefix marks an entry for a link within the project, which counts only in a process without
-placeholders. The link may lead nowhere there.
-"""
-HASHED = FACT + "hashed/"
-"""This prefix marks the hash that stands in the place of an entry (see `hashed`)."""
-SALT = FACT + "salt/"
-"""This prefix marks the salt of those hashes, which is new in each job."""
 UNNAMED = "/*"
-"""An entry with this ending stands for the names in a folder that are listed only as hashes."""
+"""A path with this ending stands for the names in a folder that are listed only as hashes."""
 MARKS = ".grid.unsent"
 """This folder of the job's records what it has done to unsent files (see
 `grid.api.folders.unsent_list`). Each removed path is a folder in it that holds `REMOVAL_MARK`.
@@ -108,11 +84,6 @@ _INSTALLED = frozenset({"site-packages", "dist-packages"})
 def marker_name(job: str) -> str:
     """Return the name of a job's marker (see `grid.worker.in_place`), given the job's id in hex."""
     return MARKER_PREFIX + job[:16]
-
-
-def hashed(entry: str, salt: str) -> str:
-    """Return the form of an unsent entry that only somebody who knows its name can recognize."""
-    return hashlib.blake2s(os.fsencode(salt + entry), digest_size=12).hexdigest()
 
 
 def manifest_name(name: str) -> str:

@@ -1,12 +1,12 @@
 """The format in which a job carries what it knows of the files that stayed on the user's machine.
 
-`grid.packing.unsent` writes it, and the job's processes read it. It is a JSON object with two keys:
+`grid.packing.unsent` writes it, and the job's processes read it. It is a JSON object:
 
 - "folders" has the entries of each folder of the project, in the order in which the user's disk
   lists them. An entry that was not sent has its mode, size and time, from which a *placeholder* is
   made (see `grid.platform.placeholders`). Each folder is a JSON text of its own, so that a process
   decodes only the folders that it uses.
-- "entries" has the names that get no placeholder, and further facts (see `grid.packing.unsent`).
+- "facts" has what is known of other paths (see `unsent_facts.py`), and "hashes" has more of that.
 
 A *name* is a path relative to the root of the job's folder, which itself has the name "".
 """
@@ -20,6 +20,9 @@ import stat
 from collections.abc import Iterable, Iterator, Mapping
 from io import FileIO
 from typing import Any, NamedTuple
+
+from grid.ipc import unsent_facts
+from grid.ipc.unsent_facts import Claim, Fact, Shape
 
 
 class Unsent(NamedTuple):
@@ -38,11 +41,18 @@ class Unsent(NamedTuple):
         return stat.S_ISDIR(self.mode)
 
 
-def encode(entries: Iterable[str], folders: Mapping[str, Mapping[str, Unsent | None]]) -> bytes:
+def encode(
+    facts: Iterable[Fact],
+    folders: Mapping[str, Mapping[str, Unsent | None]],
+    hashes: Iterable[str] = (),
+    salt: str = "",
+) -> bytes:
     """Return a listing. In `folders`, None stands for an entry that has no placeholder."""
     files = [each for folder in folders.values() for each in folder.values() if each]
     document = {
-        "entries": [*entries],
+        "facts": [*facts],
+        "hashes": sorted(hashes),
+        "salt": salt,
         "folders": {name: json.dumps(folder) for name, folder in folders.items()},
         "with_unsent": [name for name, folder in folders.items() if any(folder.values())],
         "unsent_folders": [
@@ -62,10 +72,15 @@ class Listing:
 
     def __init__(self, data: bytes = b"[]") -> None:
         document = json.loads(data)
-        # Releases before 0.16.0 have stored only the entries.
         if isinstance(document, list):
-            document = {"entries": document}
-        self.entries: list[str] = document["entries"]
+            facts, hashes, salt = unsent_facts.upgrade(document)
+            document = {"facts": facts, "hashes": hashes, "salt": salt}
+        self.facts = {
+            Fact(name, Shape(shape), Claim(claim), is_searched): None
+            for name, shape, claim, is_searched in document["facts"]
+        }
+        self.hashes: set[str] = {*document["hashes"]}
+        self._salt: str = document["salt"]
         self.with_unsent: list[str] = document.get("with_unsent", [])
         """The folders in which an entry is unsent."""
         self.unsent_folders: list[str] = document.get("unsent_folders", [])
@@ -74,6 +89,18 @@ class Listing:
         self.largest_bytes: int = document.get("largest", 0)
         self._texts: dict[str, str] = document.get("folders", {})
         self._folders: dict[str, dict[str, list[Any] | None]] = {}
+
+    def has(self, fact: Fact) -> bool:
+        """Return True if the listing has a fact, as it is or as a hash."""
+        return fact in self.facts or (bool(self.hashes) and fact.hashed(self._salt) in self.hashes)
+
+    def claims(self, claim: Claim) -> list[Fact]:
+        """Return the facts with this claim, apart from the hashed ones."""
+        return self._facts_by_claim[claim]
+
+    @functools.cached_property
+    def _facts_by_claim(self) -> dict[Claim, list[Fact]]:
+        return {claim: [each for each in self.facts if each.claim is claim] for claim in Claim}
 
     def folder(self, name: str) -> Mapping[str, list[Any] | None]:
         """Return a folder's entries in their order at home, each with the fields of `Unsent`."""

@@ -9,16 +9,7 @@ Jobs that begin a table each write its header, of which only the first is kept.
 
 from __future__ import annotations
 
-import stat
 from collections.abc import Iterable, Iterator
-
-from grid.protocol.job import APPENDED, APPENDED_UNSEEN, MAYBE_UNSEEN
-
-
-def is_appended(mode: int) -> bool:
-    """Return whether the mode of an output file says that the job has only appended to it."""
-    is_marked = mode & (APPENDED | APPENDED_UNSEEN) and not mode & MAYBE_UNSEEN
-    return bool(is_marked) and stat.S_ISREG(mode)
 
 
 def rows_of(name: str, chunks: Iterable[bytes], base_bytes: int, present: bytes) -> Iterator[bytes]:

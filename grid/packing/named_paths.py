@@ -1,9 +1,8 @@
 """Tells a job what the user has at the paths outside its folder that its code names.
 
 A job can't see the rest of the user's machine. If it finds nothing at /data/images, only the
-submission can say whether the user has that folder, so that the job must fail. The answers are
-entries of the list in `unsent.py`. They reveal no name that the job's own files and arguments
-don't have.
+submission can say whether the user has that folder, so that the job must fail. The answers join
+the facts of `unsent.py`. They reveal no name that the job's own files and arguments don't have.
 """
 
 from __future__ import annotations
@@ -14,9 +13,10 @@ import re
 from collections.abc import Callable, Iterator
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 from grid.ipc import advice, patterns
+from grid.ipc.unsent_facts import Claim, Fact, Shape
 from grid.packing import credentials, file_servers
 from grid.packing.auto_files import FileCollector
 from grid.packing.path_literals import UNKNOWN
@@ -31,57 +31,82 @@ _NOT_THE_USERS: Final = re.compile(
     r"|(/var)?/tmp\Z|(.*/)?\.(git|cache)(/|\Z)|(.*/)?\.(config|local)\Z"
 )
 """Matches the paths for which each machine's own answer is the right one."""
+_Found: TypeAlias = Iterator[tuple[str, Fact]]
+"""Absolute paths that the user has, each with the fact that tells the job."""
 
 
-def entries(
+def facts(
     collector: FileCollector, root: Path, without: Without, lacks: Callable[[str], bool]
-) -> Iterator[str]:
-    """Yield the entries for a job whose tarball has this `root`, and which `lacks` some paths."""
-    typed_home = os.path.expanduser("~")
-    home = os.path.realpath(typed_home)
-    for text in islice(collector.named, PATHS_MAX):
-        path = os.path.normpath(os.path.expanduser(text))
-        holds_home = advice.contains(path, home) or advice.contains(path, typed_home)
-        is_common = _NOT_THE_USERS.match(path) or holds_home
-        if not is_common and (not file_servers.answers(path) or os.path.exists(path)):
-            yield from _present(path, os.path.normpath(text), without)
-    for path in collector.outside:
-        if lacks(path) and os.path.exists(path):
-            yield from _present(path, os.path.relpath(path, root), without)
+) -> Iterator[Fact]:
+    """Yield the facts for a job whose tarball has this `root`, and which `lacks` some paths."""
+    found = [
+        *_absolute(collector),
+        *_relative(collector, root, lacks),
+        *_searched(collector, root, lacks),
+    ]
+    for path, fact in found:
+        if not without.covers(path):
+            yield fact
+            if not file_servers.answers(path) or os.path.isdir(path):
+                yield fact._replace(shape=Shape.CLOSED)
     for path in filter(credentials.objection, collector.outside):
-        yield patterns.WITHHELD + os.path.relpath(path, root)
-    # The code may join any of its words to the home folder, or to each folder above its own.
-    for folder in dict.fromkeys([*collector.cwd.parents, Path(home)]):
-        for name in _names_in(folder, collector.words):
-            path = str(folder / name)
-            if not _NOT_THE_USERS.match(path) and (not file_servers.answers(path) or lacks(path)):
-                # A plain name directly in / is the system's, and no file of settings.
-                if folder in collector.cwd.parents and (folder.name or "." in name):
-                    yield from _present(path, f"./{os.path.relpath(path, root)}", without)
-                if str(folder) == home:
-                    yield from _present(path, f"./~/{name}", without)
-    # The job is meant to lack these, by whichever spelling it asks for them.
+        yield Fact(os.path.relpath(path, root), claim=Claim.WITHHELD)
     for path in without.paths:
-        in_home = os.path.relpath(path, typed_home if advice.contains(typed_home, path) else home)
-        for name in path, os.path.relpath(path, root), f"~/{in_home}":
-            yield patterns.ABSENT + name
+        yield from (Fact(name, claim=Claim.ABSENT) for name in _spellings(path, root))
 
 
-def complete_patterns(collector: FileCollector, root: Path, sent: set[str]) -> Iterator[str]:
-    """Yield the entries for the patterns all of whose matches are sent."""
+def complete_patterns(collector: FileCollector, root: Path, sent: set[str]) -> Iterator[Fact]:
+    """Yield the facts for the patterns all of whose matches are sent."""
     for group in collector.groups.values():
         narrowest = group.fallback or group
         pattern = narrowest.path.replace(UNKNOWN, "*")
         is_sent = narrowest.files is not None and sent.issuperset(narrowest.files)
         if is_sent and patterns.has_magic(pattern):
-            yield patterns.ABSENT + os.path.relpath(pattern, root)
+            yield Fact(os.path.relpath(pattern, root), claim=Claim.ABSENT)
 
 
-def _present(path: str, name: str, without: Without) -> Iterator[str]:
-    if not without.covers(path):
-        yield patterns.OUTSIDE + name
-        if not file_servers.answers(path) or os.path.isdir(path):
-            yield f"{patterns.OUTSIDE}{name}/"
+def _absolute(collector: FileCollector) -> _Found:
+    """Find the paths that the code spells from the root or the home, such as ~/data."""
+    homes = os.path.expanduser("~"), os.path.realpath(os.path.expanduser("~"))
+    for text in islice(collector.named, PATHS_MAX):
+        path = os.path.normpath(os.path.expanduser(text))
+        is_common = _NOT_THE_USERS.match(path) or any(advice.contains(path, each) for each in homes)
+        if not is_common and (not file_servers.answers(path) or os.path.exists(path)):
+            yield path, Fact(os.path.normpath(text), claim=Claim.OUTSIDE)
+
+
+def _relative(collector: FileCollector, root: Path, lacks: Callable[[str], bool]) -> _Found:
+    """Find the relative paths that lead out of the job's folders, such as ../../data."""
+    for path in collector.outside:
+        if lacks(path) and os.path.exists(path):
+            yield path, Fact(os.path.relpath(path, root), claim=Claim.OUTSIDE)
+
+
+def _searched(collector: FileCollector, root: Path, lacks: Callable[[str], bool]) -> _Found:
+    """Find the code's words in the home and above the working folder, where it may search."""
+
+    def named_in(folder: Path) -> Iterator[Path]:
+        for name in _names_in(folder, collector.words):
+            path = str(folder / name)
+            if not _NOT_THE_USERS.match(path) and (not file_servers.answers(path) or lacks(path)):
+                yield folder / name
+
+    for folder in collector.cwd.parents:
+        for path in named_in(folder):
+            # A name such as /data is the system's, whereas /settings.toml may be the user's.
+            is_systems = folder == folder.parent and "." not in path.name
+            if not is_systems:
+                name = os.path.relpath(path, root)
+                yield str(path), Fact(name, claim=Claim.OUTSIDE, is_searched=True)
+    for path in named_in(Path.home().resolve()):
+        yield str(path), Fact(f"~/{path.name}", claim=Claim.OUTSIDE, is_searched=True)
+
+
+def _spellings(path: str, root: Path) -> tuple[str, str, str]:
+    """Return the names by which a job may ask for an absolute path."""
+    home = os.path.expanduser("~")
+    home = home if advice.contains(home, path) else os.path.realpath(home)
+    return path, os.path.relpath(path, root), f"~/{os.path.relpath(path, home)}"
 
 
 def _names_in(folder: Path, words: set[str]) -> list[str]:

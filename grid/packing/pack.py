@@ -108,19 +108,9 @@ def pack(
     prepared = prepare(Path(script), args, options, staging, recipient, module)
     recipient.show("Finding the job's files")
     collector, source_files, specs = prepared.collector, prepared.code, prepared.specs
-    submission, launcher = prepared.submission, prepared.launcher
-    script_path = collector.script
+    submission, launcher, script_path = prepared.submission, prepared.launcher, collector.script
     notes = submission.notes
-    for word in submission.argv:
-        collector.take_argument(word)
-    prepared.folders.complete(collector, collector.argument_paths)
-    words = dict.fromkeys(word.partition("=")[0] for word in submission.argv)
-    # Warn of an option of `grid submit` among the arguments. The check reads the script to see
-    # whether the option is its own, so it is skipped for an installed tool or module.
-    if script_path in source_files:
-        checks.check_misplaced(
-            [word for word in words if word in option_names], source_files, notes
-        )
+    _take_arguments(prepared, option_names)
 
     # 2. Expand the `--file` options, and divide all files between the tarball and the packs.
     # `input_files` maps names in the manifest to paths. `input_sizes` covers only those that have a
@@ -129,11 +119,7 @@ def pack(
         specs, script_path.parent, notes, collector.gate, prepared.folders.walk
     )
     input_sizes = inputs.placed(input_files)
-    # Warn if the script seeds a random generator although the job has no `--seed`. With `--as-is`,
-    # a pool's calls inherit the seed as they do at home.
-    is_unseeded = "seed" not in submission.options and "as-is" not in submission.options
-    if is_unseeded and script_header.seeds_generator(prepared.text):
-        notes.append(script_header.UNSEEDED)
+    _warn_if_unseeded(prepared)
 
     sent_descriptions: list[str] = []
     tarball_contents, pack_files = _divide_files(
@@ -149,29 +135,10 @@ def pack(
         [*map(str, tarball_contents.files), *pack_files, *input_files.values()], staging
     )
     pack_files |= database_copies.into_tarball(tarball_contents)
-    # 4. List the files that stay behind. The job uses the list to notice that it misses one.
-    # The WALs of step 3 (`superseded`) count as sent.
-    # `collector.bases` are the working folder, the script's, and those of the user's other code.
-    links = SharedLinks(collector, submission, recipient.members)
-    scan = unsent.Scan(
-        tarball_contents,
-        collector.bases,
-        [*pack_files, *database_copies.superseded],
-        submission.options_with_env,
-        links=links,
-        project=project_settings.top_of(collector.cwd),
-        outputs=downloads.recorded(recipient.home) if "as-is" in submission.options else (),
-    )
-    links.add_to(tarball_contents)
-    notes += prepared.folders.notes(collector, scan)
-    submission.unsent = scan.write(staging, collector, specs)
-    submission.unsent_stamps = scan.stamps()
-    submission.closed = scan.closed
-    stdin = submission.options.get("stdin", "")
-    if "dry-run" in options:
-        notes += dry_run.listing(prepared, scan.sent, (), stdin)
-    else:
-        notes += sent_line.describe(sent_descriptions, options, stdin)
+    # 4. List the files that stay behind. The WALs of step 3 count as sent.
+    sent_apart = [*pack_files, *database_copies.superseded]
+    scan = _list_unsent(prepared, tarball_contents, sent_apart, staging, recipient)
+    notes += _notes_on_sent(prepared, scan, sent_descriptions, options)
     # 5. Complete and write the tarball. It gets files that recreate the user's import path. URLs in
     # the script's header are blanked, because all members could read a password in them.
     job_path.add(tarball_contents, collector, prepared.found, staging)
@@ -195,6 +162,71 @@ def pack(
         )
         add_inputs(submission, files, staging, recipient)
     return submission
+
+
+def _notes_on_sent(
+    prepared: Prepared, scan: unsent.Scan, sent_descriptions: list[str], options: JobOptions
+) -> list[str]:
+
+    stdin = prepared.submission.options.get("stdin", "")
+    if "dry-run" in options:
+        return [*dry_run.listing(prepared, scan.sent, (), stdin)]
+    return [*sent_line.describe(sent_descriptions, options, stdin)]
+
+
+def _take_arguments(prepared: Prepared, option_names: Container[str]) -> None:
+    """Note the paths among the script's arguments, and warn of misplaced options."""
+    collector, submission = prepared.collector, prepared.submission
+    for word in submission.argv:
+        collector.take_argument(word)
+    prepared.folders.complete(collector, collector.argument_paths)
+    words = dict.fromkeys(word.partition("=")[0] for word in submission.argv)
+    # Warn of an option of `grid submit` among the arguments. The check reads the script to see
+    # whether the option is its own, so it is skipped for an installed tool or module.
+    if collector.script in prepared.code:
+        checks.check_misplaced(
+            [word for word in words if word in option_names], prepared.code, submission.notes
+        )
+
+
+def _list_unsent(
+    prepared: Prepared,
+    tarball_contents: tarball.FolderSnapshot,
+    sent_apart: list[str],
+    staging: Path,
+    recipient: Recipient,
+) -> unsent.Scan:
+    """List the files that stay behind, by which the job notices that it misses one.
+
+    `sent_apart` has the files that count as sent although the tarball lacks them.
+    """
+    collector, submission = prepared.collector, prepared.submission
+    # `collector.bases` are the working folder, the script's, and those of the user's other code.
+    links = SharedLinks(collector, submission, recipient.members)
+    scan = unsent.Scan(
+        tarball_contents,
+        collector.bases,
+        sent_apart,
+        submission.options_with_env,
+        links=links,
+        project=project_settings.top_of(collector.cwd),
+        outputs=downloads.recorded(recipient.home) if "as-is" in submission.options else (),
+    )
+    links.add_to(tarball_contents)
+    submission.notes += prepared.folders.notes(collector, scan)
+    submission.unsent = scan.write(staging, collector, prepared.specs)
+    submission.unsent_stamps = scan.stamps()
+    submission.closed = scan.closed
+    return scan
+
+
+def _warn_if_unseeded(prepared: Prepared) -> None:
+    """Warn if the script seeds a random generator although the job has no `--seed`."""
+    submission = prepared.submission
+    # With `--as-is`, a pool's calls inherit the seed as they do at home.
+    is_unseeded = "seed" not in submission.options and "as-is" not in submission.options
+    if is_unseeded and script_header.seeds_generator(prepared.text):
+        submission.notes.append(script_header.UNSEEDED)
 
 
 def prepare(
@@ -245,10 +277,7 @@ def prepare(
     )
     # Errors suggest a command line, which must say "-m mine.fit" and not the module's path.
     typed = collector.typed if module else ""
-    # `grid.sql` and notebooks need packages that the script doesn't import.
-    implied_packages = implied.requirements(source_files)
-    if script_path.suffix == ".ipynb":
-        implied_packages += cells.REQUIREMENTS
+    implied_packages = _implied_by(script_path, source_files)
     wanted = Wanted(
         path, header, options, script_imports, implied_packages, typed=typed, runs_script=True
     )
@@ -267,10 +296,7 @@ def prepare(
     name = str(merged_options.get("name") or (module or path).name)
     submission = assemble(name, str(script_path), argv, merged_options, shipment, staging)
     submission.notes += script_imports.notes
-    submission.uses_grid = script_imports.uses_grid
-    if not (script_imports.may_call or "as-is" in options):
-        submission.makes_no_calls = True
-        submission.queues = any(map(merged_options.get, ("gpus", "gpu-memory", "tags")))
+    _note_calls(submission, script_imports, options, merged_options)
     return Prepared(
         text,
         collector,
@@ -282,6 +308,24 @@ def prepare(
         folders,
         launcher,
     )
+
+
+def _implied_by(script_path: Path, source_files: list[Path]) -> list[str]:
+    """Return the packages that `grid.sql` and notebooks need, and the script doesn't import."""
+    implied_packages = implied.requirements(source_files)
+    if script_path.suffix == ".ipynb":
+        implied_packages += cells.REQUIREMENTS
+    return implied_packages
+
+
+def _note_calls(
+    submission: Submission, found: imports.Imports, options: JobOptions, merged_options: JobOptions
+) -> None:
+    """Note whether the script uses the grid, and whether it must wait for a machine if not."""
+    submission.uses_grid = found.uses_grid
+    if not (found.may_call or "as-is" in options):
+        submission.makes_no_calls = True
+        submission.queues = any(map(merged_options.get, ("gpus", "gpu-memory", "tags")))
 
 
 def gate_for(options: JobOptions, specs: list[FileSpec], staging: Path) -> credentials.Gate:
@@ -424,19 +468,7 @@ def _divide_files(
     # Tell the user what is sent and what is not.
     if included:
         sent_descriptions.append(auto_files.listed(included))
-    for group in omitted:
-        # `is_listed` means that the script lists the files, as with `glob`. Opening a missing file
-        # fails, but a listing would just be empty, and the script would silently give a wrong
-        # result.
-        if group.is_listed and not collector.is_meant_to_lack(group.path):
-            raise too_large_error("the script lists the files in", group)
-    # Data files of local packages that found no room count as omitted too.
-    handled_paths = {*priority_files, *pack_files, *(each.path for each in omitted)}
-    for path in sorted({path for path in source_files if str(path) not in handled_paths}):
-        omitted.append(Group(str(path), collector.shown(path), tarball.sizes_of([path])))
-    if omitted:
-        remedy = how_to_send(omitted[: auto_files.SHOWN_MAX], "to send it, ")
-        notes.append(f"too large to send automatically: {auto_files.listed(omitted)}; {remedy}")
+    _report_omitted(collector, omitted, source_files, {*priority_files, *pack_files}, notes)
     files = [*priority_files, *automatic_files]
     # The tarball's root will lie above all these folders. Those of `pack_files` count too, because
     # such files are placed into the same tree.
@@ -452,6 +484,29 @@ def _divide_files(
         "after" in submission.options,
     )
     return tarball_contents, pack_files
+
+
+def _report_omitted(
+    collector: FileCollector,
+    omitted: list[Group],
+    source_files: Iterable[Path],
+    sent: set[str],
+    notes: list[str],
+) -> None:
+    """Complete `omitted` and add a note on it. Raises PackError if the script lists such files."""
+    for group in omitted:
+        # `is_listed` means that the script lists the files, as with `glob`. Opening a missing file
+        # fails, but a listing would just be empty, and the script would silently give a wrong
+        # result.
+        if group.is_listed and not collector.is_meant_to_lack(group.path):
+            raise too_large_error("the script lists the files in", group)
+    # Data files of local packages that found no room count as omitted too.
+    handled_paths = {*sent, *(each.path for each in omitted)}
+    left = sorted({path for path in source_files if str(path) not in handled_paths})
+    omitted += [Group(str(path), collector.shown(path), tarball.sizes_of([path])) for path in left]
+    if omitted:
+        remedy = how_to_send(omitted[: auto_files.SHOWN_MAX], "to send it, ")
+        notes.append(f"too large to send automatically: {auto_files.listed(omitted)}; {remedy}")
 
 
 def too_large_error(beginning: str, group: Group) -> UnsentError:

@@ -12,30 +12,13 @@ the job has, except for the tarball's root. A link within the project goes into 
 It leaves out `.git`, caches, virtual environments, peers' data folders (homes), the
 logs and folders that earlier jobs have left, and what `--without` names.
 
-What can have no placeholder is an *entry*, against which the job checks Python's failed lookups
-(see `grid.api.folders.unsent_hooks`). Its path is relative to the tarball's root, in three forms:
-
-    "desk/a.csv"       This file or folder exists on the user's machine, and is not sent.
-    "desk/data/"       This folder is *closed*: any path in it may be an unsent one.
-    ".//desk/b.csv"    This file is sent, but is linked to another name on the user's machine. The
-                       job gets a plain copy under each name, so it warns if it has changed one.
-
-For example, desk/ has job.py, a.csv and a folder data/ with a million files. If only job.py is
-sent, the job gets a placeholder for a.csv, an empty folder data, and the entry "desk/data/".
-
-The first two forms have the prefix "./" in a folder above the base folders, and for the home's
-dotfiles. Libraries search there for their settings, so such an entry counts only for the job's own
-code.
+What can have no placeholder becomes a *fact* (`grid.ipc.unsent_facts`), against which the job
+checks Python's failed lookups. `named_paths.py` adds the facts about paths outside the job's
+folder.
 
 No name leaves a *personal* folder. That is the home folder or one above it, if the job has its
 entries to list, with all below it except the project (the working folder and the script's). Each
-entry there is replaced by its salted hash, which answers a lookup by name but no listing. Two more
-forms tell the job what the plain names would have told it:
-
-    "ann/*"            This folder has entries that are hashed.
-    "ann/out/."        This is an empty folder, which the tarball must not name.
-
-`grid.ipc.patterns` defines the prefixes of further facts, most of which `named_paths.py` finds.
+fact there is replaced by its salted hash, which answers a lookup by name but no listing.
 """
 
 from __future__ import annotations
@@ -52,17 +35,9 @@ from pathlib import Path
 from typing import Final
 
 from grid.ipc import advice, patterns, project_listing
-from grid.ipc.patterns import (
-    ABSENT,
-    EMPTY,
-    INNER_LINK,
-    LINKED,
-    WITHHELD,
-    has_magic,
-    is_hidden,
-    is_peer_home,
-)
+from grid.ipc.patterns import has_magic, is_hidden, is_peer_home
 from grid.ipc.project_listing import Unsent
+from grid.ipc.unsent_facts import Claim, Fact, Shape
 from grid.packing import credentials, downloads, named_paths, tarball, versions
 from grid.packing.auto_files import FileCollector
 from grid.packing.dotenvs import is_passed_on
@@ -82,7 +57,7 @@ INPUT_FOLDERS_MAX: Final = 1_000
 those takes two of the machine's watches in every worker.
 """
 NAMES_MAX: Final = 5_000
-"""The number of entries, and of the names that are taken from a folder without placeholders."""
+"""The number of facts, and of the names that are taken from a folder without placeholders."""
 ORDERED_MAX: Final = 250_000
 """The number of sent files whose order is noted. The others are listed by name."""
 ENTRIES_MAX: Final = 400_000
@@ -167,8 +142,8 @@ class Scan:
         self._links = links
         self._options = options
         self._without = Without(options)
-        self._listed: list[tuple[str, str, str]] = []
-        """The list so far, as (prefix "" or "./", absolute path, suffix "", "/" or "/.")."""
+        self._listed: list[Fact] = []
+        """The unsent paths without placeholders so far. Their names are absolute until `write`."""
         self._empty_folders: list[str] = []
         """The absent folders with nothing to list. `write` adds them to the tarball."""
         self._near_bases = {*map(str, bases)}
@@ -178,8 +153,7 @@ class Scan:
         self._inner_links: dict[str, os.DirEntry[str]] = {}
         """The unsent links that wait until it is known whether the job has their targets."""
         self._is_personal = functools.cache(self._lies_in_home)
-        self._link_entries: list[str] = []
-        self._salt = os.urandom(SALT_BYTES).hex()
+        self._link_facts: list[Fact] = []
         self._sent_folders = _with_parents([*map(os.path.dirname, self.sent), *self._bases])
         """The base folders and the folders that hold a sent file, with all their parents."""
         self._job_folders = self._sent_folders | _with_parents(
@@ -215,50 +189,52 @@ class Scan:
         """
         snapshot = self._snapshot
         snapshot.folders.update(map(Path, self._empty_folders))
-        # The job will now have those folders and their parents, so they are no longer unsent. An
-        # entry with a suffix is about a folder's contents, and stays.
         created = _with_parents([*self._empty_folders, *snapshot.links])
-        names = [
-            self._entry(prefix, path, suffix)
-            for prefix, path, suffix in self._listed
-            if suffix or path not in created
-        ]
-        names += (
-            self._entry(prefix, os.path.dirname(path), patterns.UNNAMED)
-            for prefix, path, _ in self._listed
-            if self.is_concealed(path)
-        )
+        facts: list[Fact] = []
+        hashes: set[str] = set()
+        salt = os.urandom(SALT_BYTES).hex()
+        for found in self._found(created, collector):
+            is_setting = found.claim is Claim.UNSENT and self._is_home_setting(found.name)
+            name = os.path.relpath(found.name, snapshot.root)
+            fact = found._replace(name=name, is_searched=found.is_searched or is_setting)
+            if self.is_concealed(found.name):
+                hashes.add(fact.hashed(salt))
+            else:
+                facts.append(fact)
         linked = (
             path for path in map(Path, _linked(self.sent)) if path.is_relative_to(snapshot.root)
         )
-        # `LINKED` is the prefix ".//", and `snapshot.name` gives a path within the tarball.
-        names += [LINKED + snapshot.name(path) for path in islice(linked, NAMES_MAX)]
-        names += [
-            self._entry(WITHHELD, path)
-            for path in [*collector.withheld, *self._private_paths()]
-            if Path(path).is_relative_to(snapshot.root)
-        ]
-        names += [
-            self._entry(EMPTY, path)
-            for _, path, _ in self._listed
-            if os.path.isfile(path) and not os.path.getsize(path)
-        ]
-        names += self._link_entries
-        names += named_paths.entries(collector, snapshot.root, self._without, self.lacks)
-        if any(name.startswith(patterns.HASHED) for name in names):
-            # The order of the scan would tell where each name lies in the alphabet.
-            names = [*sorted(names), patterns.SALT + self._salt]
+        facts += (
+            Fact(snapshot.name(path), claim=Claim.LINKED) for path in islice(linked, NAMES_MAX)
+        )
+        facts += named_paths.facts(collector, snapshot.root, self._without, self.lacks)
         # A pattern that was sent whole can be answered even in a folder that is not listed in full.
-        if any(name.endswith(("/", self._salt)) for name in names):
-            names += named_paths.complete_patterns(collector, snapshot.root, self.sent)
+        if hashes or any(fact.shape is Shape.CLOSED for fact in facts):
+            facts += named_paths.complete_patterns(collector, snapshot.root, self.sent)
         wanted = (folder / spec for spec, folder in specs if has_magic(spec))
-        names += [ABSENT + os.path.relpath(path, snapshot.root) for path in wanted]
+        facts += (Fact(os.path.relpath(path, snapshot.root), claim=Claim.ABSENT) for path in wanted)
         for path in created:
             self._placeholders.pop(path, None)
         folders = {self._name_of(folder): self._listing_of(folder) for folder in self._order}
         file = staging / "unsent.json"
-        file.write_bytes(project_listing.encode(dict.fromkeys(names), folders))
+        # The order of the scan would tell where each concealed name lies in the alphabet.
+        ordered = sorted({*facts}) if hashes else dict.fromkeys(facts)
+        file.write_bytes(project_listing.encode(ordered, folders, hashes, salt if hashes else ""))
         return str(file)
+
+    def _found(self, created: set[str], collector: FileCollector) -> Iterator[Fact]:
+        """Yield the scan's facts with absolute names. The job will have the paths `created`."""
+        for fact in self._listed:
+            if fact.shape is not Shape.ANY or fact.name not in created:
+                yield fact
+            if self.is_concealed(fact.name):
+                yield fact._replace(name=os.path.dirname(fact.name), shape=Shape.HAS_HASHED)
+            if os.path.isfile(fact.name) and not os.path.getsize(fact.name):
+                yield Fact(fact.name, claim=Claim.EMPTY)
+        for path in [*collector.withheld, *self._private_paths()]:
+            if Path(path).is_relative_to(self._snapshot.root):
+                yield Fact(path, claim=Claim.WITHHELD)
+        yield from self._link_facts
 
     def stamps(self) -> Versions:
         """Return the stamps of the unsent files, by which a download finds them unchanged."""
@@ -292,26 +268,19 @@ class Scan:
         Those are the folders beyond the limit, the links that are not followed, and the home
         folder. Only Python's lookups in them are guarded.
         """
+        closed = (
+            each.name
+            for each in self._listed
+            if each.shape is Shape.CLOSED and not each.is_searched
+        )
         folders = {
-            path
-            for prefix, path, suffix in self._listed
-            if suffix == "/" and not (prefix or path.endswith(METADATA))
-            if not advice.is_secret_name(path)
+            path for path in closed if not (path.endswith(METADATA) or advice.is_secret_name(path))
         }
         folders.update(
-            os.path.dirname(path) for _, path, _ in self._listed if self.is_concealed(path)
+            os.path.dirname(each.name) for each in self._listed if self.is_concealed(each.name)
         )
         inside = {each for each in folders if self._is_in_base_folder(each)}
         return sorted(each for each in inside if inside.isdisjoint(_with_parents([each]) - {each}))
-
-    def _entry(self, prefix: str, path: str, suffix: str = "") -> str:
-        """Return an entry of the list, or its hash if the path's name must stay here."""
-        if not prefix and self._is_home_setting(path):
-            prefix = "./"
-        entry = prefix + os.path.relpath(path, self._snapshot.root) + suffix
-        if self.is_concealed(path):
-            return patterns.HASHED + patterns.hashed(entry, self._salt)
-        return entry
 
     def is_concealed(self, path: str) -> bool:
         """Return True if `path` lies in a personal folder, and is no folder that the job has."""
@@ -337,7 +306,7 @@ class Scan:
 
         The files that are nearest to the job come first, and only those are opened.
         """
-        named = [path for _, path, suffix in self._listed if not suffix]
+        named = [each.name for each in self._listed if each.shape is Shape.ANY]
         # Whoever sends one of the further files is stopped by `credentials.Gate` all the same.
         paths = [*islice(self._placeholders, NAMES_MAX), *named]
         for count, path in enumerate(paths):
@@ -383,7 +352,7 @@ class Scan:
         folders_in_bases = dict.fromkeys(filter(self._is_in_base_folder, folders))
         for folder in folders_in_bases:
             if not self._is_behind_kept_link(folder):
-                self._scan_present(folder, "")
+                self._scan_present(folder, is_searched=False)
         while self._absent_folders or self._hidden_folders or self._inner_links:
             if queue := self._absent_folders or self._hidden_folders:
                 self._scan_absent(queue.popleft())
@@ -393,12 +362,12 @@ class Scan:
         above = _with_parents(self._bases)
         for folder in reversed(folders):
             if folder not in folders_in_bases:
-                self._scan_present(folder, "./" if folder in above else "")
+                self._scan_present(folder, is_searched=folder in above)
         # The summary must also know which folders were not listed in full.
         self.missing += [
-            path + suffix
-            for _, path, suffix in self._listed
-            if suffix == "/" and not self._is_hidden(path)
+            f"{each.name}/"
+            for each in self._listed
+            if each.shape is Shape.CLOSED and not self._is_hidden(each.name)
         ]
 
     def _send_earlier_output(self, outputs: Container[str]) -> None:
@@ -411,7 +380,7 @@ class Scan:
         gate = credentials.Gate()
         sizes = tarball.sizes_of(
             path
-            for path in [*self._placeholders, *(path for _, path, _ in self._listed)]
+            for path in [*self._placeholders, *(each.name for each in self._listed)]
             if downloads.key_of(path) in outputs
             and self._is_in_base_folder(path)
             and not self.is_concealed(path)
@@ -429,9 +398,7 @@ class Scan:
         for path in present:
             self._placeholders.pop(path, None)
         self._listed = [
-            (prefix, path, suffix)
-            for prefix, path, suffix in self._listed
-            if suffix or path not in present
+            each for each in self._listed if each.shape is not Shape.ANY or each.name not in present
         ]
 
     def _is_hidden(self, folder: str) -> bool:
@@ -457,46 +424,46 @@ class Scan:
     def _is_behind_kept_link(self, path: str) -> bool:
         return not _with_parents([path]).isdisjoint(self._links.targets)
 
-    def _gets_placeholders(self, folder: str, prefix: str) -> bool:
-        return not (prefix or self._is_personal(folder))
+    def _gets_placeholders(self, folder: str, is_searched: bool) -> bool:
+        return not (is_searched or self._is_personal(folder))
 
-    def _room(self, folder: str, prefix: str = "") -> int:
+    def _room(self, folder: str, is_searched: bool = False) -> int:
         """Return the number of a folder's unsent names that can be listed."""
         if self._entries_read >= ENTRIES_MAX:
             return 0
-        if self._gets_placeholders(folder, prefix):
+        if self._gets_placeholders(folder, is_searched):
             return max(0, PLACEHOLDERS_MAX - len(self._placeholders))
         return NAMES_MAX if len(self._listed) < NAMES_MAX else 0
 
-    def _scan_present(self, folder: str, prefix: str) -> None:
-        """List the unsent entries of a folder that the job has, each with `prefix`.
+    def _scan_present(self, folder: str, *, is_searched: bool) -> None:
+        """List the unsent entries of a folder that the job has.
 
         If the limits cut the listing short, the folder is closed.
         """
-        room = self._room(folder, prefix)
+        room = self._room(folder, is_searched)
         entries, order = self._entries(folder, room + 1)
-        self._add(folder, entries[:room], order, prefix)
+        self._add(folder, entries[:room], order, is_searched=is_searched)
         if len(entries) > room:
-            self._listed.append((prefix, folder, "/"))
+            self._listed.append(Fact(folder, Shape.CLOSED, is_searched=is_searched))
 
     def _scan_absent(self, folder: str) -> None:
         """List all entries of a folder that the job doesn't have, or close it."""
         room = self._room(folder)
         entries, order = self._entries(folder, room + 1) if room else ([], [])
         if len(entries) > room or not room:
-            self._listed.append(("", folder, "/"))
+            self._listed.append(Fact(folder, Shape.CLOSED))
             return
-        self._add(folder, entries, order, "")
+        self._add(folder, entries, order, is_searched=False)
         if not entries and self.is_concealed(folder):
-            self._listed.append(("", folder, "/."))
+            self._listed.append(Fact(folder, Shape.EMPTY_FOLDER))
         elif not entries:
             self._empty_folders.append(folder)
 
     def _add(
-        self, folder: str, entries: list[os.DirEntry[str]], order: list[str], prefix: str
+        self, folder: str, entries: list[os.DirEntry[str]], order: list[str], *, is_searched: bool
     ) -> None:
-        """List a folder's unsent entries, and queue its subfolders. `prefix` is "" or "./"."""
-        has_placeholders = self._gets_placeholders(folder, prefix)
+        """List a folder's unsent entries, and queue its subfolders."""
+        has_placeholders = self._gets_placeholders(folder, is_searched)
         is_hidden = self._is_hidden(folder)
         for entry in entries:
             if has_placeholders and self._keeps_inner_links and entry.is_symlink():
@@ -504,9 +471,9 @@ class Scan:
             elif has_placeholders:
                 self._add_placeholder(entry)
             elif entry.is_dir():
-                self._add_folder(entry, prefix, has_placeholders=False)
+                self._add_folder(entry, is_searched=is_searched, has_placeholders=False)
             else:
-                self._listed.append((prefix, entry.path, ""))
+                self._listed.append(Fact(entry.path, is_searched=is_searched))
                 if not (is_hidden or self._is_home_setting(entry.path)):
                     self.missing.append(entry.path)
         # The order must reveal no name that the job doesn't know otherwise.
@@ -516,7 +483,7 @@ class Scan:
 
     def _add_placeholder(self, entry: os.DirEntry[str]) -> None:
         if entry.is_dir():
-            self._add_folder(entry, "", has_placeholders=True)
+            self._add_folder(entry, is_searched=False, has_placeholders=True)
             return
         with contextlib.suppress(OSError):
             self._placeholders[entry.path] = entry.stat()
@@ -529,8 +496,8 @@ class Scan:
             target = os.path.realpath(path)
             if self._is_known(target) and self._is_in_base_folder(target):
                 self._links.targets[path] = os.path.relpath(target, os.path.dirname(path))
-                suffixes = ("", "/") if entry.is_dir() else ("",)
-                self._link_entries += (self._entry(INNER_LINK, path, each) for each in suffixes)
+                shapes = [Shape.ANY, Shape.CLOSED] if entry.is_dir() else [Shape.ANY]
+                self._link_facts += (Fact(path, each, Claim.INNER_LINK) for each in shapes)
             else:
                 self._add_placeholder(entry)
 
@@ -538,7 +505,9 @@ class Scan:
         is_there = path in self._placeholders or path in self._inner_links
         return is_there or path in self.sent or path in self._job_folders
 
-    def _add_folder(self, entry: os.DirEntry[str], prefix: str, *, has_placeholders: bool) -> None:
+    def _add_folder(
+        self, entry: os.DirEntry[str], *, is_searched: bool, has_placeholders: bool
+    ) -> None:
         if is_private(entry.path):
             return
         is_absent = advice.is_secret_name(entry.path) or entry.name.endswith(METADATA)
@@ -550,9 +519,9 @@ class Scan:
             with contextlib.suppress(OSError):
                 self._placeholders[entry.path] = entry.stat()
         else:
-            self._listed.append((prefix, entry.path, ""))
+            self._listed.append(Fact(entry.path, is_searched=is_searched))
         if is_closed:
-            self._listed.append((prefix, entry.path, "/"))
+            self._listed.append(Fact(entry.path, Shape.CLOSED, is_searched=is_searched))
         elif is_link or self._is_hidden(entry.path) or not self._is_near(entry.path):
             self._hidden_folders.append(entry.path)
         else:

@@ -13,7 +13,7 @@ import shutil
 import signal
 import socket
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +29,7 @@ from grid.protocol.job import JobId
 from grid.protocol.signed import StageOptions
 from grid.protocol.traits import Trait
 from grid.scheduler.driver import serve_driver, shared_bytes
+from grid.scheduler.extension import Extension
 from grid.scheduler.extension_list import start_extensions
 from grid.scheduler.local_gpus import offer_local_gpus
 from grid.scheduler.scheduler import Scheduler
@@ -175,21 +176,33 @@ async def _serve(
     slots.runners.append(runner)
     for _ in range(min(PRESTARTED, slots.total)):
         runner.start_worker()
-    # 5. Send the driver its `Setup`, and serve its calls. It needs no `inherited` settings, because
-    # they came from it. If the script has been interrupted meanwhile, `post` raises ChildGone and
-    # `serve_driver` returns at once.
+    await _serve_script(driver, scheduler, workspace, nursery, extensions)
+    runner.closed = True
+    await processes.aclose()
+
+
+async def _serve_script(
+    driver: Child,
+    scheduler: Scheduler,
+    workspace: Workspace,
+    nursery: trio.Nursery,
+    extensions: Sequence[Extension],
+) -> None:
+    """Send the driver its `Setup`, and serve its calls.
+
+    It needs no `inherited` settings, because they came from it. If the script has been interrupted
+    meanwhile, `post` raises ChildGone and `serve_driver` returns at once.
+    """
     with contextlib.suppress(ChildGone):
         driver.post(
             msgspec.structs.replace(
-                setup, role="driver", inherited=b"", shared_bytes=shared_bytes()
+                workspace.setup, role="driver", inherited=b"", shared_bytes=shared_bytes()
             )
         )
     nursery.start_soon(scheduler.watch)
     problem = await serve_driver(driver, scheduler, workspace, nursery, extensions)
     if problem:
         _tell(problem)
-    runner.closed = True
-    await processes.aclose()
 
 
 async def _start_slots(nursery: trio.Nursery, cpus: int) -> Slots:

@@ -10,6 +10,7 @@ Each spec includes a random nonce, so submitting the same script twice creates t
 
 from __future__ import annotations
 
+import enum
 import re
 import stat
 from collections.abc import Callable
@@ -427,19 +428,43 @@ def first_leader(spec: JobSpec) -> PeerId:
     return peer_id(spec.submitter)
 
 
-# These three bits of a regular file's `OutputFile.mode` are flags, and not permissions (see
-# `cli.comparison`). The first two mean that the file was not sent with the job, which may have
-# meant to extend it. The leader clears the file's own setuid, setgid and sticky bits first.
-APPENDED_UNSEEN: Final = stat.S_ISVTX
-"""The job began the file by appending to it."""
-MAYBE_UNSEEN: Final = stat.S_ISGID
-"""The job created the file with a call that would have kept an existing file's content, as sqlite3,
-`touch` and `sort -o` do. It is also set if the machine could not tell how the file was created.
-"""
-APPENDED: Final = stat.S_ISUID
-"""The file was submitted, and the job has only appended to it. With `MAYBE_UNSEEN`, the job has
-created the file and then appended, as after writing a header that it may have found missing.
-"""
+class Origin(enum.Enum):
+    """The ways in which a job can have written an output file (see `cli.comparison`).
+
+    Earlier releases share the stored form. It is the value, in the setuid, setgid and sticky bits
+    of `OutputFile.mode`. Only `of` and `stored_in` know that.
+    """
+
+    OVERWRITTEN = 0
+    APPENDED_TO_SENT = stat.S_ISUID
+    BEGUN_BY_APPENDING = stat.S_ISVTX
+    """The file was not sent, so the job's has only the new rows."""
+    MAY_HAVE_BUILT_ON = stat.S_ISGID
+    """The file was not sent, and the job may have kept some of its content, as sqlite3, `touch` and
+    `sort -o` do. This also stands for an origin that the machine could not tell.
+    """
+    CREATED_THEN_APPENDED = stat.S_ISGID | stat.S_ISUID
+    """The job has created the file and then appended, perhaps after finding its header missing."""
+
+    @classmethod
+    def of(cls, mode: int) -> Origin:
+        """Return the origin that an `OutputFile.mode` records."""
+        try:
+            return cls(mode & _ORIGIN_BITS if stat.S_ISREG(mode) else 0)
+        except ValueError:
+            return cls.MAY_HAVE_BUILT_ON
+
+    def stored_in(self, mode: int) -> int:
+        """Return the `OutputFile.mode` for a file with this origin and this `st_mode`."""
+        return mode & ~_ORIGIN_BITS | self.value if stat.S_ISREG(mode) else mode
+
+    @property
+    def is_appended(self) -> bool:
+        """True if the job is known to have only appended."""
+        return self in (Origin.APPENDED_TO_SENT, Origin.BEGUN_BY_APPENDING)
+
+
+_ORIGIN_BITS: Final = stat.S_ISUID | stat.S_ISGID | stat.S_ISVTX
 
 
 class OutputFile(msgspec.Struct, array_like=True, frozen=True):
@@ -452,7 +477,7 @@ class OutputFile(msgspec.Struct, array_like=True, frozen=True):
     symbolic link is its target.
     """
     mode: int = 0o644
-    """The file's type and permissions, as in `st_mode`, and the flags above."""
+    """The file's type and permissions, as in `st_mode`, and its `Origin`."""
     start: int = 0
     size: int = 0
     time_ns: int = 0

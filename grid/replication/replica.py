@@ -151,6 +151,34 @@ class Hooks(Protocol):
 class Replica:
     """This peer's member of one job's Raft group. Its public attributes may be read at any time."""
 
+    removes_older_members = False
+    """True while this leader waits to raise the job's release to its own (see `repair.py`)."""
+    recruit: PeerId | None = None
+    """A peer to add as a voter even if the group is full, but only while this member leads."""
+    is_cancelled = False
+    """True if a user has asked this peer to cancel the job, and was allowed to."""
+    resumed_at: Position | None = None
+    """The parent branch's `position`, if this peer has opened this branch after a restart or a
+    suspension. The job may have failed while the machine was off, and that failed history can't
+    include this branch. `position` therefore reports this value for the time being.
+    """
+    resigned_term = 0
+    """The latest term in which `resign` was called."""
+    planned_term = 1
+    """The term in which the group was founded or woken from dormancy. Only a leader of a later
+    term counts as a takeover.
+    """
+    _takeovers = 0
+    """The number of takeovers since the job last made progress."""
+    _futile_takeovers = 0
+    """The length of the latest run of at least `FUTILE_TAKEOVERS` takeovers, or 0."""
+    _leading_term = 0
+    """The term in which this member is the leader. It is 0 if the member does not lead, or has
+    not yet applied the term's first entry.
+    """
+    _active_term = 0
+    """The term that was reported to `Hooks.took_over`, or 0 if that leadership has ended."""
+
     def __init__(
         self,
         journal: Journal,
@@ -184,8 +212,6 @@ class Replica:
         self.spec = spec
         self.key = key
         self.needs = needs or NeedTable()
-        self.removes_older_members = False
-        """True while this leader waits to raise the job's release to its own (see `repair.py`)."""
         self.revoked = revoked
         """A function that returns the peers whose membership of the grid was revoked."""
         self.job_state = JobState()
@@ -202,37 +228,12 @@ class Replica:
         Waking that task triggers a check at once.
         """
         self.closed = trio.Event()
-        self.recruit: PeerId | None = None
-        """A peer to add as a voter even if the group is full, but only while this member leads."""
-        self.is_cancelled = False
-        """True if a user has asked this peer to cancel the job, and was allowed to."""
-        self.resumed_at: Position | None = None
-        """The parent branch's `position`, if this peer has opened this branch after a restart or a
-        suspension. The job may have failed while the machine was off, and that failed history can't
-        include this branch. `position` therefore reports this value for the time being.
-        """
-        self.resigned_term = 0
-        """The latest term in which `resign` was called."""
-        self.planned_term = 1
-        """The term in which the group was founded or woken from dormancy. Only a leader of a later
-        term counts as a takeover.
-        """
-        self._takeovers = 0
-        """The number of takeovers since the job last made progress."""
-        self._futile_takeovers = 0
-        """The length of the latest run of at least `FUTILE_TAKEOVERS` takeovers, or 0."""
         self._enlister = enlister
         self._hooks = hooks
         self._collect = collect
         self._on_snapshot_loaded = settled
         self._clock = clock
         self._batch = Batch()
-        self._leading_term = 0
-        """The term in which this member is the leader. It is 0 if the member does not lead, or has
-        not yet applied the term's first entry.
-        """
-        self._active_term = 0
-        """The term that was reported to `Hooks.took_over`, or 0 if that leadership has ended."""
         self._stopping = trio.CancelScope()
         self._journal = journal
         self.raft, first_effects = _start_raft(journal, found, rng, clock())

@@ -49,6 +49,10 @@ STORAGE_REQUESTS: Final = *WORKSPACE_REQUESTS, wire.Files
 """The requests that the job's storage answers, unless an extension declares them."""
 _UNLOGGED: Final = wire.Ready, wire.Print, wire.Unlink, wire.FindPrinted
 """The other messages that leave no trace in the job's log."""
+_MALFORMED_FRAME: Final = (
+    "the driver broke the protocol: it sent a malformed frame. Unless the script writes to "
+    "file descriptors that it did not open, this is a bug in peergrid: please report it"
+)
 
 
 async def start_driver(place: Workspace, spec: JobSpec) -> tuple[Child, list[int]]:
@@ -106,12 +110,9 @@ async def serve_driver(
     handlers: dict[type, RequestHandler] = dict.fromkeys(STORAGE_REQUESTS, place.data.serve)
     for extension in extensions:
         handlers |= extension.requests
+    send = partial(post_body, place.spool, post)
     producer = Producer(
-        scheduler,
-        partial(post_body, place.spool, post),
-        nested=False,
-        replayer=scheduler.replayer,
-        actors=scheduler.actors,
+        scheduler, send, nested=False, replayer=scheduler.replayer, actors=scheduler.actors
     )
     is_clean = False
     began_s = trio.current_time()
@@ -138,13 +139,7 @@ async def serve_driver(
                     pass
                 case wire.Stage() if not scheduler.ledger.next_stage:
                     producer.handle(message, data)
-                    # This is the job's first stage. A new leader that finds no stage in the log
-                    # starts the job afresh, and no task may begin while that can still happen. We
-                    # therefore read no `Page` until the stage is committed.
-                    await scheduler.recorder.try_flush(patient=False)
-                    # If the leadership is lost, wait until that cancels this call.
-                    if scheduler.recorder.lost:
-                        await trio.sleep_forever()
+                    await _commit_first_stage(scheduler)
                 case _ if handler := handlers.get(type(message)):
                     nursery.start_soon(handler, post, message, data)
                 case _:
@@ -168,12 +163,19 @@ async def serve_driver(
             extension.script_ended(is_clean)
         if not scheduler.recorder.lost:
             producer.close()
-    return (
-        "the driver broke the protocol: it sent a malformed frame. Unless the script writes to "
-        "file descriptors that it did not open, this is a bug in peergrid: please report it"
-        if driver.why == "protocol"
-        else ""
-    )
+    return _MALFORMED_FRAME if driver.why == "protocol" else ""
+
+
+async def _commit_first_stage(scheduler: Scheduler) -> None:
+    """Wait until the job's first stage is committed, before which no `Page` may be read.
+
+    A new leader that finds no stage in the log starts the job afresh, and no task may begin while
+    that can still happen.
+    """
+    await scheduler.recorder.try_flush(patient=False)
+    # If the leadership is lost, wait until that cancels this call.
+    if scheduler.recorder.lost:
+        await trio.sleep_forever()
 
 
 def _arguments(

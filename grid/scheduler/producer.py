@@ -166,6 +166,19 @@ class Producer(StageOwner):
                 if self._replayer is not None:
                     # Later results must not wait for these tasks' places in the recorded order.
                     self._replayer.strike(index, lo, hi)
+            # The process has read `size` bytes of results, so that many more may be sent.
+            case wire.Consumed(stage, size):
+                index = self._stage(stage).index
+                delivery = self._deliveries.get(index)
+                if delivery is not None:
+                    delivery.consumed(size)
+                    self._flush(index)
+            case _:
+                self._handle_rare(message, body)
+
+    def _handle_rare(self, message: wire.Message, body: Payload) -> None:
+        """Do the work of `handle` for the frames that are not a part of each call."""
+        match message:
             # A progress bar asks for "DONE FAILED", and for the seconds left if it knows the total.
             case wire.CountEnded(request_id, stage) if self._lacks(stage):
                 self._post(wire.Reply(request_id, error=f"stage {stage} is not open"), b"")
@@ -217,13 +230,6 @@ class Producer(StageOwner):
             case wire.Same(request_id, ranges, difference) if not self._nested:
                 if self._replayer is not None:
                     self._replayer.same(request_id, ranges, difference)
-            # The process has read `size` bytes of results, so that many more may be sent.
-            case wire.Consumed(stage, size):
-                index = self._stage(stage).index
-                delivery = self._deliveries.get(index)
-                if delivery is not None:
-                    delivery.consumed(size)
-                    self._flush(index)
             case _:
                 raise RefusedError(f"a producer must not send a {type(message).__name__} message")
 

@@ -712,16 +712,7 @@ class CopyPlan:
                 or peer_state.asked_bytes + blob.size
                 <= min(ASKED_BYTES_PER_PEER_MAX, ASKED_S * self.bytes_per_s)
             ):
-                if blob.is_throttled_on(peer):
-                    self._throttled_bytes += blob.size
-                peer_state.asks += 1
-                peer_state.asked_bytes += blob.size
-                blob.asked[peer] = has_source
-                timeout_s = COPY_TIMEOUT_S + peer_state.asked_bytes / min(
-                    COPY_TIMEOUT_BYTES_PER_S, self.bytes_per_s / 4
-                )
-                self._asked[peer, name] = _Asked(now_s + timeout_s, now_s, peer_state.asked_bytes)
-                self._blobs_by_peer.setdefault(peer, {})[name] = None
+                self._note_request(name, blob, peer, has_source, now_s)
                 names_by_peer.setdefault(peer, []).append(name)
                 missing_copies -= copy_counts
             # Case 4: the peer is busy.
@@ -740,6 +731,22 @@ class CopyPlan:
             if blob.spread:  # A peer may become willing without any event, by a change of policy.
                 self._retry_s = min(self._retry_s, self._next_round_s(now_s))
             (self._queues[blob.rank] if hit_limit else self._blocked)[name] = None
+
+    def _note_request(
+        self, name: bytes, blob: _Blob, peer: PeerId, has_source: bool, now_s: float
+    ) -> None:
+        """Count a request to `peer` against the limits, and set its deadline."""
+        peer_state = self._peers[peer]
+        if blob.is_throttled_on(peer):
+            self._throttled_bytes += blob.size
+        peer_state.asks += 1
+        peer_state.asked_bytes += blob.size
+        blob.asked[peer] = has_source
+        timeout_s = COPY_TIMEOUT_S + peer_state.asked_bytes / min(
+            COPY_TIMEOUT_BYTES_PER_S, self.bytes_per_s / 4
+        )
+        self._asked[peer, name] = _Asked(now_s + timeout_s, now_s, peer_state.asked_bytes)
+        self._blobs_by_peer.setdefault(peer, {})[name] = None
 
     def _candidates(self, name: bytes, blob: _Blob, has_source: bool) -> Iterator[PeerId]:
         """Yield the peers that could be asked to keep a blob, best first. `has_source` says whether

@@ -310,13 +310,8 @@ class Dialler:
             initiate, credentials=self._credentials, purpose=purpose, expected=peer, ticket=ticket
         )
         candidates = list(addresses)
-        # `tried` holds addresses and the ids of relays. It starts with our own addresses, which
-        # lead back to us even if the peer has them too, as with Docker's bridge. Of the addresses
-        # in our hello, only those on our own interfaces count. The others are where members claim
-        # to see us, and a member could hide any peer from us by claiming to see us at its address.
-        own_hosts = self._network.own_hosts()
-        own_addresses = map(parse_address, self._credentials.describe().addresses)
-        tried: set[object] = {each for each in own_addresses if each and each[0] in own_hosts}
+        # This holds addresses and the ids of relays.
+        tried: set[object] = {*self._own_addresses()}
         began_s = head_start_began_s = trio.current_time()
         may_look_up = not ticket
 
@@ -362,6 +357,17 @@ class Dialler:
             raise _failure(peer, race.errors)
         self._book.learn_from(race.channel)
         return race.channel
+
+    def _own_addresses(self) -> list[Address]:
+        """Return the addresses that lead back to us even if a peer has them too, as with Docker.
+
+        Of the addresses in our hello, only those on our own interfaces count. The others are where
+        members claim to see us, and a member could hide any peer by claiming to see us at its
+        address.
+        """
+        own_hosts = self._network.own_hosts()
+        own_addresses = map(parse_address, self._credentials.describe().addresses)
+        return [each for each in own_addresses if each and each[0] in own_hosts]
 
     async def _located(self, peer: PeerId) -> list[Address]:
         try:

@@ -86,6 +86,19 @@ class Link:
     Any Trio task in the thread that runs the link is allowed to call `end` at any time.
     """
 
+    kept_there = False
+    """True if the other side's last ping said that it wants a permanent connection."""
+    finishing = False
+    """True once a `BYE` frame has been queued. New requests on this link will not be
+    answered.
+    """
+    why = ""
+    """The reason for which the link has ended or is ending."""
+    meter: Meter | None = None
+    """An optional meter, set by the owner, that measures the speed of this link's writes."""
+    tolerated_until_s = -math.inf
+    """A read that starts now doesn't give up before this time, even if `DEAD_S` has passed."""
+
     def __init__(
         self,
         channel: SecureChannel,
@@ -117,17 +130,7 @@ class Link:
         received.
         """
         self.kept = kept
-        self.kept_there = False
-        """True if the other side's last ping said that it wants a permanent connection."""
-        self.finishing = False
-        """True once a `BYE` frame has been queued. New requests on this link will not be
-        answered.
-        """
         self.ended = trio.Event()
-        self.why = ""
-        """The reason for which the link has ended or is ending."""
-        self.meter: Meter | None = None
-        """An optional meter, set by the owner, that measures the speed of this link's writes."""
         self.traffic = Traffic()
         """The totals to which this link adds. The owner may share one object between links."""
         self.on_path: Callable[[bytes], Awaitable[bytes]] | None = None
@@ -142,8 +145,6 @@ class Link:
         """
         self.on_stream: Callable[[Frame], None] | None = None
         """The handler of the frames of streams, which only a connection for blobs carries."""
-        self.tolerated_until_s = -math.inf
-        """A read that starts now doesn't give up before this time, even if `DEAD_S` has passed."""
         self._original = channel
         """The connection on which the link started."""
         self._replies_in_transit = 0

@@ -382,11 +382,9 @@ class Slots:
         `queued` maps each demand of tasks or of a reservation to its handler, and `bids` maps
         the other demands to their bids. `waiting` has the demands of both that are still competing.
         """
-        # Step 1: count and collect.
         self._promised = {}
         self._is_holding_back = False
         self._lent = NONE_LENT
-        has_coreless = False
         queued: _Queued = {}
         in_use: dict[Party, Resources] = {}
         queries: dict[Party, bool] = {}
@@ -412,7 +410,6 @@ class Slots:
         if self.reservations.by_job:
             # The counts above cover only tasks. The new ones cover the granted reservations too.
             free_slots, free_bytes = self._add_reservations(queued, in_use)
-            has_coreless = any(not each.needs.cpus for each in queued)
         bids = self._open_bids(queued, now_s)
         waiting = [*bids, *queued]
         # A lone job with one demand needs no order of turns.
@@ -424,8 +421,45 @@ class Slots:
             self._is_shrinking = free_slots < 0
             for each in self.runners:
                 _guarded(each, each.end_workers, busy_too=False)
+        has_given_out_memory = self._serve(
+            queued, bids, waiting, in_use, claimants, free_slots, free_bytes, now_s
+        )
+        if has_given_out_memory is None:
+            return
+        self.meter.read(now_s, in_use)
+        # A new task may allocate its declared memory before the next measurement, so any idle
+        # workers that hold that memory must end now.
+        if has_given_out_memory:
+            self._make_room(now_s)
+        # Step 3: queue ahead. A worker that always has its next batch queued never frees its slot,
+        # so this is allowed only while no other tasks wait, and no slot has to be given up.
+        if (
+            len(waiting) == 1
+            and not self._is_shrinking
+            and (only_runner := queued.get(waiting[0]))
+            and not isinstance(only_runner, Reservations)
+        ):
+            _guarded(only_runner, only_runner.feed_ahead, waiting[0].needs)
+
+    def _serve(
+        self,
+        queued: _Queued,
+        bids: dict[Demand, Bid],
+        waiting: list[Demand],
+        in_use: dict[Party, Resources],
+        claimants: Iterable[Party],
+        free_slots: int,
+        free_bytes: int,
+        now_s: float,
+    ) -> bool | None:
+        """Do step 2 of `_share`, and remove the served demands from `waiting`.
+
+        Return whether a task that declares memory has started, or None if `_share` must begin
+        again.
+        """
         has_given_out_memory = False
-        # Step 2: serve one winner at a time. The loop ends once only bids are waiting, because
+        has_coreless = self.reservations.by_job and any(not each.needs.cpus for each in queued)
+        # Serve one winner at a time. The loop ends once only bids are waiting, because
         # the slots that are left stay free for them anyway. A script with `--cpus 0` needs none.
         while (free_slots > 0 or has_coreless) and not queued.keys().isdisjoint(waiting):
             if claimants:
@@ -442,7 +476,7 @@ class Slots:
                     break
                 # Holding slots back for that job could deadlock, because the idle script may be
                 # waiting for the very tasks that would use them.
-                waiting = [each for each in waiting if queued.get(each) is not self.reservations]
+                waiting[:] = [each for each in waiting if queued.get(each) is not self.reservations]
                 self._is_holding_back = False
                 continue
             promised_before = demand.promised
@@ -459,7 +493,7 @@ class Slots:
                     # The grant changes which reservations compete: the owner's next one may now
                     # do so. We therefore begin again, and step 1 counts this one as in use.
                     self._fill_again = True
-                    return
+                    return None
             elif _guarded(handler, handler.feed, demand):
                 # The runner has started a task or been promised one, and goes to the back.
                 self.runners.remove(handler)
@@ -472,38 +506,28 @@ class Slots:
                 # The runner can't use its turn, so the resources stay free for the others.
                 waiting.remove(demand)
                 continue
-            # Charge the winner for one task, whether that has started or is only promised.
-            party = demand.party
-            cpus = min(demand.needs.cpus, self.total)
-            free_slots -= cpus
+            free_slots -= self._charge(demand, promised_before, waiting)
             free_bytes -= demand.needs.memory_bytes
-            if demand.promised > promised_before:
-                self._promised[party] = self._promised.get(party, 0) + cpus
-            for name, turns in self._turns.items():
-                if amount := cpus if name == "cpus" else getattr(demand.needs, name):
-                    turns.took(party, amount)
-            if demand.awaits_exits:
-                # `grant` or `feed` found that idle workers still hold GPUs that the winner needs.
-                # No other task may take a free GPU while those workers exit.
-                waiting = [each for each in waiting if not each.needs.gpus]
-            elif demand.promised >= demand.tasks:
-                # `feed` lowers `demand.tasks` with each start, so this means that every task has
-                # either started or got its promise.
-                waiting.remove(demand)
-        self.meter.read(now_s, in_use)
-        # A new task may allocate its declared memory before the next measurement, so any idle
-        # workers that hold that memory must end now.
-        if has_given_out_memory:
-            self._make_room(now_s)
-        # Step 3: queue ahead. A worker that always has its next batch queued never frees its slot,
-        # so this is allowed only while no other tasks wait, and no slot has to be given up.
-        if (
-            len(waiting) == 1
-            and not self._is_shrinking
-            and (only_runner := queued.get(waiting[0]))
-            and not isinstance(only_runner, Reservations)
-        ):
-            _guarded(only_runner, only_runner.feed_ahead, waiting[0].needs)
+        return has_given_out_memory
+
+    def _charge(self, demand: Demand, promised_before: int, waiting: list[Demand]) -> int:
+        """Charge a winner for one task, started or only promised, and return the task's slots."""
+        party = demand.party
+        cpus = min(demand.needs.cpus, self.total)
+        if demand.promised > promised_before:
+            self._promised[party] = self._promised.get(party, 0) + cpus
+        for name, turns in self._turns.items():
+            if amount := cpus if name == "cpus" else getattr(demand.needs, name):
+                turns.took(party, amount)
+        if demand.awaits_exits:
+            # `grant` or `feed` found that idle workers still hold GPUs that the winner needs.
+            # No other task may take a free GPU while those workers exit.
+            waiting[:] = [each for each in waiting if not each.needs.gpus]
+        elif demand.promised >= demand.tasks:
+            # `feed` lowers `demand.tasks` with each start, so this means that every task has
+            # either started or got its promise.
+            waiting.remove(demand)
+        return cpus
 
     def _awaits_lender(self, waiting: list[Demand], queued: _Queued) -> bool:
         """Return True if a script is idle, and a queued job can't fit however many tasks end."""

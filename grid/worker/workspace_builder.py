@@ -33,8 +33,8 @@ import json
 import logging
 import math
 import os
-from collections.abc import AsyncIterator, Hashable
-from contextlib import ExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Hashable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -138,48 +138,25 @@ async def open_workspace(
     A trial only tests whether the job could start here. `caller` is the user's own process, if that
     runs the script through `grid.connect`. `data` gives access to the job's blobs.
 
-    Raises:
-
-    - RefusedError if this peer refuses the job, or can't load its compiled code.
-    - EnvironmentFailed if the job's packages can't be installed.
-    - WorkerStartError if the job's processes can't start, or its commands' program is missing.
-    - FolderError if this machine can't work in the folder of a job with `--in-place`.
-    - PeerError if a file can't be downloaded.
-    - OSError if the disk fails.
+    Raises RefusedError if this peer refuses the job or can't load its compiled code,
+    EnvironmentFailed if the packages can't be installed, WorkerStartError if the job's processes or
+    its program can't start, FolderError if this machine can't work in the folder of a job with
+    `--in-place`, PeerError if a file can't be downloaded, and OSError if the disk fails.
     """
-    from grid.worker import private_sqlglot
-
     await check_runnable(job, spec, services, caller)
     is_trial = epoch == 0
     marker = services.marker(job, spec)
     if inherited is not None:
         spec = msgspec.structs.replace(spec, inputs=inherited.inputs, lay_out=True)
-    # The script that leads a shell needs neither its packages nor its program. Only the job's first
-    # start has to try them, so that a shell which can start nowhere fails instead of waiting.
-    # Nor does the script of other commands, unless this machine is alone and may yet get slots.
-    runs_elsewhere = not services.slots.total and any(each != services.me for each in spec.replicas)
-    is_unused = bool(spec.is_batch and spec.lock and runs_elsewhere)
-    is_bare = services.has_calls(job) if services.only_leads(spec) else is_unused
-    if is_bare:
+    if is_bare := _is_bare(job, spec, services):
         spec = msgspec.structs.replace(spec, lock=None, wheels=(), argv=())
     decrypted = decrypt_env(spec, key)
     sandbox_spec, spare = await _choose_sandbox(spec, services, caller)
     builder = _Builder(job, spec, services, data, sandbox_spec, spare)
-    workspace = None
     # The job's blobs stay pinned (safe from deletion) until its last workspace here has closed.
     services.pin_users.append(data.owner)
     try:
-        builder.use_cache()
-        environment = (
-            caller.environment
-            if caller
-            else await _prepare_environment(spec, services, data, builder.folder)
-        )
-        builder.hold(environment)
-        # A process that has called `grid.connect` fetches sqlglot itself when it runs a query. Its
-        # workers find that copy, unless they are in a sandbox.
-        if sandbox_spec or not caller:
-            environment = await private_sqlglot.provide(environment, job, spec, services)
+        environment = await builder.prepare_packages(caller)
         # Workers normally import modules from the caller's own folders. The sandbox hides private
         # places, such as the user's home, and any folder that contains one, unless the machine's
         # owner has shared it. If the caller imports from such a folder, we go on as if there were
@@ -195,7 +172,7 @@ async def open_workspace(
             builder.lease = FolderLease(marker, services.me, leads)
             await builder.lease.take(services.folder_leases_of(job))
             nursery.start_soon(builder.lease.keep, processes.expire_after)
-        # A trial is not registered among the job's workspaces, nor as the newest of them.
+        # A trial is not registered among the job's workspaces.
         open_workspaces = [] if is_trial else services.workspaces_of(job)
         runner = builder.start_runner(processes, scheduler, nursery)
         # Without the packages no task may run here, even if `grid set` gives this machine slots.
@@ -214,18 +191,39 @@ async def open_workspace(
             spec,
             open_workspaces,
         )
-        open_workspaces.append(workspace)
-        if not is_trial:
-            services.open[job] = workspace
-        yield workspace
+        with _registered(workspace, services, is_trial):
+            yield workspace
     finally:
-        if workspace is not None and not is_trial:
+        await builder.aclose()
+
+
+def _is_bare(job: JobId, spec: JobSpec, services: Services) -> bool:
+    """Return whether the job can do without its packages and its program on this machine.
+
+    The script that leads a shell needs neither. Only the job's first start has to try them, so that
+    a shell which can start nowhere fails instead of waiting. Nor does the script of other commands,
+    unless this machine is alone and may yet get slots.
+    """
+    runs_elsewhere = not services.slots.total and any(each != services.me for each in spec.replicas)
+    is_unused = bool(spec.is_batch and spec.lock and runs_elsewhere)
+    return services.has_calls(job) if services.only_leads(spec) else is_unused
+
+
+@contextmanager
+def _registered(workspace: Workspace, services: Services, is_trial: bool) -> Iterator[None]:
+    """Count `workspace` among its job's, and as the newest of them, while the block runs."""
+    workspace.family.append(workspace)
+    if not is_trial:
+        services.open[workspace.job] = workspace
+    try:
+        yield
+    finally:
+        if not is_trial:
             workspace.family.remove(workspace)
             if workspace.family:
-                services.open[job] = workspace.family[-1]
+                services.open[workspace.job] = workspace.family[-1]
             else:
-                del services.open[job]
-        await builder.aclose()
+                del services.open[workspace.job]
 
 
 class _Builder:
@@ -293,6 +291,24 @@ class _Builder:
             self._leases.callback(self._services.slots.pool.spares.expect, latest)
         else:
             self._leases.callback(environment.release)
+
+    async def prepare_packages(self, caller: Caller | None) -> Environment:
+        """Return the environment of the job's processes, and keep it from being removed."""
+        from grid.worker import private_sqlglot
+
+        spec, services = self._spec, self._services
+        self.use_cache()
+        environment = (
+            caller.environment
+            if caller
+            else await _prepare_environment(spec, services, self._data, self.folder)
+        )
+        self.hold(environment)
+        # A process that has called `grid.connect` fetches sqlglot itself when it runs a query. Its
+        # workers find that copy, unless they are in a sandbox.
+        if self._sandbox_spec or not caller:
+            environment = await private_sqlglot.provide(environment, self._job, spec, services)
+        return environment
 
     async def place_files(
         self, leads: bool, inherited: Inherited | None, decrypted: _Variables

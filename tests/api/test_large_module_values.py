@@ -1,6 +1,6 @@
 """Tests that tasks see a script's in-place changes to the large values of its own modules.
 
-The numbered rules are those in the docstring of `grid/api/settings/finding/watched_values.py`.
+The numbered rules are those in the docstring of `grid/api/settings/values/watched_values.py`.
 """
 
 import textwrap
@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from grid.api.settings.finding import checksums, watched_values
-from grid.api.settings.finding.object_graph import checksum_of
-from grid.api.settings.finding.watched_values import (
+from grid.api.settings.values import checksums, watched_values
+from grid.api.settings.values.object_graph import checksum_of
+from grid.api.settings.values.watched_values import (
     COSTLY_CHECKS_MIN,
     UNCHANGED_CHECKS_MIN,
     WatchedValue,
@@ -92,7 +92,7 @@ class Reader:
 
 COUNTING = """
 import collections, types, grid, lib
-from grid.api.settings.finding import watched_values
+from grid.api.settings.values import watched_values
 
 def count_reads():
     "Count the reads of each value, with a clock that advances only during those."

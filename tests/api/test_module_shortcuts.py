@@ -5,7 +5,7 @@ import textwrap
 import pytest
 
 from grid.api.settings import contents
-from grid.api.settings.finding.object_graph import BATCH_NODES_MIN
+from grid.api.settings.values.object_graph import BATCH_NODES_MIN
 from tests.api.test_embedded import run
 from tests.api.test_module_changes import output
 

@@ -16,7 +16,7 @@ import pytest
 
 from cli.errors import Failure
 from cli.history import History, Record
-from grid.protocol.job import APPENDED_UNSEEN, MAYBE_UNSEEN
+from grid.protocol.job import Origin
 from grid.storage.blobs.blob import blob_id
 from tests.cli import downloading
 from tests.cli.test_staging import JOB, ONE, TIME_NS, Machine, contents, file, machine, out
@@ -26,7 +26,10 @@ pytestmark = pytest.mark.slow
 
 __all__ = ["machine", "out"]
 
-APPENDED, MAYBE = (stat.S_IFREG | 0o666 | flag for flag in (APPENDED_UNSEEN, MAYBE_UNSEEN))
+APPENDED, MAYBE = (
+    stat.S_IFREG | 0o666 | flag
+    for flag in (Origin.BEGUN_BY_APPENDING.value, Origin.MAY_HAVE_BUILT_ON.value)
+)
 ASIDE = f"grid-{JOB[:8]}"
 
 

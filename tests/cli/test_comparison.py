@@ -15,7 +15,7 @@ from cli.errors import Failure
 from cli.history import History, Kind, Originals, Record
 from grid.ipc.answers.jobs import Description, EarlierJob
 from grid.packing.versions import Version, stamps
-from grid.protocol.job import APPENDED, APPENDED_UNSEEN
+from grid.protocol.job import Origin
 from grid.protocol.traits import Trait
 from tests.cli.test_aside import offered, warnings
 
@@ -141,7 +141,7 @@ def test_output_of_a_job_that_ran_at_the_same_time_is_kept(desk):
 def test_input_that_was_rewritten_unchanged_leaves_another_jobs_rows(desk):
     desk.write({"r": b"0\n"})
     first, second = desk.submit("r"), desk.submit("r")
-    desk.fetch(first, {"r": b"0\n1\n"}, APPENDED)
+    desk.fetch(first, {"r": b"0\n1\n"}, Origin.APPENDED_TO_SENT.value)
     desk.fetch(second, {"r": b"0\n"})
     assert desk.files() == {"r": b"0\n1\n"}
 
@@ -150,7 +150,9 @@ def test_shell_never_displaces_an_edit(desk):
     desk.write({"a": b"old", "b": b"old"})
     job = shell(desk, "a", "b")
     desk.write({"a": b"old, own"})
-    desk.fetch(desk.retry(job), {"a": b"old, shell", "b": b"old, shell"}, APPENDED)
+    desk.fetch(
+        desk.retry(job), {"a": b"old, shell", "b": b"old, shell"}, Origin.APPENDED_TO_SENT.value
+    )
     assert desk.files() == {"a": b"old, own", "aside/a": b"old, shell", "b": b"old, shell"}
 
 
@@ -180,7 +182,11 @@ def test_appended_rows_are_each_kept_once(desk, rows, is_sent):
         desk.write({"r.csv": base})
     jobs = [desk.submit(*["r.csv"] * is_sent) for _ in rows]
     for job, row in [*zip(jobs, rows, strict=True)] * 2:
-        desk.fetch(job, {"r.csv": base + row}, APPENDED if is_sent else APPENDED_UNSEEN)
+        desk.fetch(
+            job,
+            {"r.csv": base + row},
+            Origin.APPENDED_TO_SENT.value if is_sent else Origin.BEGUN_BY_APPENDING.value,
+        )
     assert desk.files() == {"r.csv": base + b"".join(rows)}
 
 
@@ -190,7 +196,7 @@ def test_appended_rows_are_each_kept_once(desk, rows, is_sent):
 )
 def test_jobs_that_each_begin_a_table_leave_one_header(desk, name, first_line, count):
     for job, row in [(desk.submit(), b"1,1\n"), (desk.submit(), b"2,2\n")]:
-        desk.fetch(job, {name: first_line + row}, APPENDED_UNSEEN)
+        desk.fetch(job, {name: first_line + row}, Origin.BEGUN_BY_APPENDING.value)
     assert desk.files() == {name: first_line + b"1,1\n" + first_line * (count - 1) + b"2,2\n"}
 
 
@@ -209,7 +215,7 @@ def test_rows_that_a_later_step_has_inherited_are_not_doubled(desk, order):
     first = desk.submit("r")
     second = desk.submit("r", after=[EarlierJob(first.id, "first", must_succeed=True, folder=".")])
     for job, data in [(first, b"0\n1\n"), (second, b"0\n1\n2\n")][::order]:
-        desk.fetch(job, {"r": data}, APPENDED)
+        desk.fetch(job, {"r": data}, Origin.APPENDED_TO_SENT.value)
     assert desk.files() == {"r": b"0\n1\n2\n"}
 
 
@@ -222,14 +228,14 @@ def test_rows_that_a_later_step_has_joined_arrive_once_in_any_order(tmp_path, ro
         desk = Desk(tmp_path.resolve() / str(number))
         desk.write({"r": base} if is_sent else {"other": b""})
         first, second, later = step_after_two(desk, *["r"] * is_sent)
-        mark = APPENDED if is_sent else APPENDED_UNSEEN
+        mark = Origin.APPENDED_TO_SENT.value if is_sent else Origin.BEGUN_BY_APPENDING.value
         downloads = {
             "a": (first, {"r": base + rows[0]}, mark),
             "b": (second, {"r": base + rows[1]}, mark),
             "c": (
                 later,
                 {"r": base + b"".join(rows)},
-                APPENDED,
+                Origin.APPENDED_TO_SENT.value,
             ),
         }
         for step in order:
@@ -253,28 +259,28 @@ def step_after_two(desk, *sent):
 def test_joined_records_stay_whole_although_they_share_lines(desk):
     desk.write({"r": b"0\n"})
     _, second, later = step_after_two(desk, "r")
-    desk.fetch(second, {"r": b"0\n>b\nX\nZ\n"}, APPENDED)
+    desk.fetch(second, {"r": b"0\n>b\nX\nZ\n"}, Origin.APPENDED_TO_SENT.value)
     desk.write({"r": b"0\n>b\nX\nZ\n>m\n"})
-    desk.fetch(later, {"r": b"0\n>a\nX\nY\n>b\nX\nZ\n>c\n"}, APPENDED)
+    desk.fetch(later, {"r": b"0\n>a\nX\nY\n>b\nX\nZ\n>c\n"}, Origin.APPENDED_TO_SENT.value)
     assert desk.files() == {"r": b"0\n>b\nX\nZ\n>m\n>a\nX\nY\n>c\n"}
 
 
 def test_joined_rows_that_could_be_part_of_another_record_keep_both_versions(desk):
     desk.write({"r": b"0\n"})
     _, second, later = step_after_two(desk, "r")
-    desk.fetch(second, {"r": b"0\nX\n"}, APPENDED)
+    desk.fetch(second, {"r": b"0\nX\n"}, Origin.APPENDED_TO_SENT.value)
     joined = b"0\n>a\nX\nY\nX\n>c\n"
     desk.write({"r": b"0\nX\n>m\n"})
-    desk.fetch(later, {"r": joined}, APPENDED)
+    desk.fetch(later, {"r": joined}, Origin.APPENDED_TO_SENT.value)
     assert desk.files() == {"r": joined, "aside/previous/r": b"0\nX\n>m\n"}
 
 
 def test_joined_table_that_was_not_sent_keeps_one_header_and_the_users_equal_row(desk):
     first, second, later = step_after_two(desk)
-    desk.fetch(second, {"r.csv": b"who\nb\n"}, APPENDED_UNSEEN)
-    desk.fetch(first, {"r.csv": b"who\na\n"}, APPENDED_UNSEEN)
+    desk.fetch(second, {"r.csv": b"who\nb\n"}, Origin.BEGUN_BY_APPENDING.value)
+    desk.fetch(first, {"r.csv": b"who\na\n"}, Origin.BEGUN_BY_APPENDING.value)
     desk.write({"r.csv": b"who\nb\na\nc\n"})
-    desk.fetch(later, {"r.csv": b"who\na\nb\nc\n"}, APPENDED)
+    desk.fetch(later, {"r.csv": b"who\na\nb\nc\n"}, Origin.APPENDED_TO_SENT.value)
     assert desk.files() == {"r.csv": b"who\nb\na\nc\nc\n"}
 
 

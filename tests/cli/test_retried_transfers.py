@@ -7,7 +7,7 @@ import pytest
 from cli.history import History, Kind
 from grid.ipc.terminal import FINAL_RECEIPT
 from grid.packing.versions import Version
-from grid.protocol.job import APPENDED, APPENDED_UNSEEN
+from grid.protocol.job import Origin
 from tests.cli.test_comparison import Desk, shell
 
 
@@ -40,7 +40,7 @@ def test_early_copy_is_shared_with_a_retry_unless_the_shell_was_lost(desk, recei
 def test_retry_does_not_add_its_rows_to_an_early_copy_of_them(desk, submit, rows):
     job = submit(desk)
     copy_early(desk, job, "log", b"1\n")
-    desk.fetch(desk.retry(job), {"log": rows}, APPENDED_UNSEEN)
+    desk.fetch(desk.retry(job), {"log": rows}, Origin.BEGUN_BY_APPENDING.value)
     assert desk.files() == {"log": rows}
 
 
@@ -48,5 +48,5 @@ def test_lines_that_were_copied_home_from_a_shell_are_no_conflict(desk):
     desk.write({"a": b"old\n"})
     job = shell(desk, "a")
     desk.write({"a": b"old\nnew\n"})
-    desk.fetch(job, {"a": b"old\nnew\n"}, APPENDED)
+    desk.fetch(job, {"a": b"old\nnew\n"}, Origin.APPENDED_TO_SENT.value)
     assert desk.files() == {"a": b"old\nnew\n"}

@@ -3,7 +3,7 @@
 import pytest
 
 from grid.ipc.errors import PackError
-from grid.ipc.patterns import WITHHELD
+from grid.ipc.unsent_facts import Claim, Fact
 from grid.packing import credentials
 from tests.packing.test_commands import read
 from tests.packing.test_pack import desk, members, packed, write
@@ -57,7 +57,7 @@ def test_only_its_own_name_sends_a_key(desk, code, options):
     write(desk, "settings.yaml", "identity: data/deploy.txt\n")
     submission = packed(desk, code, **options)
     assert "data/deploy.txt" not in members(submission)
-    assert f"{WITHHELD}data/deploy.txt" in names(submission)
+    assert Fact("data/deploy.txt", claim=Claim.WITHHELD).text in names(submission)
     assert "add --file data/deploy.txt" in " ".join(submission.notes)
     files = [*options.get("files", ()), "data/deploy.txt"]
     assert "data/deploy.txt" in members(packed(desk, code, **{**options, "files": files}))

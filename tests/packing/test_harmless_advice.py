@@ -2,7 +2,7 @@
 
 import pytest
 
-from grid.ipc.patterns import OUTSIDE, WITHHELD
+from grid.ipc.unsent_facts import Claim, Fact
 from grid.packing import downloads, tarball
 from tests.packing.test_pack import desk, packed, write
 from tests.packing.test_sent_line import of_shell, offered
@@ -20,7 +20,7 @@ def test_folder_with_a_key_is_not_offered(desk):
     write(desk, "deploy/server.pem", KEY)
     submission = of_shell()
     assert offered(submission) == []
-    assert f"{WITHHELD}deploy/server.pem" in names(submission)
+    assert Fact("deploy/server.pem", claim=Claim.WITHHELD).text in names(submission)
 
 
 def test_secrets_that_the_job_does_not_mention_are_not_named(desk):
@@ -40,13 +40,15 @@ def test_link_to_the_home_is_not_offered(desk, monkeypatch):
     monkeypatch.setenv("HOME", str(desk.parent / "ann"))
     (desk / "mine").symlink_to("../ann")
     submission = packed(desk, "import os; os.listdir('mine')")
-    assert f"{WITHHELD}mine" in names(submission)
+    assert Fact("mine", claim=Claim.WITHHELD).text in names(submission)
     assert "--file mine" not in " ".join(submission.notes)
 
 
 def test_key_above_the_project_is_not_offered(desk):
     write(desk, "../server.txt", KEY)
-    assert f"{WITHHELD}server.txt" in names(packed(desk, "open('../server.txt')"))
+    assert Fact("server.txt", claim=Claim.WITHHELD).text in names(
+        packed(desk, "open('../server.txt')")
+    )
 
 
 def test_large_folder_with_a_key_is_not_offered(desk, monkeypatch):
@@ -66,4 +68,4 @@ def test_empty_folder_from_an_earlier_job_does_not_fail_the_next(desk, monkeypat
 def test_program_learns_only_which_of_its_own_names_are_above(desk):
     fill(desk, "../here.toml", "../private.txt")
     listed = names(packed(desk, "NAMES = 'here.toml', 'nowhere.toml'", as_is=True))
-    assert listed == {f"{OUTSIDE}./here.toml"}
+    assert listed == {Fact("here.toml", claim=Claim.OUTSIDE, is_searched=True).text}

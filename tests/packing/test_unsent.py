@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import os
 import shutil
 import sqlite3
@@ -15,6 +17,7 @@ import pytest
 from cli.submitting import slurm_scripts
 from cli.submitting.submit_options import SubmitFlags
 from grid.ipc import project_listing
+from grid.ipc.unsent_facts import Claim, Fact, Shape
 from grid.packing import credentials, tarball, unsent
 from grid.packing.commands.pack import pack_command
 from grid.packing.pack import Submission
@@ -39,7 +42,7 @@ def listing_of(submission: Submission) -> project_listing.Listing:
 def names(submission: Submission) -> set[str]:
     """Return all names and entries, without the working folder's name at their start."""
     listing = listing_of(submission)
-    listed = [*listing.entries, *(name for name, _ in listing.unsent_below())]
+    listed = [*(fact.text for fact in listing.facts), *(name for name, _ in listing.unsent_below())]
     assert len(listed) == len(set(listed))
     return {name.replace(f"{submission.cwd}/", "", 1) for name in listed}
 
@@ -90,8 +93,21 @@ def test_the_order_names_only_what_the_job_knows_of(desk: Path) -> None:
 
 
 def test_a_list_that_an_earlier_release_has_stored_opens() -> None:
-    listing = project_listing.Listing(b'["desk/a.csv", "desk/data/"]')
-    assert (listing.entries, listing.count) == (["desk/a.csv", "desk/data/"], 0)
+    stored = {
+        "desk/a.csv": Fact("desk/a.csv"),
+        "desk/data/": Fact("desk/data", Shape.CLOSED),
+        "./ann/*": Fact("ann", Shape.HAS_HASHED, is_searched=True),
+        ".//desk/b.csv": Fact("desk/b.csv", claim=Claim.LINKED),
+        ".///outside//data/": Fact("/data", Shape.CLOSED, Claim.OUTSIDE),
+        ".///outside/./~/x": Fact("~/x", claim=Claim.OUTSIDE, is_searched=True),
+        ".///absent/desk/*": Fact("desk/*", claim=Claim.ABSENT),
+    }
+    digest = hashlib.blake2s(b"5a./ann/.out/.", digest_size=12).hexdigest()
+    texts = [*stored, f".///hashed/{digest}", ".///salt/5a"]
+    listing = project_listing.Listing(json.dumps(texts).encode())
+    assert ([*listing.facts], listing.count) == ([*stored.values()], 0)
+    assert listing.has(Fact("ann/.out", Shape.EMPTY_FOLDER, is_searched=True))
+    assert not listing.has(Fact("ann/.out"))
 
 
 def test_own_files_of_commands_are_marked_as_inputs(desk: Path) -> None:

@@ -25,8 +25,8 @@ from importlib.machinery import PathFinder
 from typing import Any, Final
 
 from grid.api.pickling.module_origin import is_own as is_own_file
-from grid.api.settings.finding.watched_values import Target
 from grid.api.settings.sources import SOURCES
+from grid.api.settings.values.watched_values import Target
 
 PARSED_MAX: Final = 1_024
 """The number of modules, classes and functions whose statements are remembered."""

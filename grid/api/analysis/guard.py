@@ -152,8 +152,7 @@ class Guard:
         self._mentioned_names = {self._name} | mentioned(uses.codes)
         """The function's name, and all names that its code mentions."""
         self._has_warned_of_loss = False
-        """True once the warning `_MAY_BE_LOST` has been given, for any variable or argument.
-        """
+        """True once the warning `_MAY_BE_LOST` has been given, for any variable or argument."""
         self._argument_views = {
             name: View(paths, read_attributes) for name, paths in argument_paths.items()
         }
@@ -177,13 +176,11 @@ class Guard:
                 # `is_plain` leaves out pandas objects and the length of a defaultdict. Tasks often
                 # change those harmlessly, so they must not cause an error.
                 if name in sure_paths:
-                    checks.append(
-                        _Check(View(sure_paths[name], ()).watch(get_value, is_plain=True), _LOST)
-                    )
+                    view = View(sure_paths[name], ())
+                    checks.append(_Check(view.watch(get_value, is_plain=True), _LOST))
                 if name in possible_paths:
-                    checks.append(
-                        _variable_check(get_value, View(possible_paths[name], read_attributes))
-                    )
+                    view = View(possible_paths[name], read_attributes)
+                    checks.append(_variable_check(get_value, view))
                 if ways := self._library_plan.variables.get(name):
                     # Search containers, but not the attributes of the script's own objects.
                     for thing in library_updates.objects_in(get_value(), attributes=False):

@@ -25,12 +25,12 @@ from grid.api.folders import outside_writes
 from grid.api.pickling import paths
 from grid.api.settings import contents
 from grid.api.settings.advice import use_setup
-from grid.api.settings.finding.object_graph import DEFINITION, OPAQUE, ROLES, Node
-from grid.api.settings.finding.reach import Reach
-from grid.api.settings.finding.watched_values import Target, WatchedValue, label_of
 from grid.api.settings.module_snapshot import Change
 from grid.api.settings.modules import MODULES
+from grid.api.settings.reach import Reach
 from grid.api.settings.sending import addresses
+from grid.api.settings.values.object_graph import DEFINITION, OPAQUE, ROLES, Node
+from grid.api.settings.values.watched_values import Target, WatchedValue, label_of
 
 SUMMARY: Final = "module summary 2"
 """The key of the entry in the process state. It is no part of a function's identity."""

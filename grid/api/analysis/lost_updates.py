@@ -218,15 +218,7 @@ def _plan_checks(
     reseeded_names = _generator_names(uses)
     function_name = getattr(function, "__qualname__", "")
     # A generator deep inside a large package is reseeded too, but the user needn't hear of it.
-    announced_names = set(reseeded_names) - uses.incidental
-    if announced_names and function_name not in _notified:
-        _notified.add(function_name)
-        generator_names = ", ".join(sorted(set(map(plain, announced_names))))
-        tell(
-            f"{function_name} draws from {generator_names}, which is reseeded for each task, "
-            "so the random numbers differ from those of a plain loop. "
-            "If they must match, give each call its own seed and generator"
-        )
+    _tell_of_reseeding(function_name, set(reseeded_names) - uses.incidental)
     if os.environ.get(SETTING) == "0":
         return {NAME: ((), reseeded_names)} if reseeded_names else {}
     # Finding the script's later reads means parsing its source, so that is done only on demand.
@@ -267,6 +259,17 @@ def _plan_checks(
     if watched_names or marks:
         entries[DOUBTFUL] = tuple(name for name in watched_names if name not in sure_paths), marks
     return {NAME: (watched_names, reseeded_names), **entries} if reseeded_names or entries else {}
+
+
+def _tell_of_reseeding(function_name: str, announced_names: set[str]) -> None:
+    if announced_names and function_name not in _notified:
+        _notified.add(function_name)
+        generator_names = ", ".join(sorted(set(map(plain, announced_names))))
+        tell(
+            f"{function_name} draws from {generator_names}, which is reseeded for each task, "
+            "so the random numbers differ from those of a plain loop. "
+            "If they must match, give each call its own seed and generator"
+        )
 
 
 _notified: set[str] = set()

@@ -27,7 +27,7 @@ from typing import Any, Final, cast
 
 from grid.api.analysis import drawn_values
 from grid.api.module_lookup import top_package
-from grid.api.settings.finding.watched_values import Target
+from grid.api.settings.values.watched_values import Target
 
 RECORD_BYTES_MAX: Final = 64 << 10
 """The size of the values that are remembered. Each snapshot of the job's log contains them."""

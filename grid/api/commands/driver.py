@@ -67,35 +67,15 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         lines = revise([line.lstrip() for line in file])
     assert folder.current is not None, "a batch job has no copy of its folder"
 
-    # 1. Adapt the merging of files. `arrivals` merges the files that come with tasks' results into
-    # this process's folder. Given a list, it collects conflicts there instead of raising them, so
-    # that a conflict fails only its own command.
     conflicts: list[str] = []
-    arrivals = folder.current.copy.arrivals
-    own_files = OwnFiles(lines, arrivals.root)
-    # This folder lacks the commands' own files, so `arrivals` must be told that they are inputs.
-    arrivals.conflicts, arrivals.inputs = conflicts, own_files.names
-    # `check_miss` warns if a command looked for another's own file. `is_log` recognizes Slurm's
-    # output files, which the grid has written and not the command.
-    arrivals.check_miss, arrivals.siblings.is_log = own_files.check_miss, own_files.is_log
     missed: list[str] = []
+    arrivals = folder.current.copy.arrivals
+    own_files = _adapt_merging(arrivals, lines, conflicts)
     if pace.limit == 1:
         arrivals.siblings.missed = missed
+    _adapt_reuse_and_placement()
 
-    # 2. Adapt `--reuse`. The `judge` exists only with that option, and decides which results of an
-    # earlier job (described by `book`) to keep. It gets two functions: one returns a command's
-    # item, and the other says whether a result is a failure.
-    if (judge := current().judge) is not None:
-        judge.commands = (
-            partial(_reusable_item, judge.book),
-            lambda result: result.ended.status != 0,
-        )
-
-    # 3. Adapt placement. The scheduler prefers machines that have the files which a task's argument
-    # names. Here the argument is a line of the plan, so the paths must be extracted from it.
-    input_reads.paths_in = _input_paths
-
-    # 4. Run the commands, and print their output in order.
+    # Run the commands, and print their output in order.
     stage = CommandStage(settings, pace, lines)
     early_output = None
     if current().setup.is_resumable and not settings.has_items:
@@ -108,12 +88,7 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         unfinished -= 1
         # A failed command is an ordinary result. An exception means that its task failed instead.
         if isinstance(result, Exception):
-            from grid.api.commands.slurm import runs
-
-            status = process.TIMED_OUT if isinstance(result, TaskTimeout) else GRID_FAILED
-            result = task.Result(process.Ended(status, str(result).partition("\n")[0]))
-            # A Slurm script's output was lost with its task, so write the reason into its file.
-            runs.report_loss(plan.read_call(lines[position]), position, result.ended.why)
+            result = _lost(result, lines[position], position)
         status, why, out, err = result.ended
         if early_output is not None:
             out, err = early_output.rest(out, err)
@@ -148,7 +123,39 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         with open(f"{arrivals.root}/{REMOVED_INPUTS}", "wb") as listed:
             listed.write(os.fsencode("\0".join(own_files.wholly_removed(removed))))
 
-    # 5. Print the summary.
+    _tell_summary(stage, len(lines), failures, stopped, unfinished)
+    return FAILED if failures else status
+
+
+def _adapt_reuse_and_placement() -> None:
+    # The `judge` exists only with `--reuse`, and decides which results of an
+    # earlier job (described by `book`) to keep. It gets two functions: one returns a command's
+    # item, and the other says whether a result is a failure.
+    if (judge := current().judge) is not None:
+        judge.commands = (
+            partial(_reusable_item, judge.book),
+            lambda result: result.ended.status != 0,
+        )
+
+    # The scheduler prefers machines that have the files which a task's argument
+    # names. Here the argument is a line of the plan, so the paths must be extracted from it.
+    input_reads.paths_in = _input_paths
+
+
+def _lost(error: Exception, line: str, position: int) -> task.Result:
+    """Return the result of a command whose task has failed with `error`."""
+    from grid.api.commands.slurm import runs
+
+    status = process.TIMED_OUT if isinstance(error, TaskTimeout) else GRID_FAILED
+    result = task.Result(process.Ended(status, str(error).partition("\n")[0]))
+    # A Slurm script's output was lost with its task, so write the reason into its file.
+    runs.report_loss(plan.read_call(line), position, result.ended.why)
+    return result
+
+
+def _tell_summary(
+    stage: CommandStage, total: int, failures: list[str], stopped: int, unfinished: int
+) -> None:
     # Only a mixture of systems is worth a note.
     if 0 < (on_macos := outside_writes.current.macos_results) < stage.returned:
         tell(
@@ -157,7 +164,7 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
             "machines with --tag"
         )
     if failures:
-        tell("\n".join([f"{len(failures):,} of {len(lines):,} commands failed:", *failures]))
+        tell("\n".join([f"{len(failures):,} of {total:,} commands failed:", *failures]))
     if stopped:
         setup = current().setup
         where = "the job's folder" if setup.in_place else unfinished_folder(setup.job)
@@ -165,7 +172,20 @@ def main(revise: Callable[[list[str]], list[str]] = lambda lines: lines) -> int:
         tell(f"the job has stopped {commands}, whose unfinished files are in {where}")
     if unfinished and current().stop_order is None:
         tell(f"--fail-fast has stopped or skipped {plural(unfinished, 'command')}")
-    return FAILED if failures else status
+
+
+def _adapt_merging(arrivals: Arrivals, lines: list[str], conflicts: list[str]) -> OwnFiles:
+    """Adapt `arrivals`, which merges the files of tasks' results into this process's folder.
+
+    It then adds to `conflicts` instead of raising, so that a conflict fails only its own command.
+    """
+    own_files = OwnFiles(lines, arrivals.root)
+    # This folder lacks the commands' own files, so `arrivals` must be told that they are inputs.
+    arrivals.conflicts, arrivals.inputs = conflicts, own_files.names
+    # `check_miss` warns if a command looked for another's own file. `is_log` recognizes Slurm's
+    # output files, which the grid has written and not the command.
+    arrivals.check_miss, arrivals.siblings.is_log = own_files.check_miss, own_files.is_log
+    return own_files
 
 
 def _named_changes(call: plan.Call, position: int, arrivals: Arrivals) -> Iterator[str]:

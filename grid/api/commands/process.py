@@ -400,8 +400,7 @@ def execute(
         stack.callback(limit.close)
         stack.callback(process.kill_all)
         copies = attempt.streams if attempt else (None, None)
-        out = _Capture(1, stack, logs[0], copies[0])
-        err = _Capture(2, stack, logs[1], copies[1])
+        out, err = _Capture(1, stack, logs[0], copies[0]), _Capture(2, stack, logs[1], copies[1])
 
         def said() -> Any:
             """Return the stderr of this job's attempts. A reused job may have had other files."""
@@ -427,16 +426,21 @@ def execute(
         add_warnings()
         if attempt is not None:
             attempt.statuses.extend(process.statuses)
-        status, why = process.status or 0, limit.why
-        if why == STOPPED:
-            status = 128 + signal.SIGTERM
-        elif why:
-            status = TIMED_OUT
-        elif status < 0:
-            status, why = 128 - status, f"killed by signal {-status} ({signal.strsignal(-status)})"
-        elif not status and re.search(GUARDS_FAILURE, said()):
-            status, why = 1, WENT_ON
+        status, why = _verdict(process.status or 0, limit.why, said)
         return Ended(status, why, out.take(), err.take())
+
+
+def _verdict(status: int, why: str, said: Callable[[], Any]) -> tuple[int, str]:
+    """Return a command's final status and reason. `why` we stopped it, and `said` gives stderr."""
+    if why == STOPPED:
+        status = 128 + signal.SIGTERM
+    elif why:
+        status = TIMED_OUT
+    elif status < 0:
+        status, why = 128 - status, f"killed by signal {-status} ({signal.strsignal(-status)})"
+    elif not status and re.search(GUARDS_FAILURE, said()):
+        status, why = 1, WENT_ON
+    return status, why
 
 
 def settle_stop() -> None:

@@ -91,8 +91,9 @@ from grid.api.folders.observer import Action
 from grid.api.pickling import serialize
 from grid.api.refs import Ref
 from grid.ipc import wire
-from grid.ipc.patterns import LINKED, RECEIPTS, upwards
+from grid.ipc.patterns import RECEIPTS, upwards
 from grid.ipc.phrases import first_few
+from grid.ipc.unsent_facts import Claim
 from grid.platform import open_log
 from grid.platform.files import writers
 from grid.platform.notifications import MODIFY, MOVED, READ
@@ -323,26 +324,75 @@ class Folder:
             file_changes, changed = self._split_unfinished(changed, *unfinished)
             restrictive_modes, damaged, reads = [], {}, []
         # 2. Describe each change while the task's version is still on disk.
-        changed_inodes = {state.inode for state in changed.values() if state}
-        writing_inodes = open_inodes(copy.root, among=changed_inodes)
         read_names = self._read_first(events, changed)
         # We saw the task read or open these files, so an `EDIT` of one is certain. Any other `EDIT`
         # is a guess, which `kinds.compared` may turn into an append or a rewrite below.
         observed_names = {
             name for name in changed if name in read_names or copy.path(name) in opens.opened
         }
+        # Removals and damaged files are reported separately.
+        present = {name: state for name, state in changed.items() if state and name not in damaged}
+        described = self._describe_changes(present, changed, events, read_names, stored_states)
+        more_changes, still_open, closed_mtimes, doubtful_names = described
+        file_changes += more_changes
+        file_changes.sort(key=lambda change: closed_mtimes.get(change.name, 0))
+        # An `EDIT` is a change in place, whose result depends on the old contents. Step 4 checks
+        # these edits, which needs their data in memory and not in a blob (`is_stored`).
+        edit_indices = [
+            index
+            for index, change in enumerate(file_changes)
+            if change.kind == EDIT and change.name in closed_mtimes and not change.is_stored
+        ]
+        removal_changes = [
+            FileChange(each.name, REMOVED) for each in removals(changed, self._start_states)
+        ]
+        # 3. Undo the changes. Open files and their parent folders stay for the next task.
+        self._undo(changed_names, changed, still_open)
+        # 4. The old contents are back on disk, so compare the files that seem edited with them.
+        for index in edit_indices:
+            name = file_changes[index].name
+            file_changes[index] = kinds.compared(
+                file_changes[index], copy.path(name), name in observed_names
+            )
+        file_changes = [
+            change
+            for change in file_changes
+            if change.name not in doubtful_names
+            or memoryview(change.data) != memoryview(changes.read(copy.path(change.name)))
+        ]
+        self._evict_filled(accessed_names)
+        self._settle()
+        return TaskEffects(
+            [*removal_changes, *file_changes, *reversed(restrictive_modes), *damaged.values()],
+            reads,
+        )
+
+    def _describe_changes(
+        self,
+        present: States,
+        changed: Changed,
+        events: Events,
+        read_names: set[str],
+        stored_states: Changed,
+    ) -> tuple[list[FileChange], States, dict[str, int], set[str]]:
+        """Describe the changes to the files that are `present`, which are some of those `changed`.
+
+        Also return the files that are still open, the times of the closed regular files, and the
+        names that may be unchanged after all.
+        """
+        copy = self.copy
+        file_changes: list[FileChange] = []
+        changed_inodes = {state.inode for state in changed.values() if state}
+        writing_inodes = open_inodes(copy.root, among=changed_inodes)
         still_open: States = {}
         # Only closed regular files get an entry, so all other changes sort before them.
         closed_mtimes: dict[str, int] = {}
         # Without inotify, a new ctime counts as a change. But a hard link that came and went sets
         # it too, and sending the old contents of such a file would undo another task's change.
         doubtful_names: set[str] = set()
-        for name, state in changed.items():
+        for name, state in present.items():
             old = self._start_states.get(name)
             path = copy.path(name)
-            # Removals and damaged files are reported separately.
-            if state is None or name in damaged:
-                continue
             # A new file that went to `grid.store`, and has not changed since, is not returned too.
             if stored_states and old is None and stored_states.get(os.path.realpath(path)) == state:
                 continue
@@ -371,42 +421,15 @@ class Folder:
                 closed_mtimes[name] = state.changed_ns
                 if old and old != state and looks_same(old, state) and path not in opens.opened:
                     doubtful_names.add(name)
-        file_changes.sort(key=lambda change: closed_mtimes.get(change.name, 0))
-        # An `EDIT` is a change in place, whose result depends on the old contents. Step 4 checks
-        # these edits, which needs their data in memory and not in a blob (`is_stored`).
-        edit_indices = [
-            index
-            for index, change in enumerate(file_changes)
-            if change.kind == EDIT and change.name in closed_mtimes and not change.is_stored
-        ]
-        removal_changes = [
-            FileChange(each.name, REMOVED) for each in removals(changed, self._start_states)
-        ]
-        # 3. Undo the changes. Open files and their parent folders stay for the next task.
+        return file_changes, still_open, closed_mtimes, doubtful_names
+
+    def _undo(self, names: list[str], changed: Changed, still_open: States) -> None:
         for open_name in list(still_open):
             for name in upwards(os.path.dirname(open_name)):
                 still_open[name] = changed.get(name) or self._start_states[name]
         self._start_states.update(still_open)
         self._left_open.update(still_open)
-        self._restore(name for name in changed_names if name not in still_open)
-        # 4. The old contents are back on disk, so compare the files that seem edited with them.
-        for index in edit_indices:
-            name = file_changes[index].name
-            file_changes[index] = kinds.compared(
-                file_changes[index], copy.path(name), name in observed_names
-            )
-        file_changes = [
-            change
-            for change in file_changes
-            if change.name not in doubtful_names
-            or memoryview(change.data) != memoryview(changes.read(copy.path(change.name)))
-        ]
-        self._evict_filled(accessed_names)
-        self._settle()
-        return TaskEffects(
-            [*removal_changes, *file_changes, *reversed(restrictive_modes), *damaged.values()],
-            reads,
-        )
+        self._restore(name for name in names if name not in still_open)
 
     def _note_unsent_appends(self, events: Events, changed: Changed) -> None:
         """Record each append to a placeholder as one to a missing file, which it now looks like."""
@@ -933,9 +956,7 @@ def report_end(setup: wire.Setup, beside: str) -> None:
     review_lookups()
     unsent_hooks.remove_empty_folders()
     current.copy.check_tasks_links()
-    entries = unsent_list.marked(setup, LINKED)
-    # An entry that goes on with a slash has a longer prefix.
-    links = (name for name in entries if not name.startswith("/"))
+    links = unsent_list.claimed(setup, Claim.LINKED)
     linked = map(current.copy.path, filter(current.is_written, links))
     if names := [os.path.relpath(path, beside) for path in linked]:
         outside_writes.current.fail_later(

@@ -365,7 +365,13 @@ class LayerBuilder:
             self._describe(name, state, name in own_names)
             for name, state in sorted(existing, key=lambda each: each[1].changed_ns)
         ]
-        # 5. Update the fingerprints. Files that a merge only repeats keep theirs.
+        self._update_fingerprints(layer, newly_changed, own_names)
+        return layer
+
+    def _update_fingerprints(
+        self, layer: list[Change], newly_changed: list[str], own_names: dict[str, None]
+    ) -> None:
+        """Take a new layer into the fingerprints. Files that a merge only repeats keep theirs."""
         by_name = {change.name: change for change in layer}
         for name in newly_changed:
             self._update_fingerprint(
@@ -376,7 +382,6 @@ class LayerBuilder:
             fingerprint = self._all_fingerprints[name] if name in by_name else 0
             self._written_fingerprint ^= self._own_fingerprints.get(name, 0) ^ fingerprint
             self._own_fingerprints[name] = fingerprint
-        return layer
 
     def _withhold(self, open_names: set[str]) -> None:
         """Record the files that the coming call withholds, and those that it no longer does."""

@@ -169,18 +169,10 @@ class SavedFiles:
         # so that both runs get the same files.
         self._copy.arrivals.forget()
         now_ns = changes.now_ns()
-        states = changes.scan(self._copy.root)
-        submitted_states = self._copy.first
-        # A state of None means that the file has been removed.
-        changed = {
-            name: states.get(name)
-            for name in sorted(submitted_states.keys() | states.keys())
-            if submitted_states.get(name) != states.get(name)
-            or self._layer_builder.version_of(name)
-        }
+        changed = self._changed_states()
         origins = opens.origins()
         # The list starts with the removals. Step 2 adds the files that exist.
-        folder_changes = removals(changed, submitted_states)
+        folder_changes = removals(changed, self._copy.first)
         blobs: list[str] = []
         # `store_file` fills a new cache, so the entries of changed and removed files drop out.
         cached_chunks = self._chunk_cache
@@ -237,6 +229,17 @@ class SavedFiles:
         return Snapshot(
             folder_changes, positions, self._layer_builder.own, private, leftovers
         ), blobs
+
+    def _changed_states(self) -> dict[str, State | None]:
+        """Return the states that differ from the submitted ones. None stands for a removal."""
+        states = changes.scan(self._copy.root)
+        submitted_states = self._copy.first
+        return {
+            name: states.get(name)
+            for name in sorted(submitted_states.keys() | states.keys())
+            if submitted_states.get(name) != states.get(name)
+            or self._layer_builder.version_of(name)
+        }
 
     @placeholders.paused()
     def restore(self, snapshot: Snapshot) -> None:

@@ -63,6 +63,7 @@ from grid.api.folders.unsent_list import Kind, Mark, Names
 from grid.api.folders.unsent_stand_ins import Entry, Listing, Status
 from grid.api.patches import exists
 from grid.ipc import advice, patterns, project_listing, wire
+from grid.ipc.unsent_facts import Claim, Fact
 from grid.platform import open_log
 
 _REMOVING_PROGRAMS: Final = {"rm", "rmdir", "unlink", "mv", "find"}
@@ -180,7 +181,7 @@ class _Unsent:
         """The folders in the job's copy that this process has listed for the user's sake."""
         self._remedies: dict[str, list[str]] = {}
         """The results of `_needed_with`, by folder."""
-        withheld = unsent_list.marked(setup, patterns.WITHHELD)
+        withheld = unsent_list.claimed(setup, Claim.WITHHELD)
         if self.names.has_hashes or any(name.endswith(".py") for name in withheld):
             sys.meta_path.insert(0, self)
         observer.subscribe(Action.TEST, after=_located(self._after_test))
@@ -238,7 +239,7 @@ class _Unsent:
     def _is_withheld(self, path: str) -> bool:
         """Return True if a path stayed on the user's machine because it may hold secrets."""
         name = path.removeprefix(f"{self._setup.code}/")
-        return unsent_list.has(self._setup, patterns.WITHHELD + name)
+        return unsent_list.has(self._setup, Fact(name, claim=Claim.WITHHELD))
 
     def find_spec(self, name: str, path: Iterable[str] | None, target: object = None) -> None:
         """Fail at the import of a withheld module, since a program may catch an ImportError."""
@@ -411,7 +412,9 @@ class _Unsent:
         """Return True if the user's file has no content, as is usual for locks and flags."""
         name = os.path.relpath(path, self._setup.code)
         unsent = project_listing.read(self._setup.unsent).unsent(name)
-        return unsent.size == 0 if unsent else unsent_list.has(self._setup, patterns.EMPTY + name)
+        if unsent:
+            return unsent.size == 0
+        return unsent_list.has(self._setup, Fact(name, claim=Claim.EMPTY))
 
     def _prepare_parent(self, event: Event, path: str) -> None:
         """Make sure that a new file doesn't lack a folder which the user has."""

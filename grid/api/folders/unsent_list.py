@@ -6,8 +6,8 @@ may find `out/a.csv`. Such a change is therefore recorded as a *mark*, which is 
 below `patterns.MARKS` in the job's own folder. Marks thus reach tasks, replays and snapshots
 exactly as the job's files do, and those of several tasks merge without a conflict.
 
-The names in the user's home folder are listed only as hashes. A process learns such an entry when
-it asks for that very name. Until then, the entry "folder/*" tells it that the folder has more.
+The names in the user's home folder are listed only as hashes. A process learns such a fact when it
+asks for that very name. Until then, `Shape.HAS_HASHED` tells it that the folder has more.
 """
 
 from __future__ import annotations
@@ -16,52 +16,45 @@ import enum
 import functools
 import os
 import re
-from collections.abc import Collection, Iterator
-from itertools import product, takewhile
+from collections.abc import Iterator
+from itertools import filterfalse, product, takewhile
 
 from grid.api.folders import outside_writes, real_paths
 from grid.api.patches import exists
 from grid.ipc import patterns, project_listing, wire
+from grid.ipc.unsent_facts import Claim, Fact, Shape
 
 
-def entries(setup: wire.Setup) -> list[str]:
-    """Return the names that get no placeholder, and the further facts. There may be none."""
-    return project_listing.read(setup.unsent).entries
+def has_facts(setup: wire.Setup) -> bool:
+    """Return True if the job knows of paths that have no placeholder."""
+    listing = project_listing.read(setup.unsent)
+    return bool(listing.facts or listing.hashes)
 
 
 def has_names(setup: wire.Setup) -> bool:
     """Return True if the job knows of anything that the user has and did not send."""
-    return bool(entries(setup) or project_listing.read(setup.unsent).count)
+    return has_facts(setup) or bool(project_listing.read(setup.unsent).count)
 
 
-def marked(setup: wire.Setup, prefix: str) -> Collection[str]:
-    """Return the entries that have this prefix, without the prefix."""
-    return _marked(setup.unsent, prefix) if setup.unsent else ()
+def claimed(setup: wire.Setup, claim: Claim) -> list[str]:
+    """Return the names of the facts with this claim."""
+    return [fact.name for fact in project_listing.read(setup.unsent).claims(claim)]
 
 
-def has(setup: wire.Setup, entry: str) -> bool:
-    """Return True if the list has an entry, as it is or as a hash."""
-    hashes = (patterns.hashed(entry, salt) for salt in marked(setup, patterns.SALT))
-    return entry in marked(setup, "") or any(
-        map(marked(setup, patterns.HASHED).__contains__, hashes)
-    )
+def has(setup: wire.Setup, fact: Fact) -> bool:
+    """Return True if the job knows this fact, as it is or as a hash."""
+    return project_listing.read(setup.unsent).has(fact)
 
 
 def absolute(name: str, setup: wire.Setup) -> str:
-    """Return the path at which the job would look for an entry's name."""
+    """Return the path at which the job would look for a fact's name."""
     return real_paths.expanded(os.path.join(setup.code, os.path.expanduser(name)))
 
 
 def is_absent(path: str, setup: wire.Setup) -> bool:
     """Return True if the job is meant to lack a missing path, or was sent all such paths."""
-    names = marked(setup, patterns.ABSENT)
+    names = claimed(setup, Claim.ABSENT)
     return any(patterns.matcher(absolute(name, setup))(path) for name in names)
-
-
-@functools.cache
-def _marked(path: str, prefix: str) -> Collection[str]:
-    found = (entry for entry in project_listing.read(path).entries if entry.startswith(prefix))
-    return dict.fromkeys(entry.removeprefix(prefix) for entry in found)
 
 
 REVEALED_MAX = 10_000
@@ -127,33 +120,40 @@ class Names:
         self.searched: set[str] = set()
         """The paths in the folders above the project and in the home, where libraries search."""
         self._children: dict[str, list[str]] = {}
-        self.has_hashes = bool(marked(setup, patterns.SALT))
+        listing = project_listing.read(setup.unsent)
+        self.has_hashes = bool(listing.hashes)
         self._reveal = functools.lru_cache(REVEALED_MAX)(self._add_hashed)
-        for entry in entries(setup):
-            if not entry.startswith(patterns.LINKED):
-                self._add(entry)
+        for fact in listing.claims(Claim.UNSENT):
+            self._add(fact)
         if not setup.has_placeholders:
-            for name, unsent in project_listing.read(setup.unsent).unsent_below():
+            for name, unsent in listing.unsent_below():
                 kind = Kind.FOLDER if unsent.is_folder else Kind.FILE
                 self._add_path(f"{setup.code}/{name}", kind)
-            for entry in marked(setup, patterns.INNER_LINK):
-                self._add(entry)
-        for entry in marked(setup, patterns.OUTSIDE):
-            path = absolute(entry, setup)
-            # A name above the job's folder may lead to one of this machine's own files.
-            if not (self._is_visible(path) if entry.startswith(("/", "~")) else exists(path)):
-                self._add(entry)
+            for fact in listing.claims(Claim.INNER_LINK):
+                self._add(fact)
+        for fact in filterfalse(self._answers_itself, listing.claims(Claim.OUTSIDE)):
+            self._add(fact)
         for folder in self.kinds.keys() & {*self._children, *self.unlisted}:
             self.kinds[folder] = Kind.FOLDER
 
-    def _add(self, entry: str) -> None:
-        path = absolute(entry.removeprefix("./"), self._setup)
-        if entry.startswith("./"):
-            self.searched.add(path.removesuffix(patterns.UNNAMED))
-        if entry.endswith("/"):
+    def _answers_itself(self, fact: Fact) -> bool:
+        """Return True if this machine's own answer counts for a path outside the job's folder."""
+        path = absolute(fact.name, self._setup)
+        if fact.name.startswith(("/", "~")):
+            return not fact.is_searched and self._is_visible(path)
+        # A name above the job's folder may lead to one of this machine's own files.
+        return exists(path)
+
+    def _add(self, fact: Fact) -> None:
+        path = absolute(fact.name, self._setup)
+        if fact.is_searched:
+            self.searched.add(path)
+        if fact.shape is Shape.CLOSED:
             self.unlisted[path] = None
+        elif fact.shape is Shape.HAS_HASHED:
+            self._add_path(path + patterns.UNNAMED, Kind.UNKNOWN)
         else:
-            self._add_path(path, Kind.UNKNOWN if entry.endswith(patterns.UNNAMED) else Kind.FILE)
+            self._add_path(path, Kind.FILE)
 
     def _add_path(self, path: str, kind: Kind) -> None:
         if path not in self.kinds and self.is_inside(path):
@@ -161,15 +161,15 @@ class Names:
         self.kinds.setdefault(path, kind)
 
     def _add_hashed(self, path: str) -> None:
-        """Add the hashed entries for `path` and the folders above it. `_reveal` does so once."""
+        """Add the hashed facts for `path` and the folders above it. `_reveal` does so once."""
         name = path.removeprefix(f"{self._setup.code}/")
         if not self.has_hashes or name == path:
             return
         self._reveal(os.path.dirname(path))
-        for prefix, suffix in product(("", "./"), ("", "/", "/.", patterns.UNNAMED)):
-            if has(self._setup, entry := prefix + name + suffix):
-                self._add(entry)
-                if suffix and path in self.kinds:
+        for is_searched, shape in product((False, True), Shape):
+            if has(self._setup, fact := Fact(name, shape, is_searched=is_searched)):
+                self._add(fact)
+                if shape is not Shape.ANY and path in self.kinds:
                     self.kinds[path] = Kind.FOLDER
 
     def _is_visible(self, path: str) -> bool:

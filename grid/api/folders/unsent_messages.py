@@ -23,6 +23,7 @@ from grid.api.module_lookup import if_imported, top_package
 from grid.api.patches import exists
 from grid.ipc import advice, patterns, project_listing, wire
 from grid.ipc.phrases import command, first_few
+from grid.ipc.unsent_facts import Claim, Fact, Shape
 
 CHAIN_MAX = 20
 """The maximum number of exceptions that are followed in a chain of causes. A limit is needed
@@ -57,11 +58,11 @@ def _objection(path: str, setup: wire.Setup) -> str:
     root = setup.code or setup.workdir
     absolute_path = os.path.normpath(os.path.join(setup.workdir, path))
     name = os.path.relpath(absolute_path, root)
-    withheld = unsent_list.marked(setup, patterns.WITHHELD)
-    is_withheld = unsent_list.has(setup, patterns.WITHHELD + name)
+    withheld = unsent_list.claimed(setup, Claim.WITHHELD)
+    is_withheld = unsent_list.has(setup, Fact(name, claim=Claim.WITHHELD))
     unsent = project_listing.read(setup.unsent).unsent(name)
     if advice.is_secret_name(path) or (is_withheld and (unsent or not exists(absolute_path))):
-        is_file = is_withheld and not unsent_list.has(setup, f"{name}/")
+        is_file = is_withheld and not unsent_list.has(setup, Fact(name, Shape.CLOSED))
         return advice.for_secrets(path) if is_file else advice.FOR_SECRETS
     # `--file` leaves out a folder's dotfiles, unless the folder is hidden itself.
     if not patterns.is_hidden(name, is_file=True):
@@ -124,8 +125,7 @@ def missed(name: str, setup: wire.Setup, others: Iterable[str] = ()) -> str:
 
 def _as_typed(path: str, setup: wire.Setup) -> str:
     """Return the name by which the user can give a path of the job to an option."""
-    for entry in unsent_list.marked(setup, patterns.OUTSIDE):
-        name = entry.removeprefix("./").rstrip("/")
+    for name in unsent_list.claimed(setup, Claim.OUTSIDE):
         if name.startswith(("/", "~")) and unsent_list.absolute(name, setup) == path:
             return name
     return os.path.relpath(path, setup.workdir)
@@ -277,7 +277,7 @@ def _missing_file(error: OSError, setup: wire.Setup) -> str:
 
 def _may_lack_files(setup: wire.Setup) -> bool:
     if setup.has_placeholders:
-        return bool(unsent_list.entries(setup))
+        return unsent_list.has_facts(setup)
     return unsent_list.has_names(setup)
 
 

@@ -86,36 +86,12 @@ class _Snapshot:
         self._mentioned_names: set[str]
         """The names that the code of the definitions mentions."""
         if matching_snapshot is None:
-            codes = (
-                code_hash for value in self.definitions.values() for code_hash in _codes(value, 0)
-            )
+            codes = (code for value in self.definitions.values() for code in _codes(value, 0))
             self._mentioned_names = mentioned(codes)
         else:
             self._mentioned_names = matching_snapshot._mentioned_names
-        # 2. Divide the other globals into imports and data. Data that no code can reach is dropped.
-        mentioned_names = self._mentioned_names
-        # Code that uses `eval`, `globals` or the like (`LOOKUPS`) or `__subclasses__` may reach
-        # globals without naming them, so all data is kept.
-        looks_names_up = not mentioned_names.isdisjoint(
-            {*main_module.LOOKUPS, main_module.SUBCLASSES}
-        )
-        other_globals = {
-            name: value
-            for name, value in script_globals.items()
-            if name[:2] != "__" and name not in self.definitions
-        }
-        imported = {
-            name: import_name
-            for name, value in other_globals.items()
-            if (import_name := _import_name(name, value))
-        }
-        # A `LazyImport` is Python's placeholder for a lazy import that has not run yet.
-        self.data = {
-            name: value
-            for name, value in other_globals.items()
-            if name not in imported
-            and (looks_names_up or name in mentioned_names or type(value) is LazyImport)
-        }
+        # 2. Divide the other globals into imports and data.
+        imported, self.data = self._imports_and_data(script_globals)
         self._bindings = {**self.definitions, **self.data}
         """The globals whose rebinding makes this snapshot out of date."""
         # 3. Pickle each data global. `missing` collects the reason for each global that is left
@@ -152,40 +128,48 @@ class _Snapshot:
         )
         definitions_pickle, omitted_definitions, code_hash = self._pickled_definitions
         missing.update(omitted_definitions)
-        # If a task asks for an omitted definition by name, it gets an error. But if the code finds
-        # classes through `__subclasses__()`, an omitted one is silently absent, so warn here.
-        for name, reason in (
-            omitted_definitions.items() if main_module.SUBCLASSES in mentioned_names else ()
-        ):
-            # Warn only of a class that derives from another class than `object`.
-            if getattr(script_globals[name], "__base__", object) is not object:
-                loss = f"in tasks, __subclasses__() lacks the class {name}"
-                warn(
-                    f"{loss}, which can't be sent: {reason}. "
-                    "If tasks need that class, define it in a module that the script imports",
-                    about=loss,
-                )
+        if main_module.SUBCLASSES in self._mentioned_names:
+            _warn_of_omitted_classes(omitted_definitions, script_globals)
         # 6. Assemble the `Script`. `Rest` holds the globals that a worker loads only on demand.
-        rest = Rest(
-            imported,
-            _submodules(imported.values(), mentioned_names),
-            self._data_pickles,
-            definitions_pickle,
-            missing,
-        )
+        submodules = _submodules(imported.values(), self._mentioned_names)
+        rest = Rest(imported, submodules, self._data_pickles, definitions_pickle, missing)
         # `names` lists the definitions that a task's pickled arguments may refer to by name,
         # instead of including them. One that uses a missing global would not work, and is left out.
         unusable_names = _users_of(missing, self.definitions)
         names = tuple(name for name in self.definitions if name not in unusable_names)
         script = Script(_describe(script_globals), names, pickle.dumps(tuple(rest), 5), code_hash)
         # Callers compare scripts by identity, so keep the old object if nothing has changed.
-        if (
-            previous is not None
-            and previous.script.names == names
-            and previous.script.rest == script.rest
-        ):
-            script = previous.script
-        self.script: Script = script
+        old = previous.script if previous else script
+        self.script: Script = old if (old.names, old.rest) == (names, script.rest) else script
+
+    def _imports_and_data(
+        self, script_globals: Namespace
+    ) -> tuple[dict[str, ImportName], Namespace]:
+        """Return the globals that are no definitions. Data that no code can reach is dropped."""
+        mentioned_names = self._mentioned_names
+        # Code that uses `eval`, `globals` or the like (`LOOKUPS`) or `__subclasses__` may reach
+        # globals without naming them, so all data is kept.
+        looks_names_up = not mentioned_names.isdisjoint(
+            {*main_module.LOOKUPS, main_module.SUBCLASSES}
+        )
+        other_globals = {
+            name: value
+            for name, value in script_globals.items()
+            if name[:2] != "__" and name not in self.definitions
+        }
+        imported = {
+            name: import_name
+            for name, value in other_globals.items()
+            if (import_name := _import_name(name, value))
+        }
+        # A `LazyImport` is Python's placeholder for a lazy import that has not run yet.
+        data = {
+            name: value
+            for name, value in other_globals.items()
+            if name not in imported
+            and (looks_names_up or name in mentioned_names or type(value) is LazyImport)
+        }
+        return imported, data
 
     def same_definitions(self, other: _Snapshot) -> bool:
         """Return True if both snapshots have the same definitions, and their classes have the same
@@ -240,6 +224,22 @@ class _Snapshot:
             same_objects(_attributes_of(class_), attributes)
             for class_, attributes in self._class_attributes
         )
+
+
+def _warn_of_omitted_classes(omitted: Missing, script_globals: Namespace) -> None:
+    """Warn of the classes that are silently absent from `__subclasses__()` in a task.
+
+    A task that asks for an omitted definition by name gets an error instead.
+    """
+    for name, reason in omitted.items():
+        # Warn only of a class that derives from another class than `object`.
+        if getattr(script_globals[name], "__base__", object) is not object:
+            loss = f"in tasks, __subclasses__() lacks the class {name}"
+            warn(
+                f"{loss}, which can't be sent: {reason}. "
+                "If tasks need that class, define it in a module that the script imports",
+                about=loss,
+            )
 
 
 class Definitions:

@@ -170,6 +170,19 @@ class Functions:
         if len(data) > inline_bytes_max:
             refs = (self._requests.put([data], len(data)),)
             data = STORED + f"{refs[0]} {len(data)}".encode()
+        lease = self._lease_for(data, pickled, states, name, code_hash)
+        # 4. Compute the key by which a later job with `--reuse` recognizes the stage.
+        blobs = ((bytes.fromhex(refs[0]), size),) if refs else ()
+        described = self.describe(pickled, states) if self.describe else None
+        key = b"".join((*described.key, key_tail)) if described else b""
+        script = states[DEFINITIONS.name]
+        files = file_state[1] if file_state else ()
+        return Defined(lease, refs, script, blobs, described, is_direct, key, files)
+
+    def _lease_for(
+        self, data: bytes, pickled: bytes, states: States, name: str, code_hash: int
+    ) -> Lease:
+        """Send `data` unless the peer has it, and return the lease of its number there."""
         with self._lock:
             lease = self._sent.pop(data, None)
             if lease is None:
@@ -179,13 +192,7 @@ class Functions:
             self._sent[data] = lease
             if len(self._sent) > FUNCTIONS_MAX:
                 del self._sent[next(iter(self._sent))]
-        # 4. Compute the key by which a later job with `--reuse` recognizes the stage.
-        blobs = ((bytes.fromhex(refs[0]), size),) if refs else ()
-        described = self.describe(pickled, states) if self.describe else None
-        key = b"".join((*described.key, key_tail)) if described else b""
-        script = states[DEFINITIONS.name]
-        files = file_state[1] if file_state else ()
-        return Defined(lease, refs, script, blobs, described, is_direct, key, files)
+        return lease
 
 
 class StandardPool(NamedTuple):
@@ -227,7 +234,7 @@ def _capture_states(
     # These modules take some milliseconds to import, and most scripts have no modules of their own.
     from grid.api.analysis import import_differences
     from grid.api.settings import captured_objects, script_aliases
-    from grid.api.settings.finding.reach import Reach, check_large_values
+    from grid.api.settings.reach import Reach, check_large_values
 
     function_reach = Reach([function])
     arguments_reach = Reach(given, function_reach)

@@ -23,15 +23,17 @@ therefore sent with each function, and a worker applies them before it runs the 
 - `compiled.py` tells `modules.py` when a module in C or Cython has been imported.
 - `prototypes.py` covers the ctypes functions that the job's own modules hold.
 
-`modules.py` works in three steps. `finding/` finds the changes, with the help of these files:
+These files find the changes for `modules.py`:
 
 - `import_hook.py` tells it when one of the job's modules is imported.
+- `imported_modules.py` keeps the snapshots of all modules.
 - `module_snapshot.py` compares a module with its state after the import.
+- `values/` detects changes within one value, and `reach.py` says which values a call can use.
 - `contents.py` reads and replaces what an object holds.
 - `module_history.py` records which changes had been made before each import.
 - `unsent_changes.py` reports changes to closures and other state that tasks don't get.
 
-`sending/` pickles the changes, and these files apply them in a worker:
+`module_capture.py` makes all that is sent, which `sending/` pickles. These files apply it:
 
 - `applied_changes.py` applies and undoes the changes, and `copies.py` handles a copy.
 - `captured_objects.py` and `script_aliases.py` give the script's functions the modules' objects.

@@ -27,8 +27,6 @@ from grid.api.cache_names import is_cache_name
 from grid.api.settings import contents, copies
 from grid.api.settings.advice import use_setup
 from grid.api.settings.contents import Contents, Kept
-from grid.api.settings.finding.object_graph import GONE, OPAQUE, PLAIN, Node
-from grid.api.settings.finding.watched_values import Target, WatchedValue, label_of, module_of
 from grid.api.settings.module_history import ImportLog
 from grid.api.settings.module_snapshot import ModuleSnapshot
 from grid.api.settings.sending import addresses, diffs, hashed_keys
@@ -36,6 +34,8 @@ from grid.api.settings.sending.addresses import Address
 from grid.api.settings.sending.change_groups import value_named
 from grid.api.settings.sending.diffs import Values
 from grid.api.settings.sending.update_format import Diff, History, Import, Update, View
+from grid.api.settings.values.object_graph import GONE, OPAQUE, PLAIN, Node
+from grid.api.settings.values.watched_values import Target, WatchedValue, label_of, module_of
 
 COPIED_VALUES_MAX: Final = 200
 """If a copy has more variables, a worker tries the diff first even if its import gave other values.

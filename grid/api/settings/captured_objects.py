@@ -23,16 +23,16 @@ from typing import Any, Final, TypeAlias
 from grid.api.call_types import FROZENDICT, Function
 from grid.api.errors import warn
 from grid.api.settings.contents import is_updatable
-from grid.api.settings.finding.checksums import WEAK_KINDS
-from grid.api.settings.finding.object_graph import GONE, PLAIN, ROLES, Node, original
-from grid.api.settings.finding.reach import Reach
-from grid.api.settings.finding.watched_values import Target, WatchedValue, label_of, module_of
 from grid.api.settings.modules import MODULES
+from grid.api.settings.reach import Reach
 from grid.api.settings.sending import addresses, diffs, hashed_keys
 from grid.api.settings.sending.addresses import Address
 from grid.api.settings.sending.change_groups import value_at, with_lenders
 from grid.api.settings.sending.diffs import Writer
 from grid.api.settings.sending.updates import shared_address
+from grid.api.settings.values.checksums import WEAK_KINDS
+from grid.api.settings.values.object_graph import GONE, PLAIN, ROLES, Node, original
+from grid.api.settings.values.watched_values import Target, WatchedValue, label_of, module_of
 
 LINKED: Final = "linked function"
 """The key of the entry in the process state that holds a `Linked`."""

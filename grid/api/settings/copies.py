@@ -19,12 +19,12 @@ from typing import Any, NamedTuple
 from grid.api.call_types import SCALARS, SENTINEL
 from grid.api.settings import contents
 from grid.api.settings.contents import Kept
-from grid.api.settings.finding.object_graph import DEFINITION, OPAQUE, Node, checksum_of
-from grid.api.settings.finding.watched_values import Target
 from grid.api.settings.module_snapshot import ModuleSnapshot
 from grid.api.settings.sending import diffs
 from grid.api.settings.sending.addresses import Address
 from grid.api.settings.sending.diffs import Edit, Origin, Values, Writer
+from grid.api.settings.values.object_graph import DEFINITION, OPAQUE, Node, checksum_of
+from grid.api.settings.values.watched_values import Target
 
 
 class Copy(NamedTuple):

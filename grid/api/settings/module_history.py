@@ -18,10 +18,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from grid.api.settings.finding.object_graph import Node, original
-from grid.api.settings.finding.watched_values import Target, WatchedValue, module_of
 from grid.api.settings.module_snapshot import Changes, ModuleSnapshot, are_same, graphs_of
 from grid.api.settings.unsent_changes import UnsentChanges
+from grid.api.settings.values.object_graph import Node, original
+from grid.api.settings.values.watched_values import Target, WatchedValue, module_of
 
 SMALL_BYTES_MAX: Final = 4 << 20
 LARGE_BYTES_MAX: Final = 16 << 20

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.call_types import SCALARS
 from grid.api.pickling.module_origin import MADE_BY_IMPORTS, is_user_code
-from grid.api.settings.finding.object_graph import (
+from grid.api.settings.values.object_graph import (
     CONSTANT,
     DEFINITION,
     ROLES,
@@ -26,7 +26,7 @@ from grid.api.settings.finding.object_graph import (
     needs_node,
     original,
 )
-from grid.api.settings.finding.watched_values import (
+from grid.api.settings.values.watched_values import (
     QUICK_BYTES_MAX,
     AssignedValue,
     Target,

@@ -34,19 +34,19 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from grid.api.settings import compiled, contents
-from grid.api.settings.finding.imported_modules import ImportedModules
-from grid.api.settings.finding.object_graph import ORIGINALS
-from grid.api.settings.finding.watched_values import Target
+from grid.api.settings.imported_modules import ImportedModules
 from grid.api.settings.module_snapshot import (
     MISSING,
     ModuleSnapshot,
 )
 from grid.api.settings.prototypes import PROTOTYPES
 from grid.api.settings.sources import SOURCES
+from grid.api.settings.values.object_graph import ORIGINALS
+from grid.api.settings.values.watched_values import Target
 
 if TYPE_CHECKING:
     from grid.api.settings.applied_changes import AppliedChanges
-    from grid.api.settings.sending.module_capture import ModuleCapture
+    from grid.api.settings.module_capture import ModuleCapture
     from grid.api.settings.sending.updates import Unsent
 
 CAPTURES_MAX: Final = 16
@@ -193,7 +193,7 @@ class Modules:
 
     def _new_capture(self, drawn: tuple[Target, ...]) -> ModuleCapture:
         # Its imports are not light.
-        from grid.api.settings.sending.module_capture import ModuleCapture
+        from grid.api.settings.module_capture import ModuleCapture
 
         return ModuleCapture(self.imported, drawn)
 

@@ -23,10 +23,10 @@ from grid.api.pickling.main_module import nested
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import contents
 from grid.api.settings.contents import Contents
-from grid.api.settings.finding.object_graph import PLAIN, is_constant, original
-from grid.api.settings.finding.watched_values import QUICK_BYTES_MAX, Target, WatchedValue
 from grid.api.settings.module_snapshot import Change, Changes
 from grid.api.settings.modules import MODULES
+from grid.api.settings.values.object_graph import PLAIN, is_constant, original
+from grid.api.settings.values.watched_values import QUICK_BYTES_MAX, Target, WatchedValue
 
 COMPARED_BYTES_MAX: Final = 4 << 20
 """Comparing a larger value may take longer than starting a new worker."""

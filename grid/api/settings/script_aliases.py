@@ -24,11 +24,11 @@ from typing import Any, Final, TypeAlias
 from grid.api.call_types import FROZENDICT
 from grid.api.pickling.main_module import namespace
 from grid.api.settings.contents import is_updatable
-from grid.api.settings.finding.checksums import are_equal
-from grid.api.settings.finding.object_graph import is_constant
-from grid.api.settings.finding.watched_values import Target
 from grid.api.settings.modules import MODULES
 from grid.api.settings.pristine import is_changed_by_tasks
+from grid.api.settings.values.checksums import are_equal
+from grid.api.settings.values.object_graph import is_constant
+from grid.api.settings.values.watched_values import Target
 
 ALIASES: Final = "module aliases"
 """The key of the entry in the process state that holds the result of `find`."""

@@ -35,7 +35,8 @@ from grid.api.errors import tell
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import contents
 from grid.api.settings.advice import use_setup
-from grid.api.settings.finding.object_graph import (
+from grid.api.settings.module_snapshot import ModuleSnapshot
+from grid.api.settings.values.object_graph import (
     IMMUTABLE,
     OPAQUE,
     PLAIN,
@@ -44,8 +45,7 @@ from grid.api.settings.finding.object_graph import (
     Node,
     is_constant,
 )
-from grid.api.settings.finding.watched_values import QUICK_BYTES_MAX, Target, module_of
-from grid.api.settings.module_snapshot import ModuleSnapshot
+from grid.api.settings.values.watched_values import QUICK_BYTES_MAX, Target, module_of
 
 WARNINGS_MAX: Final = 3
 """A process gives only this many warnings, because one decorator can cause many."""

@@ -77,6 +77,23 @@ class Stage(open_stages.Stage):
     asks_for_inputs = False
     """True if tasks fetch their input files by name, as the commands of a batch job do."""
 
+    sent = 0
+    """The number of tasks that were added, including buffered ones. `flushed` counts the tasks
+    that have really been sent.
+    """
+    total: int | None = None
+    """The final number of tasks, or None while more tasks may be added."""
+    held = False
+    """True while the peer has asked for a pause in sending."""
+    over = False
+    """True once the stage has finished, failed or been cancelled."""
+    flushed = 0
+    _flushed_at = 0.0
+    _settled = 0
+    """The number of a map's tasks whose result or error has arrived."""
+    _credit = 0
+    """The result bytes that were read but not reported yet. `changed` guards this count."""
+
     def __init__(
         self,
         session: Session,
@@ -111,16 +128,6 @@ class Stage(open_stages.Stage):
         description = definition.described
         self.session = session
         self.name = name
-        self.sent = 0
-        """The number of tasks that were added, including buffered ones. `flushed` counts the tasks
-        that have really been sent.
-        """
-        self.total: int | None = None
-        """The final number of tasks, or None while more tasks may be added."""
-        self.held = False
-        """True while the peer has asked for a pause in sending."""
-        self.over = False
-        """True once the stage has finished, failed or been cancelled."""
         # 2. Prepare to pickle arguments. The table `classes` pickles each of the script's classes
         # once. A call of a standard pool under `--as-is` gets a table that also checks whether the
         # script's globals still equal those that the pool's own processes would see.
@@ -151,12 +158,6 @@ class Stage(open_stages.Stage):
             from grid.api.stages.input_reads import InputReads
 
             self._inputs = InputReads(session)
-        self.flushed = 0
-        self._flushed_at = 0.0
-        self._settled = 0
-        """The number of a map's tasks whose result or error has arrived."""
-        self._credit = 0
-        """The result bytes that were read but not reported yet. `changed` guards this count."""
         self._cuts: deque[int] = deque()
         """In a replay, the number of tasks that each upcoming segment must have to match the
         earlier run. It is empty if no earlier run was recorded.

@@ -183,13 +183,31 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
         options,
         [*itertools.chain(*file_evidence)],
     )
-    # 4. Find the shares to repeat. Their readers get this schema. A column that the files hold as
+    # 4. Run the second round. Its readers get this schema. A column that the files hold as
     # text gets a string field (`guessed`), which the task then parses as the column's reading says.
     # Any other column gets its final type (`reading.kind`).
     input_schema = pa.schema(
         columns.guessed(column) if evidence[column].is_text else pa.field(column, reading.kind)
         for column, reading in readings.items()
     )
+    results = _repeated(shares, results, file_evidence, readings, input_schema, name)
+    files = [result.file for result in results if result.file is not None]
+    # Some losses show only when values get the type of the whole table.
+    late_notes = [
+        note for result in results for note in result.notes if note.kind not in noted_kinds
+    ]
+    return Table(files, why_text=why_text, remarks=(*remarks, *findings.warnings(late_notes)))
+
+
+def _repeated(
+    shares: list[list[Chunk]],
+    results: list[Share],
+    file_evidence: list[list[TableEvidence]],
+    readings: columns.Readings,
+    input_schema: Any,
+    name: str,
+) -> list[Share]:
+    """Run the second round, and return the final results of all shares of the table `name`."""
     # One file may have decimal commas and the next one points, so `for_file` adapts the readings to
     # each file. A task reads all its chunks alike, so a share is split where the readings change.
     # If a.csv and b.csv have commas and c.csv has points, their share becomes [a, b] and [c].
@@ -214,9 +232,9 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
         or len(part) < len(whole_share)
         or [*result.readings.items()] != [*wanted_readings.items()]
     }
-    # 5. Run the second round. Each call is `read_share(chunks, readings, input_schema)`.
+    # Each call is `read_share(chunks, readings, input_schema)`.
     new_results = grid.map(
-        read_task,
+        progress.Named("read", read_share),
         [shares[index] for index in to_repeat],
         [*to_repeat.values()],
         [input_schema] * len(to_repeat),
@@ -228,12 +246,7 @@ def _converted(name: str, chunks: list[Chunk], union_by_name: bool) -> Table:
                 f"of {name}. Read that file as a table of its own"
             )
         results[index] = result
-    files = [result.file for result in results if result.file is not None]
-    # Some losses show only when values get the type of the whole table.
-    late_notes = [
-        note for result in results for note in result.notes if note.kind not in noted_kinds
-    ]
-    return Table(files, why_text=why_text, remarks=(*remarks, *findings.warnings(late_notes)))
+    return results
 
 
 def _combined(results: list[Share]) -> TableEvidence:

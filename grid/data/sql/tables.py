@@ -165,13 +165,11 @@ def _without_declared_partitions(
     floats or times. The declared type replaces the guess that the remark warns of.
     """
     with contextlib.suppress(OSError, pa.ArrowException), file.open("rb") as data:
-        declared_types = partitions.declared_types(pq.read_metadata(data))
-        typed = {
+        footer = pq.read_metadata(data)
+        typed = partitions.own_types(footer).keys() | {
             name
-            for name, kind in declared_types.items()
-            if isinstance(kind, pa.Field)
-            or pa.types.is_floating(kind)
-            or pa.types.is_temporal(kind)
+            for name, kind in partitions.hinted_types(footer).items()
+            if pa.types.is_floating(kind) or pa.types.is_temporal(kind)
         }
         return tuple(each for each in remarks if each.column.lower() not in typed)
     return remarks

@@ -481,22 +481,7 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
     collector.gate.require(filter(os.path.isfile, lists))
     if program.is_python:
         script_imports = imports.walk(tree, collector, declared_by(header, options))
-        if script_imports.uses_grid and "resumable" in options:
-            raise PackError(
-                f"{script.name} imports grid, but a program with --resumable can't make calls",
-                "leave out --resumable, and save the script's state with grid.checkpoint",
-            )
-        if script_imports.uses_grid:
-            raise PackError(
-                f"{script.name} imports grid, so it can't run once for each item",
-                "have the script call grid.map, and submit it by itself",
-            )
-    if "resumable" in options and job_options.get("verify", "none") != "none":
-        raise PackError(
-            "--verify can't check a program with --resumable, whose result depends on where it "
-            "was interrupted",
-            "leave out one of the two",
-        )
+    _check_kind(script, script_imports.uses_grid, options, job_options)
     folders = NamedFolders(job_options)
     inputs.check(specs, folders.walk)
     recipient.show("Choosing the job's packages")
@@ -549,6 +534,29 @@ def prepare(command: Command, options: JobOptions, staging: Path, recipient: Rec
         folders,
         own_files=shipment.own_files,
     )
+
+
+def _check_kind(
+    script: Path, uses_grid: bool, options: JobOptions, job_options: JobOptions
+) -> None:
+    """Refuse what a command can't do. `job_options` has the header's options too."""
+
+    if uses_grid and "resumable" in options:
+        raise PackError(
+            f"{script.name} imports grid, but a program with --resumable can't make calls",
+            "leave out --resumable, and save the script's state with grid.checkpoint",
+        )
+    if uses_grid:
+        raise PackError(
+            f"{script.name} imports grid, so it can't run once for each item",
+            "have the script call grid.map, and submit it by itself",
+        )
+    if "resumable" in options and job_options.get("verify", "none") != "none":
+        raise PackError(
+            "--verify can't check a program with --resumable, whose result depends on where it "
+            "was interrupted",
+            "leave out one of the two",
+        )
 
 
 def _about_conda(shell_code: str, has_conda: bool) -> Notes:

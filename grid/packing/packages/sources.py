@@ -64,17 +64,12 @@ def of_project(
     `group_options` are the `--extra` and `--group` options that `names` call for.
     """
 
-    def resolve_file(file: Path, versions: Sequence[Package], *options: str) -> Packages:
-        """Resolve the requirements in `file`, preferring `versions`."""
-        request = Request(files=[file], preferred=versions, folder=file.parent, options=options)
-        return resolver.resolve(request)
-
     def resolve_pyproject(versions: Sequence[Package], *options: str) -> Packages:
         """Resolve `pyproject.toml`, and add the project itself if it can be built."""
         file = main_project.pyproject_path
         # uv runs in a temporary project, so each group must name the file that defines it.
         uv_options = (each.replace("--group=", f"--group={file}:") for each in options)
-        packages = resolve_file(file, versions, *uv_options)
+        packages = _resolve_file(resolver, file, versions, *uv_options)
         if not main_project.name or "build-system" not in main_project.pyproject:
             return packages
         # The project is installed from its folder, in place of any published package of its name.
@@ -105,11 +100,6 @@ def of_project(
         selected = group_options if options else group_options + dev_options
         return resolve_pyproject(locked_versions, *selected)
 
-    def check_pyproject() -> Packages:
-        """Report the syntax error, if any, of a `pyproject.toml` that names no project."""
-        read_toml(project.pyproject_path)
-        return []
-
     main_project = declaring(project)
     lock = settings.workspace(main_project).root / "uv.lock"
     groups = main_project.pyproject.get("dependency-groups") or ()
@@ -129,11 +119,25 @@ def of_project(
                 partial(resolve_pyproject, preferred, *group_options, *dev_options),
             )
     elif PYPROJECT in project.files:
-        yield Source(project.pyproject_path, check_pyproject)
+        yield Source(project.pyproject_path, partial(_check_pyproject, project))
     # `outwards` lists the project and then those around it, so this takes the nearest file.
     for each in [each for each in project.outwards if REQUIREMENTS in each.files][:1]:
         file = each.root / REQUIREMENTS
-        yield Source(file, partial(resolve_file, file, preferred))
+        yield Source(file, partial(_resolve_file, resolver, file, preferred))
+
+
+def _resolve_file(
+    resolver: Resolver, file: Path, versions: Sequence[Package], *options: str
+) -> Packages:
+    """Resolve the requirements in `file`, preferring `versions`."""
+    request = Request(files=[file], preferred=versions, folder=file.parent, options=options)
+    return resolver.resolve(request)
+
+
+def _check_pyproject(project: Project) -> Packages:
+    """Report the syntax error, if any, of a `pyproject.toml` that names no project."""
+    read_toml(project.pyproject_path)
+    return []
 
 
 def declaring(project: Project) -> Project:

@@ -77,6 +77,14 @@ class Leadership:
         """
         self._local = local
         self._net = net
+        self._build_leading(local, net, work)
+        self._build_answering(local, net, work)
+        self._build_queue(local, net, work)
+        self._build_ending(local, net)
+        self._build_submitting(local, net)
+
+    def _build_leading(self, local: Local, net: Connections, work: Work) -> None:
+        """Build the parts that announce jobs and run their scripts."""
         jobs = local.jobs
         store = local.store
         membership = local.membership
@@ -87,7 +95,8 @@ class Leadership:
         # Disk space. Loading the ended jobs raises the store's quota, so it must come before
         # `CopyHolder` gets its fraction of that quota.
         self.retention = local.load_ended_jobs()
-        copies = CopyHolder(jobs.me, store, net.fetcher, post, int(KEPT_SHARE * store.quota_bytes))
+        quota_bytes = int(KEPT_SHARE * store.quota_bytes)
+        self._copies = CopyHolder(jobs.me, store, net.fetcher, post, quota_bytes)
         # Announcements, from which all peers learn each job's leader and state.
         self.gossip = Gossip(
             jobs.me,
@@ -106,7 +115,7 @@ class Leadership:
         self.quarantine = Quarantine(
             local.home.path / "quarantine", membership, machine.wall_s, post, mesh.connected
         )
-        verification = Verification(
+        self._verification = Verification(
             membership, mesh, net.node, self.quarantine, jobs.names, local.directory.roster.origin
         )
         # Running scripts: whether this machine is willing, whether it is able, and the runs.
@@ -129,8 +138,8 @@ class Leadership:
             self.gossip,
             mesh,
             net.outgoing,
-            verification,
-            copies,
+            self._verification,
+            self._copies,
             nursery,
             net.access,
             self.readiness,
@@ -139,7 +148,11 @@ class Leadership:
             work.helper,
             lambda job, spec, name_of: machine_facts(self.placer, net.access, job, spec, name_of),
         )
-        # Commands about existing jobs, such as `grid show`, `cancel`, `retry` and `jobs`.
+
+    def _build_answering(self, local: Local, net: Connections, work: Work) -> None:
+        """Build the parts that have the jobs' logs, and answer commands such as `grid show`."""
+        jobs, store, membership = local.jobs, local.store, local.membership
+        mesh, nursery = net.mesh, net.supervisor
         self.file_servers = FileServers(work.services, mesh, work.services.name_of)
         self.queries = JobQueries(self._answers(work.services), mesh, membership.grid)
         self.cancellations: Cancellations = Cancellations(
@@ -158,12 +171,18 @@ class Leadership:
         )
         # The jobs' Raft replicas. `dormancy` closes those of waiting jobs to save resources.
         self.hosted: HostedJobs = HostedJobs(
-            jobs, self.led, self.queries, work.helper, store, copies, nursery, self._replicas
+            jobs, self.led, self.queries, work.helper, store, self._copies, nursery, self._replicas
         )
         self.replicas: ReplicaManager = self.hosted.replicas
         self.dormancy: Dormancy = Dormancy(self.hosted)
-        # The queue. A job reserves resources on a machine before it starts. `reserving` serves such
-        # requests here, `offers` tracks what each machine has free, and `placer` chooses one.
+
+    def _build_queue(self, local: Local, net: Connections, work: Work) -> None:
+        """Build the queue, in which a job reserves resources on a machine before it starts.
+
+        `reserving` serves such requests here, `offers` tracks what each machine has free, and
+        `placer` chooses one.
+        """
+        jobs, mesh = local.jobs, net.mesh
         self.reserving = Reserving(
             work.services, local.profile, self.queries.open_old_spec, self._send
         )
@@ -185,8 +204,11 @@ class Leadership:
         )
         self.older_hosts: OlderHosts = OlderHosts(self.placer)
         self.job_queue: JobQueue = JobQueue(self.placer, self.dormancy)
-        # Ended jobs: finding their files, passing them on for `--after`, and copying or removing
-        # them.
+
+    def _build_ending(self, local: Local, net: Connections) -> None:
+        """Build the parts that find ended jobs' files, pass them on, and copy or remove them."""
+        jobs, membership = local.jobs, local.membership
+        mesh, nursery = net.mesh, net.supervisor
         self.holdings = Holdings(jobs, local.archive, local.profile, mesh, net.node, net.fetcher)
         self.dependencies = Dependencies(self.queries, self.holdings, self.job_list)
         self.admission: admission.JobAdmission = admission.JobAdmission(
@@ -202,16 +224,18 @@ class Leadership:
         self.owner_requests: OwnerRequests = OwnerRequests(
             jobs, self.queries, membership, self.removals, nursery, lambda: net.members.out
         )
-        # New jobs from this machine's user.
+
+    def _build_submitting(self, local: Local, net: Connections) -> None:
+        """Build the part that accepts new jobs from this machine's user."""
         self.submissions: Submissions = Submissions(
-            membership,
-            store,
+            local.membership,
+            local.store,
             net.node,
-            mesh,
+            net.mesh,
             self.replicas.choose,
             local.rng,
             net.access,
-            verification.check_owners,
+            self._verification.check_owners,
             self.reuse.prepare,
             self.retries.make,
             self.placer.place,

@@ -107,27 +107,7 @@ class Parts:
             lambda: work.services.shares,
             self.monitor.checks,
         )
-        self._job_commands = Commands(
-            lead.queries,
-            lead.job_list,
-            lead.submissions,
-            lead.hosted,
-            lead.led,
-            net.presence,
-            work.services,
-            node,
-            lead.owner_requests,
-            lead.cancellations,
-            lead.holdings,
-            net.releases,
-            Detaching(
-                lead.hosted,
-                lead.led.candidates,
-                net.inventory,
-                lead.rest_controller.neighbours,
-                lead.job_queue,
-            ),
-        )
+        self._job_commands = _job_commands(net, work, lead)
         self.settings = Settings(
             local.home,
             profile,
@@ -179,21 +159,7 @@ class Parts:
             JobMessages(jobs, work.helper, lead.hosted, hubs),
             LogMessages(lead.replicas, work.files.node.group),
             net.presence,
-            lead.led,
-            lead.hosted,
-            lead.holdings,
-            lead.dependencies,
-            lead.job_queue,
-            lead.dormancy,
-            lead.offers,
-            lead.capacities,
-            lead.reserving,
-            lead.retries,
-            lead.adoption,
-            lead.repair,
-            lead.removals,
-            lead.rest_controller,
-            lead.quarantine,
+            *_keeping_jobs(lead),
             FileCommands(work.files, Exchange(home.staging, home.staging)),
             net.relays,
             Traces(jobs, lead.queries, work.services, mesh),
@@ -228,3 +194,48 @@ class Parts:
             hosting,
             Entering(hosting, lead.queries, mesh),
         ]
+
+
+def _job_commands(net: Connections, work: Work, lead: Leadership) -> Commands:
+    return Commands(
+        lead.queries,
+        lead.job_list,
+        lead.submissions,
+        lead.hosted,
+        lead.led,
+        net.presence,
+        work.services,
+        net.node,
+        lead.owner_requests,
+        lead.cancellations,
+        lead.holdings,
+        net.releases,
+        Detaching(
+            lead.hosted,
+            lead.led.candidates,
+            net.inventory,
+            lead.rest_controller.neighbours,
+            lead.job_queue,
+        ),
+    )
+
+
+def _keeping_jobs(lead: Leadership) -> list[Part]:
+    """Return the parts that lead, queue and keep jobs, in their order within `Parts._list`."""
+    return [
+        lead.led,
+        lead.hosted,
+        lead.holdings,
+        lead.dependencies,
+        lead.job_queue,
+        lead.dormancy,
+        lead.offers,
+        lead.capacities,
+        lead.reserving,
+        lead.retries,
+        lead.adoption,
+        lead.repair,
+        lead.removals,
+        lead.rest_controller,
+        lead.quarantine,
+    ]

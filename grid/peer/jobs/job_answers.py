@@ -199,32 +199,15 @@ class JobAnswers:
         if method in ("forget", "fetched") and (known_job is not None or notice):
             await self.for_owner(job, method, asker, notice)
             return {}, b""
-        # 3. If the job is not here, fail with a code that guides the asker's search.
-        if known_job is None and self.jobs.was_removed(job):
-            error = removed_error(self.rows, job)
-            # A replica may still have the job. Questions meant for a leader are therefore answered
-            # with "unknown-job", which makes the asker try other peers.
-            if not params.get("replica") and method not in ("cancel", "credentials", "forget"):
-                raise ControlError("unknown-job", error.message, error.hint)
-            raise error
         if known_job is None:
-            code = "unknown-job"
-            entry = self.jobs.announced(job)
-            if method == "credentials" and entry is not None and not entry.live:
-                # The job has ended, and this peer knows it only from gossip (`board`). The end is
-                # announced only once, so an asker that was off at the time has missed it. In a
-                # large grid, that asker needs the announcement in order to find a replica.
-                self.send_announcement(asker, entry.announcement)
-                code = ANNOUNCED
-            text = f"no job {short_id(job, 12)} is kept here"
-            raise ControlError(code, text, "list jobs with: grid jobs")
-        # 4. Answer the questions that need no leader. The credentials are the job's signed spec and
+            raise self._not_here(job, method, params, asker)
+        # 3. Answer the questions that need no leader. The credentials are the job's signed spec and
         # the proof that this peer is or was one of its replicas.
         if method == "credentials":
             return None, self.jobs.folders.credentials(job)
         if method == "reusable":
             return None, await self.reusable(job, asker)
-        # 5. Answer as a replica if the job has not ended and is not led here.
+        # 4. Answer as a replica if the job has not ended and is not led here.
         if isinstance(known_job, HostedJob) and known_job.life.outcome is None:
             if not params.get("replica"):
                 raise ControlError("not-leader", f"this peer does not run job {short_id(job, 12)}")
@@ -235,7 +218,41 @@ class JobAnswers:
                 # Its next leader cancels the job, even if it lacks a majority.
                 known_job.replica.is_cancelled = True
             return await self._answer_as_replica(known_job, method, params)
-        # 6. This peer leads the job or has its outcome, so it can answer in full.
+        # 5. This peer leads the job or has its outcome, so it can answer in full.
+        return await self._answer_in_full(job, method, params, asker, run, known_job, hosted)
+
+    def _not_here(
+        self, job: JobId, method: str, params: QueryParams, asker: PeerId
+    ) -> ControlError:
+        """Return the error for a job that is not here. Its code guides the asker's search."""
+        if self.jobs.was_removed(job):
+            error = removed_error(self.rows, job)
+            # A replica may still have the job. Questions meant for a leader are therefore answered
+            # with "unknown-job", which makes the asker try other peers.
+            if not params.get("replica") and method not in ("cancel", "credentials", "forget"):
+                return ControlError("unknown-job", error.message, error.hint)
+            return error
+        code = "unknown-job"
+        entry = self.jobs.announced(job)
+        if method == "credentials" and entry is not None and not entry.live:
+            # The job has ended, and this peer knows it only from gossip (`board`). The end is
+            # announced only once, so an asker that was off at the time has missed it. In a
+            # large grid, that asker needs the announcement in order to find a replica.
+            self.send_announcement(asker, entry.announcement)
+            code = ANNOUNCED
+        text = f"no job {short_id(job, 12)} is kept here"
+        return ControlError(code, text, "list jobs with: grid jobs")
+
+    async def _answer_in_full(
+        self,
+        job: JobId,
+        method: str,
+        params: QueryParams,
+        asker: PeerId,
+        run: JobRun | None,
+        known_job: KnownJob,
+        hosted: HostedJob | None,
+    ) -> Reply:
         outcome = known_job.life.outcome
         match method:
             case "poll":

@@ -373,11 +373,8 @@ class Submissions:
         store.leave_free(limits.FREE_BYTES_MIN)
         options = submission.get("options") or {}
         gpus, priority, grace_s = _checked_demands(options)
-        # 1. Collect the job's traits.
-        needs = msgspec.convert(submission.get("needs") or (), NeedNames)
-        if submission.get("in_place") and Trait.COMMANDS in needs:
-            needs = *needs, Trait.RECORDS
-        # 2. Store the files. `adopt` moves a staged file into the store, and `put` stores bytes.
+        needs = _needs_of(submission)
+        # Store the files. `adopt` moves a staged file into the store, and `put` stores bytes.
         # Both add the blob to `blobs` through `needed`, and return its reference.
         blobs: list[BlobRef] = []
 
@@ -387,21 +384,18 @@ class Submissions:
 
         async def adopt(path: str) -> BlobRef:
             size = os.stat(path).st_size
-            return needed(
-                BlobRef(bytes(await store.adopt(Path(path), owner=pin_owner, durable=True)), size)
-            )
+            name = await store.adopt(Path(path), owner=pin_owner, durable=True)
+            return needed(BlobRef(bytes(name), size))
 
         async def put(data: bytes) -> BlobRef:
-            return needed(
-                BlobRef(bytes(await store.put(data, owner=pin_owner, durable=True)), len(data))
-            )
+            name = await store.put(data, owner=pin_owner, durable=True)
+            return needed(BlobRef(bytes(name), len(data)))
 
         if submission.get("packs"):
             blobs += await self._adopt_packs(Path(submission["packs"]), pin_owner)
         wheels = [WheelRef(path.name, await adopt(str(path))) for path in _wheels(submission)]
-        stdin = options.get("stdin")
-        lock = submission.get("lock")
-        # 3. Build the spec. Its calls of `adopt` and `put` store the remaining files.
+        stdin, lock = options.get("stdin"), submission.get("lock")
+        # Build the spec. Its calls of `adopt` and `put` store the remaining files.
         spec = JobSpec(
             nonce=secrets.token_bytes(16),
             grid=self.membership.grid,
@@ -450,6 +444,13 @@ class Submissions:
             array=str(options.get("array") or ""),
         )
         return spec, blobs
+
+
+def _needs_of(submission: dict[str, Any]) -> NeedNames:
+    needs = msgspec.convert(submission.get("needs") or (), NeedNames)
+    if submission.get("in_place") and Trait.COMMANDS in needs:
+        needs = *needs, Trait.RECORDS
+    return needs
 
 
 def script_on(submission: dict[str, Any]) -> str:

@@ -159,14 +159,7 @@ class ReuseRequests:
         job, holders, old_spec, earlier, env_digest, env_key, inherited = await self.with_results(
             named_job, pins
         )
-        # A job with `--in-place` works directly in the user's folder, and can only be retried.
-        if old_spec.in_place and not submission.get("retry"):
-            text = f"job {short_id(job)} can't be reused, because it was submitted with --in-place"
-            raise ControlError("not-reusable", text, f"type: grid retry {short_id(job)}")
-        if earlier.programs and Trait.RESUMABLE not in spec.needs:
-            text = f"job {short_id(job)} has snapshots, which only a resumable job continues"
-            raise ControlError("not-reusable", text, "add --resumable, or leave out --reuse")
-        _check_verified(job, old_spec, spec)
+        _check_reusable(job, old_spec, spec, earlier, is_retry=bool(submission.get("retry")))
         # A new random seed would make every result outdated, so the old one is the default.
         if (submission.get("options") or {}).get("seed") is None:
             spec = replace(spec, seed=old_spec.seed)
@@ -193,17 +186,14 @@ class ReuseRequests:
         # - `grid retry` passes ["*"] for `--keep-finished`, and otherwise nothing. If it has that
         #   option or the job is unchanged, the first branch works out the real list.
         # A spec's `code` is the tarball with the script, and `inputs` lists the other files.
-        is_unchanged_job = not global_change and (old_spec.code, old_spec.inputs) == (
-            spec.code,
-            spec.inputs,
-        )
+        has_same_files = (old_spec.code, old_spec.inputs) == (spec.code, spec.inputs)
+        is_unchanged_job = has_same_files and not global_change
         if submission.get("retry") and (is_unchanged_job or kept_functions):
             # A batch job (one of shell commands) keeps all its finished commands. A script keeps
             # all its calls only with `--keep-finished`. Without it, `names` is empty, and the calls
             # are judged one by one.
-            is_commands = spec.is_batch
             functions = tuple(stage.name for stage in earlier.stages if kept_functions)
-            kept_functions = (book.EVERY_PROGRAM,) if is_commands else functions
+            kept_functions = (book.EVERY_PROGRAM,) if spec.is_batch else functions
         else:
             _check_kept_functions(job, old_spec, spec, earlier, kept_functions)
         # 4. Compare the jobs' files, and store the book. `edited` lists the files that have changed
@@ -383,6 +373,20 @@ class ReuseRequests:
         return replace(
             new_book, inputs=input_change, sources=sources, has_more_files=has_more_files
         )
+
+
+def _check_reusable(
+    job: JobId, old_spec: JobSpec, spec: JobSpec, earlier: book.Earlier, *, is_retry: bool
+) -> None:
+    """Raise ControlError unless the job `spec` may use the results of the job `old_spec`."""
+    # A job with `--in-place` works directly in the user's folder, and can only be retried.
+    if old_spec.in_place and not is_retry:
+        text = f"job {short_id(job)} can't be reused, because it was submitted with --in-place"
+        raise ControlError("not-reusable", text, f"type: grid retry {short_id(job)}")
+    if earlier.programs and Trait.RESUMABLE not in spec.needs:
+        text = f"job {short_id(job)} has snapshots, which only a resumable job continues"
+        raise ControlError("not-reusable", text, "add --resumable, or leave out --reuse")
+    _check_verified(job, old_spec, spec)
 
 
 def _changed_unasked(

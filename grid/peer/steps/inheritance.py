@@ -43,9 +43,8 @@ from grid.ipc.answers.jobs import Description
 from grid.ipc.patterns import STDLIB, TMPDIR_RESULTS, manifest_name, plain_name, upwards
 from grid.ipc.phrases import command, first_few
 from grid.ipc.sweeps import is_own_folder, names_inside, without_ids
-from grid.packing.appended_rows import is_appended
 from grid.peer.steps.appends import Append, Appends
-from grid.protocol.job import APPENDED_UNSEEN, BlobRef, JobSpec, Step
+from grid.protocol.job import BlobRef, JobSpec, Origin, Step
 from grid.storage.blobs.blob import BlobId, blob_id_from_hex
 from grid.storage.blobs.manifest import TIME_MAX, InputFile, Manifest
 from grid.worker.sandbox.mounts import LINKS_MAX
@@ -96,10 +95,10 @@ class Ended(NamedTuple):
 
     def base_bytes(self, file: File) -> int | None:
         """Return where the rows begin, if the dependency is known to have only appended them."""
-        mode = file.mode or 0
-        if not is_appended(mode):
-            return None
-        return 0 if mode & APPENDED_UNSEEN else self.bases.get(file.name)
+        origin = Origin.of(file.mode or 0)
+        if origin is Origin.BEGUN_BY_APPENDING:
+            return 0
+        return self.bases.get(file.name) if origin is Origin.APPENDED_TO_SENT else None
 
 
 class Inheritance:

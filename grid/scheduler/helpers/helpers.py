@@ -215,6 +215,13 @@ class Helpers:
         self._blob_copies = copies
         self._forecasts: BoundedTable[object, Forecast] = BoundedTable(FORECASTS_MAX)
         """The machines' measured speeds and quotas, by a stage's name and resource needs."""
+        self._build_parts(identity, request)
+        self._connect()
+
+    def _build_parts(self, identity: Identity, request: Request | None) -> None:
+        scheduler, epoch, policy = self.scheduler, self.epoch, self._policy
+        data, outgoing, nursery = self._data, self._outgoing, self._nursery
+        copies = self._blob_copies
         self._speculator = Speculator(
             scheduler.me,
             scheduler.ledger,
@@ -256,7 +263,10 @@ class Helpers:
             nursery,
         )
         self._command_runs = CommandRuns(scheduler, policy.machines, self.retries, policy.end_shell)
-        # The scheduler knows nothing of this class, and reaches its parts through these callbacks.
+
+    def _connect(self) -> None:
+        """Give the scheduler, which knows nothing of this class, callbacks to reach its parts."""
+        scheduler, policy = self.scheduler, self._policy
         hooks = HelperHooks(
             speculator=self._speculator,
             in_transit=lambda: self.granter.held() + self.retries.held(),

@@ -9,8 +9,8 @@ That leaves two problems:
 2. A file may be new only because the user's version was not submitted. For example, the script
    appends a line to `results.csv`, which exists only on the user's machine. The output file has
    just that line, and downloading it would overwrite all earlier lines. Only the user's machine
-   knows whether it has such a file, so `Origins.mode_of` marks the output file for that machine.
-   It also marks a submitted file that has only been appended to, as another job may have too.
+   knows whether it has such a file, so `Origins.of` gives it the output file's `Origin`. That
+   also tells of a submitted file that has only been appended to, as another job may have too.
 
 Both use the *open log*, a local file that says when the script's copy was made, and how the script
 has opened each file (see `grid.platform.open_log`). It is not the job's replicated log.
@@ -22,7 +22,6 @@ in the folder `workspace.setup.code`.
 from __future__ import annotations
 
 import os
-import stat
 from collections.abc import Iterable
 from contextlib import suppress
 from io import FileIO
@@ -34,7 +33,7 @@ import trio
 from grid.ipc.patterns import upwards
 from grid.platform import open_log
 from grid.protocol.errors import PeerError
-from grid.protocol.job import APPENDED, APPENDED_UNSEEN, MAYBE_UNSEEN, BlobRef
+from grid.protocol.job import BlobRef, Origin
 from grid.scheduler.output.output_search import Submitted, touched_in
 from grid.storage import trees
 
@@ -44,15 +43,6 @@ if TYPE_CHECKING:
 LOG_BYTES_MAX: Final = 256 << 20
 """The part of a log that is read. It has room for a few entries on each of a million files."""
 READ_BYTES: Final = 1 << 20
-_MARKS: Final = {open_log.CONTINUED: APPENDED_UNSEEN, open_log.KEPT: MAYBE_UNSEEN}
-"""The mark for a new file, by its *origin*. That is what the script would have done to a file of
-the same name that it has not seen, because it was not submitted:
-
-- `CONTINUED`: it would have appended to that file.
-- `KEPT`: it may have kept some of that file's content, as sqlite3 does.
-
-A file of any other origin, such as one that the script has simply overwritten, gets no mark.
-"""
 
 
 class Origins:
@@ -80,25 +70,23 @@ class Origins:
         """Note the unsent paths that the job has removed. The log lacks the removals by tasks."""
         self._removed.update(names)
 
-    def mode_of(self, name: str, mode: int, submitted_states: Submitted) -> int:
-        """Return an output file's mode for `OutputFile.mode`, with the marks that apply."""
-        if not stat.S_ISREG(mode):
-            return mode
-        # The marks are stored in mode bits, so the file's own values of those bits are cleared.
-        mode &= ~(APPENDED | APPENDED_UNSEEN | MAYBE_UNSEEN)
+    def of(self, name: str, submitted_states: Submitted) -> Origin:
+        """Return the way in which the job has written a regular file."""
         # Another size would mean that a program has overwritten the file first.
         if (old := submitted_states.get(name)) and self._size_before_appends.get(name) == old.size:
-            return mode | APPENDED
-        # If the log doesn't name the file, its origin is unknown, and `KEPT` is the safe guess.
-        mark = _MARKS.get(self._origin_by_name.get(name, open_log.KEPT), 0)
-        if self._removed and not self._removed.isdisjoint(upwards(name)):
-            return mode
-        # A submitted file needs no mark, because the script has seen the user's version.
-        if mark and not os.path.lexists(os.path.join(self._workspace.setup.code, name)):
-            mode |= mark
-            if mark == MAYBE_UNSEEN and name in self._size_before_appends:
-                mode |= APPENDED
-        return mode
+            return Origin.APPENDED_TO_SENT
+        # If the log doesn't name the file, `KEPT` is the safe guess.
+        logged = self._origin_by_name.get(name, open_log.KEPT)
+        if logged not in (open_log.CONTINUED, open_log.KEPT):
+            return Origin.OVERWRITTEN
+        # The script has seen the user's version of a submitted file, or has removed that version.
+        is_removed = self._removed and not self._removed.isdisjoint(upwards(name))
+        if is_removed or os.path.lexists(os.path.join(self._workspace.setup.code, name)):
+            return Origin.OVERWRITTEN
+        if logged == open_log.CONTINUED:
+            return Origin.BEGUN_BY_APPENDING
+        has_appended = name in self._size_before_appends
+        return Origin.CREATED_THEN_APPENDED if has_appended else Origin.MAY_HAVE_BUILT_ON
 
     async def edited(self, root_fd: int, submitted_states: Submitted) -> set[str]:
         """Return the submitted files whose contents have changed, but not their size or time."""

@@ -52,7 +52,7 @@ from grid.platform.notifications import COUNTING
 from grid.platform.stubs import Content
 from grid.protocol import codec, listing
 from grid.protocol.errors import PeerError, in_one_line
-from grid.protocol.job import APPENDED, BlobRef, OutputFile
+from grid.protocol.job import BlobRef, Origin, OutputFile
 from grid.protocol.limits import OUTPUT_NAME_CHARS_MAX
 from grid.replication.raft.limits import ENTRY_BYTES_MAX
 from grid.scheduler.output.origins import Origins, open_below
@@ -172,24 +172,13 @@ async def _keep(
     # A batch job's folder has the files of finished commands, and others are set aside already.
     is_unfinished |= origins.has_failed
     is_unfinished = is_unfinished and place.setup.kind is not wire.JobKind.COMMANDS
-    # `left_in` lists the new and changed files, and counts them in `tally`. `removed_from` lists
-    # the submitted files that are gone.
-    changed_files, removed_names = await trio.to_thread.run_sync(
-        lambda: (
-            left_in(top, root, submitted_states, umask_of(place), tally, edited),
-            removed_from(top, submitted_states),
-        )
+    # `left_in` lists the new and changed files, and counts them in `tally`.
+    changed_files = await trio.to_thread.run_sync(
+        left_in, top, root, submitted_states, umask_of(place), tally, edited
     )
-    with suppress(OSError), open_below(top, REMOVED_INPUTS) as listed:
-        removed_names += os.fsdecode(listed.read(OUTPUT_NAME_CHARS_MAX)).split("\0")
-    marks = await trio.to_thread.run_sync(_new_marks, top, submitted_states)
-    cleared_names = [name for name, mark in marks if mark == REMOVAL_MARK]
+    removed_names, cleared_names = await trio.to_thread.run_sync(_removals, top, submitted_states)
     origins.note_removed(cleared_names)
-    gone_folders = (name for name, mark in marks if mark == GONE_MARK)
-    removed_names += (name for name in gone_folders if not _has_folder(top, name))
-    receipts = b""
-    with suppress(OSError), open_below(top, RECEIPTS) as listed:
-        receipts = listed.read(RECEIPTS_BYTES_MAX)
+    receipts = _receipts(top)
     # `passed` names the limit on a job's output that the files exceed, or returns "".
     if exceeded_limit := tally.passed():
         why = f"a job can return at most {exceeded_limit}. Write fewer files, or write to grid://"
@@ -207,18 +196,13 @@ async def _keep(
                 blob = await _store(batch, place, top, root, services.store, owner)
                 start = 0
             for name, mode, length, time_ns in batch:
-                relative = (
-                    name[len(workdir) + 1 :]
-                    if name.startswith(f"{workdir}/")
-                    else posixpath.relpath(name, workdir)
-                )
-                # Spare bits of the mode mark a file that was begun by appending, so that the
-                # download doesn't overwrite the user's own file of that name.
-                marked_mode = origins.mode_of(name, mode, submitted_states)
+                relative = _relative_to(workdir, name)
+                origin = origins.of(name, submitted_states)
+                marked_mode = origin.stored_in(mode)
                 if is_unfinished:
                     relative = unfinished_folder(place.setup.job) + name.removeprefix(f"{workdir}/")
                     marked_mode = stat.S_IFMT(mode) | mode & 0o777
-                elif stat.S_ISREG(mode) and marked_mode & APPENDED and name in submitted_states:
+                elif stat.S_ISREG(mode) and origin is Origin.APPENDED_TO_SENT:
                     base_sizes[relative] = submitted_states[name].size
                 await file_list.add(OutputFile(relative, blob, marked_mode, start, length, time_ns))
                 start += length
@@ -231,20 +215,47 @@ async def _keep(
         why = str(error)
     files = file_list.entries()
     lost_count = tally.files - listing.count(files)
-    loss_message = (
-        f"{lost_count:,} of {tally.files:,} files that the script left on {services.name} are lost"
-    )
-    names = [
+    loss = f"{lost_count:,} of {tally.files:,} files that the script left on {services.name}"
+    removed = _packed_removed_names(_as_named(removed_names, cleared_names, workdir), files)
+    bases = listing.pack_bases(base_sizes)
+    if _overflows(removed + bases, files):
+        bases = b""
+    failure = why and f"{loss} are lost: {why}"
+    return KeptOutput(files, failure, tuple(file_list.contents), removed, receipts, bases)
+
+
+def _removals(top: int, submitted_states: Submitted) -> tuple[list[str], list[str]]:
+    """Return the names of the user's files that are gone, and those of the cleared folders."""
+    removed_names = removed_from(top, submitted_states)
+    with suppress(OSError), open_below(top, REMOVED_INPUTS) as listed:
+        removed_names += os.fsdecode(listed.read(OUTPUT_NAME_CHARS_MAX)).split("\0")
+    marks = _new_marks(top, submitted_states)
+    cleared_names = [name for name, mark in marks if mark == REMOVAL_MARK]
+    gone_folders = (name for name, mark in marks if mark == GONE_MARK)
+    removed_names += (name for name in gone_folders if not _has_folder(top, name))
+    return removed_names, cleared_names
+
+
+def _relative_to(workdir: str, name: str) -> str:
+
+    if name.startswith(f"{workdir}/"):
+        return name[len(workdir) + 1 :]
+    return posixpath.relpath(name, workdir)
+
+
+def _as_named(removed_names: list[str], cleared_names: list[str], workdir: str) -> list[str]:
+    """Return the names relative to `workdir`, with a slash after each cleared folder."""
+    return [
         posixpath.relpath(f"/{name}", f"/{workdir}") + suffix
         for suffix, group in (("", removed_names), ("/", cleared_names))
         for name in group
     ]
-    removed = _packed_removed_names(names, files)
-    bases = listing.pack_bases(base_sizes)
-    if _overflows(removed + bases, files):
-        bases = b""
-    failure = why and f"{loss_message}: {why}"
-    return KeptOutput(files, failure, tuple(file_list.contents), removed, receipts, bases)
+
+
+def _receipts(top: int) -> bytes:
+    with suppress(OSError), open_below(top, RECEIPTS) as listed:
+        return listed.read(RECEIPTS_BYTES_MAX)
+    return b""
 
 
 def _new_marks(top: int, submitted_states: Submitted) -> list[tuple[str, str]]:

@@ -413,13 +413,8 @@ class Dispatcher:
             digest = digests[number] if digests else b""
             # Only a small segment gets its hash as its blob's name at this point.
             blob = digest if length <= limits.SEGMENT_INLINE_BYTES else b""
-            self.runner.store.hold(
-                stage.index,
-                Segment(next_task, count, length, refs),
-                segment_body,
-                blob,
-                digest=digest,
-            )
+            segment = Segment(next_task, count, length, refs)
+            self.runner.store.hold(stage.index, segment, segment_body, blob, digest=digest)
             next_task += count
             offset += length
         # 3. Log the segments, or let `declare` do so. A page has no digests if the job has no log,

@@ -34,9 +34,9 @@ from grid.api.pickling.functions import States, load_function, load_states, unwr
 from grid.api.session import function_table, initializers, process_state
 from grid.api.settings import captured_objects, pristine, script_aliases, threads
 from grid.api.settings.captured_objects import LINKED
-from grid.api.settings.finding.watched_values import Target, label_of
 from grid.api.settings.modules import MODULES
 from grid.api.settings.script_aliases import ALIASES
+from grid.api.settings.values.watched_values import Target, label_of
 from grid.ipc import file_use, wire
 from grid.worker.child import kept_caches
 

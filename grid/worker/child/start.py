@@ -65,8 +65,18 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
 
         channel = InPlaceChannel(channel, setup)
 
-    # 1. Apply the job's environment variables, umask, time zone and locale. The `pinned` variables
-    # assign this machine's GPUs. They are remembered, so that the job can't override them.
+    _apply_variables(setup)
+    _copy_folder(setup)
+    setup = _watch_placeholders(setup)
+    _enter_script(setup)
+    _install_hooks(setup)
+    channel.send(wire.Ready(os.getpid(), platform.python_version()))
+    return channel, setup
+
+
+def _apply_variables(setup: wire.Setup) -> None:
+    """Apply the job's environment variables, umask, time zone and locale."""
+    # The `pinned` variables assign this machine's GPUs. The job can't override them.
     os.environ.clear()
     os.environ.update(setup.env | setup.pinned)
     pinned.hold(setup.pinned, outside_writes.current.warn)
@@ -83,7 +93,7 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     time.tzset()
     if setup.code:
         # This machine may lack the user's locale, which causes a warning. `outside_writes` delivers
-        # warnings, so it is begun here in part, and again in step 4 with the sandbox's folders.
+        # warnings, so it is begun here in part, and again with the sandbox's folders.
         outside_writes.current.begin(setup, None, None)
         real_paths.begin()
         locales.warn = lambda text: outside_writes.current.warn_about_machine(setup.name, text)
@@ -92,9 +102,12 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     with contextlib.suppress(_locale.Error):  # type: ignore[attr-defined]
         _locale.setlocale(_locale.LC_CTYPE, "")
 
-    # 2. Set up the private copy of the job's files. `opens.watch` installs a seccomp filter, which
-    # may pause an `open` while a large file is downloaded. The grid's own modules get an `open`
-    # that no signal can interrupt meanwhile. `room_bytes` limits how much input may be copied.
+
+def _copy_folder(setup: wire.Setup) -> None:
+    """Set up the private copy of the job's files."""
+    # `opens.watch` installs a seccomp filter, which may pause an `open` while a large file is
+    # downloaded. The grid's own modules get an `open` that no signal can interrupt meanwhile.
+    # `room_bytes` limits how much input may be copied.
     OWN_BUILTINS["open"] = signals.undisturbed(OWN_BUILTINS["open"])
     placeholders.lay_out(setup)
     room_bytes = opens.watch(setup)
@@ -113,9 +126,9 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     if is_built and (setup.base_snapshot or setup.in_place):
         paths.set_packages(sys.prefix)
 
-    setup = _watch_placeholders(setup)
 
-    # 3. Give the script its working folder, `sys.path`, `sys.argv` and an empty `__main__`.
+def _enter_script(setup: wire.Setup) -> None:
+    """Give the script its working folder, `sys.path`, `sys.argv` and an empty `__main__`."""
     if setup.workdir:
         os.makedirs(setup.workdir, exist_ok=True)
         os.chdir(setup.workdir)
@@ -138,8 +151,9 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     # Under `python job.py`, a worker first takes over the script's (`inherited`).
     process.PROCESS.begin(setup.inherited)
 
-    # 4. Install the hooks that notice reads of files which were not uploaded, writes outside the
-    # job's folder, and uses of the network.
+
+def _install_hooks(setup: wire.Setup) -> None:
+    """Notice reads of unsent files, writes outside the job's folder, and uses of the network."""
     # A sandbox has its own /tmp and home. Files that tasks leave there are returned to the user.
     private_folders = None if setup.sandbox is None else Private(setup, setup.sandbox)
     # The workers of a sandbox share its /tmp and home, and note in a journal which of those files
@@ -164,8 +178,6 @@ def start_child(sock: socket.socket) -> tuple[Channel, wire.Setup]:
     # must warn when the job uses the network. In a batch job, only a guarded program does that.
     if setup.foreign_ports is not None and setup.kind is not wire.JobKind.COMMANDS:
         network_use.watch(setup, setup.foreign_ports)
-    channel.send(wire.Ready(os.getpid(), platform.python_version()))
-    return channel, setup
 
 
 def _watch_placeholders(setup: wire.Setup) -> wire.Setup:

@@ -97,6 +97,20 @@ class TaskLoop:
         _tidy       undoes changes to the process's settings, such as the recursion limit
     """
 
+    _must_exit = False
+    """True if a task has changed this process in a way that can't be undone."""
+    _module_count = 0
+    """The size of `sys.modules` after the last bundle was loaded. If the size differs later,
+    more modules have been imported.
+    """
+    _has_warned_of_journal = False
+    _attempt: WorkerAttempt | None = None
+    """The running task's access to its checkpoints. It is created on first use."""
+    _is_probed = False
+    """True if the bundle is a *probe*: under `--verify`, its results have differed between
+    machines, so it runs again to see whether its tasks read anything that varies.
+    """
+
     def __init__(
         self,
         channel: Channel,
@@ -119,19 +133,12 @@ class TaskLoop:
         list is not empty, `_after_task` must run when the task ends.
         """
         os.register_at_fork(after_in_child=lambda: self._cleanup_reasons.append("a fork"))
-        self._must_exit = False
-        """True if a task has changed this process in a way that can't be undone."""
         self._seeder = Seeder(setup.seed)
-        self._module_count = 0
-        """The size of `sys.modules` after the last bundle was loaded. If the size differs later,
-        more modules have been imported.
-        """
         self._open_files = OpenFiles()
         """The files that tasks have left open. They are flushed before their content is sent."""
         self._open_files.watch()
         self._job_folder = folder.current
         """This worker's private copy of the job's folder, or None if it has none."""
-        self._has_warned_of_journal = False
         # `opens` calls this when a task reads a file again after appending to it.
         opens.on_reread = self._warn_of_journal
         self.session = current.attach(
@@ -140,12 +147,6 @@ class TaskLoop:
         # `_open_files` needs to know which task is running, and to ignore the grid's own files,
         # which are in the folder `spool`.
         self._open_files.running, self._open_files.spool = lambda: self.session.task, setup.spool
-        self._attempt: WorkerAttempt | None = None
-        """The running task's access to its checkpoints. It is created on first use."""
-        self._is_probed = False
-        """True if the bundle is a *probe*: under `--verify`, its results have differed between
-        machines, so it runs again to see whether its tasks read anything that varies.
-        """
         self.session.attempt = self._running_attempt
 
         # Install the hooks through which a task asks for `_after_task`: for its prints, its
@@ -221,14 +222,6 @@ class TaskLoop:
         unless `run.path` names a file with them. If the function or the arguments can't be loaded,
         all tasks fail. The process exits here if it is unfit for further tasks, as after a failed
         *set-up*, which is a function that the script has passed to `grid.setup`.
-
-        The steps are:
-
-        1. Load the function, which applies the script's settings and runs its set-ups.
-        2. Load the arguments.
-        3. Discard the files and text that loading has produced, so that no task is credited with
-           them, and wrap the function in the checks that this bundle needs.
-        4. Run the tasks, send the last results, and restore the process.
         """
         reporter = self.reporter
         reporter.begin(run)
@@ -246,7 +239,7 @@ class TaskLoop:
         # The peer may allow tasks to share a `grid.put` object that is checked for changes only
         # after they have run.
         cache.checks_late = run.checks_late
-        # 1. Load the function.
+        # Loading the function applies the script's settings, and runs its set-ups.
         try:
             # A task that was refused in one overlay would otherwise try each of the others in turn.
             if interruptions.needs_plain_copy(self.session):
@@ -264,7 +257,33 @@ class TaskLoop:
                 self._flush_and_exit()
             reporter.fail_all(error, f"the function can't be loaded: {error}", Cause.REFUSED)
             return
-        # 2. Load the arguments.
+        if (loaded_call := self._load_arguments(run, body, loaded)) is None:
+            return
+        del body
+        call, items, kind = loaded_call
+        call = self._prepare_first_task(loaded, call, len(items))
+        # Run the tasks. Afterwards, `taken_until` is the index after the last one that has run.
+        self.stopwatch.open(
+            run, lambda at: self._argument_text.of_task(loaded.function, kind, items[at - run.lo])
+        )
+        self._run_all(run, call, items, _may_write_unseen(loaded.function, items))
+        self._cell[3] = last = reporter.taken_until - 1
+        self.session.task = (run.stage, last, run.attempt)
+        self._cell[0] = -1
+        reporter.flush()
+        # The rest comes after the last result has been sent, so that the result is not delayed.
+        # `_tidy.due` is true if tasks have changed the process's settings.
+        self.stopwatch.close()
+        if self._tidy.due:
+            self._restore_process()
+        if self._must_exit:
+            self._flush_and_exit()
+
+    def _load_arguments(
+        self, run: wire.Run, body: Any, loaded: LoadedFunction
+    ) -> tuple[Callable[[Any], Any], Sequence[Any], int] | None:
+        """Return the bundle's call, items and kind. If they can't be loaded, fail its tasks."""
+        reporter = self.reporter
         try:
             # A call with futures as arguments must see the files that their tasks wrote. Unpickling
             # lists those in `inherited`. `enter_inherited` puts them over the caller's files, which
@@ -277,16 +296,20 @@ class TaskLoop:
         except BaseException as error:
             beginning = "" if type(error) is GridError else "the arguments can't be loaded: "
             reporter.fail_all(error, f"{beginning}{error}", Cause.REFUSED)
-            return
-        del body
+            return None
         # `CALLS` marks calls that were submitted one by one, as opposed to the items of a map.
         reporter.batches_large_results = kind != wire.CALLS
         reporter.stores_results = run.stores_results and kind == wire.CALLS
         self._is_probed = run.probe
         if run.probe:
             call = reporter.probing(call)
-        # 3. Prepare for the first task. Files that have changed before it, as during imports, are
-        # not its output, so they are taken and thrown away.
+        return call, items, kind
+
+    def _prepare_first_task(
+        self, loaded: LoadedFunction, call: Callable[[Any], Any], task_count: int
+    ) -> Callable[[Any], Any]:
+        """Discard what loading has produced, and return `call` with the checks that it needs."""
+        # Files that have changed so far, as during imports, are no task's output.
         if self._job_folder is not None and self._job_folder.touched():
             self._job_folder.take()
             outside_writes.current.skip()
@@ -295,7 +318,7 @@ class TaskLoop:
         # expects to see that change. `around` adds that check. `seeding` reseeds the script's own
         # random generators before each task.
         if loaded.guard is not None:
-            call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
+            call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), task_count)
         # The grid's warnings come from the guard, or already wait in `outside_writes.current.new`.
         # They normally travel with a task's files. A worker without a copy of the job's folder
         # sends no files, so it must look for warnings after each task.
@@ -312,22 +335,7 @@ class TaskLoop:
             process.PROCESS.adopt()
             self._restore_process()
         self._cleanup_reasons.clear()
-        # 4. Run the tasks. Afterwards, `taken_until` is the index after the last one that has run.
-        self.stopwatch.open(
-            run, lambda at: self._argument_text.of_task(loaded.function, kind, items[at - run.lo])
-        )
-        self._run_all(run, call, items, _may_write_unseen(loaded.function, items))
-        self._cell[3] = last = reporter.taken_until - 1
-        self.session.task = (run.stage, last, run.attempt)
-        self._cell[0] = -1
-        reporter.flush()
-        # The rest comes after the last result has been sent, so that the result is not delayed.
-        # `_tidy.due` is true if tasks have changed the process's settings.
-        self.stopwatch.close()
-        if self._tidy.due:
-            self._restore_process()
-        if self._must_exit:
-            self._flush_and_exit()
+        return call
 
     def _load(self, run: wire.Run) -> LoadedFunction:
         """Return the bundle's function. Raises what `Loader.function` does."""
@@ -355,9 +363,7 @@ class TaskLoop:
     ) -> None:
         """Run the bundle's tasks in groups, and do the periodic work between the groups."""
         # Local variables are faster than attributes in the hot loop.
-        cell = self._cell
-        seeder = self._seeder
-        reporter = self.reporter
+        cell, seeder, reporter = self._cell, self._seeder, self.reporter
         stopwatch = self.stopwatch
         cleanup_reasons = self._cleanup_reasons
         recall = self._recall

@@ -63,6 +63,7 @@ from grid.worker.processes.tools import EnvironmentFailed as EnvironmentFailed
 from grid.worker.processes.tools import Variables, run_uv
 
 if TYPE_CHECKING:
+    from grid.worker.processes.conda.lock import Solution
     from grid.worker.processes.installer import Installer, Prefix
     from grid.worker.processes.wheels import Wheel
 
@@ -286,15 +287,7 @@ async def ensure(
     `is_needed` returns True, or another call waits for the same environment. Without a nursery,
     cancellation kills the build. Raises EnvironmentFailed if the build fails.
     """
-    # The version string is untrusted and is passed to uv. If it were a path, uv would execute that
-    # file.
-    if not re.fullmatch(r"3\.[0-9]{1,2}", python_version):
-        raise EnvironmentFailed(
-            f"{python_version[:40]!r} is not a valid version of Python. "
-            "If peergrid packed this job, report that as a bug"
-        )
-    if lock_text.startswith(REFUSED):
-        raise EnvironmentFailed(lock_text.removeprefix(REFUSED).strip())
+    _check_job(lock_text, python_version)
     # These imports are late because they would slow down every start of the peer.
     from grid.worker.processes.conda import lock
     from grid.worker.processes.installer import Installer
@@ -309,58 +302,19 @@ async def ensure(
     python_version = python_minor() if conda_lock and conda_lock.runs_job else python_version
 
     async def install_packages(venv: Path) -> None:
-        """Fill a new virtual environment. There are three kinds of lock:
-
-        - Without conda packages, everything goes into `venv`.
-        - With conda packages but no Python among them, those get their own folder (the prefix),
-          and the Python packages still go into `venv`.
-        - With a Python from conda, the Python packages go into the prefix too.
-
-        This runs only if the environment is not cached. `key` and `rattler_env`, the environment
-        with the tool that installs conda packages, are assigned below before that.
-        """
+        """Fill a new virtual environment. `key` and `rattler_env` are assigned below by then."""
         # Workers need msgspec, and the peer's copy is compiled for the peer's Python only.
         if python_version != python_minor():
             await job_installer.install_own_package(venv)
         if solution is not None:
-            from grid.worker.processes.conda import prefix
-
-            conda_folder = cache_dir / f"{key}.conda"
-            downloads = cache_dir / _DOWNLOADS
-            # `prefix` is the module that installs conda packages, and `conda_prefix` describes the
-            # result. `rattler_env.prefix` is the folder of py-rattler's virtual environment, and
-            # `venv.parent` is the temporary folder of this build.
-            conda_prefix = await prefix.install(
-                solution, rattler_env.prefix, job_installer, conda_folder, downloads, venv.parent
-            )
-            (conda_folder / _CONDA_RECORD).write_bytes(msgspec.json.encode(conda_prefix))
-            # `version` is that of conda's Python, or "" without one. If there is one, the Python
-            # packages are installed for it.
-            if conda_prefix.version:
-                await prefix.add_packages(
-                    conda_prefix,
-                    rattler_env.prefix,
-                    job_installer,
-                    lock_text,
-                    wheels,
-                    venv.parent,
-                )
+            folder = cache_dir / f"{key}.conda"
+            if await _install_conda(
+                solution, rattler_env, folder, job_installer, lock_text, wheels, venv
+            ):
                 return
         await job_installer.install(lock_text, wheels, venv)
 
-    # The key covers the job's wheels as well as its lock. A lock accepts the hashes of all
-    # platforms' wheels, so a job could send another platform's wheel under a false name. The broken
-    # environment must not be shared with other jobs that have the same lock.
-    key_text = "".join([lock_text, *(f"\n{wheel.name} {wheel.content_id}" for wheel in wheels)])
-    # Installed conda packages contain their absolute path, so the key covers `cache_dir`. Their
-    # install scripts run only in a sandbox, and have network access only if `builds` is set. Both
-    # affect the result, so the key covers them too.
-    key_text += (
-        f"\n{cache_dir} {job_installer.builds} {job_installer.sandbox is None}"
-        if conda_lock
-        else ""
-    )
-    key = environment_key(key_text, python_version if python_version != python_minor() else "")
+    key = _key_of(lock_text, wheels, python_version, cache_dir, job_installer, bool(conda_lock))
     environment = _open(cache_dir, key, python_version)
     if conda_lock and environment is None:
         # Building py-rattler's environment takes the build lock. `install_packages` runs under that
@@ -380,6 +334,74 @@ async def ensure(
     else:
         nursery.start_soon(_compile, compiled, venv, job_installer)
     return environment
+
+
+def _check_job(lock_text: str, python_version: str) -> None:
+    """Raise EnvironmentFailed if no environment may be built for this lock and version."""
+    # The version string is untrusted and is passed to uv. If it were a path, uv would execute that
+    # file.
+    if not re.fullmatch(r"3\.[0-9]{1,2}", python_version):
+        raise EnvironmentFailed(
+            f"{python_version[:40]!r} is not a valid version of Python. "
+            "If peergrid packed this job, report that as a bug"
+        )
+    if lock_text.startswith(REFUSED):
+        raise EnvironmentFailed(lock_text.removeprefix(REFUSED).strip())
+
+
+async def _install_conda(
+    solution: Solution,
+    rattler_env: Environment,
+    conda_folder: Path,
+    job_installer: Installer,
+    lock_text: str,
+    wheels: Sequence[Wheel],
+    venv: Path,
+) -> bool:
+    """Install conda's packages into `conda_folder`. Return whether a Python is among them.
+
+    If so, the Python packages are installed for it too. `rattler_env` has the tool that installs
+    conda packages.
+    """
+    from grid.worker.processes.conda import prefix
+
+    downloads = conda_folder.parent / _DOWNLOADS
+    # `venv.parent` is the temporary folder of this build.
+    conda_prefix = await prefix.install(
+        solution, rattler_env.prefix, job_installer, conda_folder, downloads, venv.parent
+    )
+    (conda_folder / _CONDA_RECORD).write_bytes(msgspec.json.encode(conda_prefix))
+    if conda_prefix.version:
+        await prefix.add_packages(
+            conda_prefix,
+            rattler_env.prefix,
+            job_installer,
+            lock_text,
+            wheels,
+            venv.parent,
+        )
+    return bool(conda_prefix.version)
+
+
+def _key_of(
+    lock_text: str,
+    wheels: Sequence[Wheel],
+    python_version: str,
+    cache_dir: Path,
+    job_installer: Installer,
+    has_conda: bool,
+) -> str:
+    """Return the name under which an environment is cached."""
+    # The key covers the job's wheels as well as its lock. A lock accepts the hashes of all
+    # platforms' wheels, so a job could send another platform's wheel under a false name. The broken
+    # environment must not be shared with other jobs that have the same lock.
+    key_text = "".join([lock_text, *(f"\n{wheel.name} {wheel.content_id}" for wheel in wheels)])
+    # Installed conda packages contain their absolute path, so the key covers `cache_dir`. Their
+    # install scripts run only in a sandbox, and have network access only if `builds` is set. Both
+    # affect the result, so the key covers them too.
+    if has_conda:
+        key_text += f"\n{cache_dir} {job_installer.builds} {job_installer.sandbox is None}"
+    return environment_key(key_text, python_version if python_version != python_minor() else "")
 
 
 async def _compile(environment: Environment, venv: Path, installer: Installer) -> None:

@@ -33,7 +33,7 @@ from grid.platform.capacity import physical_bytes
 from grid.platform.memory import anonymous_file
 from grid.worker.sandbox import mount_guard, seccomp, visible
 from grid.worker.sandbox.mount_guard import is_within
-from grid.worker.sandbox.mounts import SHOWN, Kind, Mount, plan_mounts, resolve, show
+from grid.worker.sandbox.mounts import SHOWN, Kind, Mount, MountPlan, plan_mounts, resolve, show
 from grid.worker.sandbox.shares import Share, job_warnings
 
 Paths: TypeAlias = Iterable[str | os.PathLike[str]]
@@ -224,13 +224,10 @@ class Sandbox:
 
         Raises OSError if the private folders can't be created.
         """
-        # Collect the mounts, in any order. `etc_files` has the generated files for /etc, and a
-        # generated /etc/hosts replaces the machine's.
         etc_files = self._accounts | ({} if network else visible.hosts())
+        # A generated /etc/hosts replaces the machine's.
         mounts = [
-            mount
-            for mount in self._mounts
-            if mount.path != "/etc/hosts" or "hosts" not in etc_files
+            each for each in self._mounts if each.path != "/etc/hosts" or "hosts" not in etc_files
         ]
         mounts += self._private_mounts(folder, etc_files)
         network_files = visible.NETWORK if network else ()
@@ -245,51 +242,18 @@ class Sandbox:
             mounts.append(Mount(GIT, Kind.LINK, str(folder / "git")))
             mounts.append(Mount(overlays.UPPER, Kind.WRITABLE, str(temporary.parent)))
         mounts += [*show(readable, Kind.READABLE), *show(writable, Kind.WRITABLE)]
-        home = os.path.realpath(os.path.expanduser("~"))
         # The links in the home folder come last, because they give way to all other mounts.
-        links = dict(home_links or {})
-        for path in visible.STARTUP_FILES:
-            links[path.removeprefix("~/")] = f"{STARTUP}/{os.path.basename(path)}"
-        for name, target in links.items():
-            link = os.path.join(home, name)
-            if not any(_is_in_the_way(mount, link) for mount in mounts):
-                mounts.append(Mount(link, Kind.LINK, target))
-        # Order the mounts and drop the redundant ones. `layout.options` has bubblewrap's options
-        # for the rest.
+        _add_home_links(mounts, home_links or {})
         layout = plan_mounts(mounts, unanswered)
         # A job that runs as root owns the devices, so the launcher must mount them read-only.
-        devices: list[str] = []
-        if os.geteuid() == 0:
-            devices = [*visible.DEVICES, *gpu_devices]
+        devices = [*visible.DEVICES, *gpu_devices] if os.geteuid() == 0 else []
         seccomp_fd = anonymous_file("seccomp")
         try:
             refuses_setgid = self.has_writable_shares and not allows_setgid
             program = seccomp.program(os.uname().machine, refuses_setgid, bool(gpu_devices))
             os.pwrite(seccomp_fd, program, 0)
-            options = [*ISOLATION]
-            if network:
-                options.append("--share-net")
-            options += ["--seccomp", str(seccomp_fd), "--chdir", "/"]
-            options += [
-                *_dev_options(gpu_devices),
-                *_proc_options(bool(gpu_devices)),
-                *layout.options,
-                "--remount-ro",
-                "/dev",
-            ]
-            # Describe the layout to the job's processes. Files in the `private` folders (such as
-            # /tmp and the home) count as output, so TMPDIR is not listed. `layout.mounted` are the
-            # other mounts inside those folders. `facades` are the folders that lack their real
-            # contents, because they are hidden or exist only as the parents of mounts.
-            private = tuple(path for path in layout.private if path != TMPDIR)
-            facades = tuple(
-                path for path in layout.facades if not path.startswith(("/dev", "/sys"))
-            )
-            warnings = job_warnings(self.shares, unanswered)
-            # The random value is the sandbox's id, which tells it apart from all others.
-            sandbox_info = wire.SandboxInfo(
-                facades, private, network, layout.mounted, os.urandom(8).hex(), warnings
-            )
+            options = _options(layout, seccomp_fd, network, gpu_devices)
+            sandbox_info = self._describe(layout, network, unanswered)
             # `mount_guard.py` copies the machine's later mounts into the sandbox, and `plan` tells
             # it which rights they get. Each entry is a letter and a path, such as "r/usr" for
             # read-only. `layout.guarded` has the entries for the sandbox's own mounts.
@@ -300,6 +264,24 @@ class Sandbox:
             )
         finally:
             os.close(seccomp_fd)
+
+    def _describe(
+        self, layout: MountPlan, network: bool, unanswered: Sequence[str]
+    ) -> wire.SandboxInfo:
+        """Describe the layout to the job's processes.
+
+        Files in the `private` folders (such as /tmp and the home) count as output, so TMPDIR is not
+        listed. `layout.mounted` are the other mounts inside those folders. `facades` are the
+        folders that lack their real contents, because they are hidden or exist only as the parents
+        of mounts.
+        """
+        private = tuple(path for path in layout.private if path != TMPDIR)
+        facades = tuple(path for path in layout.facades if not path.startswith(("/dev", "/sys")))
+        warnings = job_warnings(self.shares, unanswered)
+        # The random value is the sandbox's id, which tells it apart from all others.
+        return wire.SandboxInfo(
+            facades, private, network, layout.mounted, os.urandom(8).hex(), warnings
+        )
 
     def read_only(self, writable: Paths) -> list[str]:
         """Return a command prefix that confines a trusted program which reads untrusted data.
@@ -338,6 +320,36 @@ class Sandbox:
         for name, text in etc_files.items():
             (private_root / name).write_bytes(os.fsencode(text))
             yield Mount(f"/etc/{name}", Kind.READ_ONLY, str(private_root / name))
+
+
+def _add_home_links(mounts: list[Mount], home_links: Mapping[str, str]) -> None:
+    """Add these links, and those to the shells' startup files, unless a mount is in the way."""
+    home = os.path.realpath(os.path.expanduser("~"))
+    links = dict(home_links)
+    for path in visible.STARTUP_FILES:
+        links[path.removeprefix("~/")] = f"{STARTUP}/{os.path.basename(path)}"
+    for name, target in links.items():
+        link = os.path.join(home, name)
+        if not any(_is_in_the_way(mount, link) for mount in mounts):
+            mounts.append(Mount(link, Kind.LINK, target))
+
+
+def _options(
+    layout: MountPlan, seccomp_fd: int, network: bool, gpu_devices: list[str]
+) -> list[str]:
+    """Return bubblewrap's options."""
+    options = [*ISOLATION]
+    if network:
+        options.append("--share-net")
+    options += ["--seccomp", str(seccomp_fd), "--chdir", "/"]
+    options += [
+        *_dev_options(gpu_devices),
+        *_proc_options(bool(gpu_devices)),
+        *layout.options,
+        "--remount-ro",
+        "/dev",
+    ]
+    return options
 
 
 def _is_in_the_way(mount: Mount, link: str) -> bool:

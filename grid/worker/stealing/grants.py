@@ -368,22 +368,8 @@ class Granter:
         if not works or number not in self._given:
             return None
         self._given[number].works = works = joined(works)
-        # Add the declarations and functions of the stages that are new to the thief.
         stage_numbers = sorted({work.stage for work in works})
-        declarations: list[Signed] = []
-        functions: dict[bytes, bytes] = {}
-        for index in stage_numbers:
-            if _knows(steal, index):
-                continue
-            declarations.append(self._declare(index))
-            function = held_stages[index].function
-            assert function.body is not None, f"stage {index} was granted without its function"
-            if payloads.size_of(function.body) <= limits.SEGMENT_INLINE_BYTES:
-                functions[function.digest] = payloads.read(function.body)
-            else:
-                # Store a large function as a blob, which the thief downloads by its hash. The empty
-                # path tells `put` to store the given bytes instead of a file.
-                await self._data.put("", payloads.read(function.body))
+        declarations, functions = await self._new_stages(steal, stage_numbers)
         # Pass on what we know of the tasks: their duration in microseconds, the attempt numbers of
         # retried ones, and those that `--verify` wants probed for the cause of differing results.
         paces = tuple(
@@ -422,6 +408,26 @@ class Granter:
             tuple(functions.items()),
             tuple(inline),
         )
+
+    async def _new_stages(
+        self, steal: Steal, stage_numbers: list[int]
+    ) -> tuple[list[Signed], dict[bytes, bytes]]:
+        """Return the declarations and small functions of the stages that are new to the thief."""
+        declarations: list[Signed] = []
+        functions: dict[bytes, bytes] = {}
+        for index in stage_numbers:
+            if _knows(steal, index):
+                continue
+            declarations.append(self._declare(index))
+            function = self._runner.store.stages[index].function
+            assert function.body is not None, f"stage {index} was granted without its function"
+            if payloads.size_of(function.body) <= limits.SEGMENT_INLINE_BYTES:
+                functions[function.digest] = payloads.read(function.body)
+            else:
+                # Store a large function as a blob, which the thief downloads by its hash. The empty
+                # path tells `put` to store the given bytes instead of a file.
+                await self._data.put("", payloads.read(function.body))
+        return declarations, functions
 
     async def _segment(
         self, stage: int, segment: Segment, bare: bool

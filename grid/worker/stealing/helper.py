@@ -459,14 +459,7 @@ class Helper:
     async def _steal(self, ask: Ask) -> _Answer:
         """Send a `Steal` request, and queue the tasks if the answer is an acceptable grant.
 
-        There are three possible answers:
-
-        - `Needs` wraps a grant with its job's needs. We check and record those, and go on with the
-          grant.
-        - `Nothing` is a refusal. It may say that the job has ended, or whom to ask next, and when.
-        - `Give` is a grant. We open the workspace if there is none, and take the tasks if it is
-          ready in time. Otherwise we decline, and return only when the opening has ended, so that
-          the policy sends no further request meanwhile.
+        The answer is a refusal (`Nothing`), a grant (`Give`), or a grant with its job's `Needs`.
         """
         job, victim = ask.job, ask.victim
         entry = self._board.get(job)
@@ -500,26 +493,7 @@ class Helper:
             needs.add(entry.spec, answer.needs)
             answer = answer.give
         if isinstance(answer, Nothing):
-            # Normally only the leader may declare the job finished. If the leader has gone silent,
-            # we instead accept that from any likely replica of the job's log (`entry.holders`).
-            is_leader_silent = trio.current_time() - entry.heard_s > 2 * limits.ANNOUNCE_S
-            authorities = entry.holders if is_leader_silent else (entry.leader,)
-            if answer.state == "final" and victim in authorities and not self._leads(job):
-                self._board.close(job)
-                self.over(job)
-                return _Answer()
-            # A leader with many helpers may ask for longer pauses between requests (`pause_ms`), or
-            # that we ask our neighbours instead of it for a while (`away_ms`).
-            self._policy.paced(job, answer.pause_ms / 1e3)
-            self._policy.sent_away(job, answer.away_ms / 1e3, trio.current_time())
-            # If the other peer knows a newer epoch than ours, ask it for the latest announcements.
-            if answer.fence > steal.epoch:
-                self._outgoing.post(victim, JobsWanted())
-            return _Answer(
-                hints=tuple(map(PeerId, answer.hints[: limits.HINTS_MAX])),
-                parked=answer.parked,
-                was_held=answer.was_held,
-            )
+            return self._take_refusal(ask, entry, answer, steal.epoch)
         if (
             not isinstance(answer, Give)
             or job in self._leading
@@ -535,11 +509,44 @@ class Helper:
             self._decline(ask, answer, steal.epoch)
             self._policy.on_wake_up(job, victim, trio.current_time())
             return _Answer()
+        return await self._take_grant(ask, entry, answer, steal.epoch)
+
+    def _take_refusal(self, ask: Ask, entry: Entry, answer: Nothing, epoch: int) -> _Answer:
+        """Follow what a refusal says: that the job has ended, or whom to ask next, and when."""
+        job, victim = ask.job, ask.victim
+        # Normally only the leader may declare the job finished. If the leader has gone silent,
+        # we instead accept that from any likely replica of the job's log (`entry.holders`).
+        is_leader_silent = trio.current_time() - entry.heard_s > 2 * limits.ANNOUNCE_S
+        authorities = entry.holders if is_leader_silent else (entry.leader,)
+        if answer.state == "final" and victim in authorities and not self._leads(job):
+            self._board.close(job)
+            self.over(job)
+            return _Answer()
+        # A leader with many helpers may ask for longer pauses between requests (`pause_ms`), or
+        # that we ask our neighbours instead of it for a while (`away_ms`).
+        self._policy.paced(job, answer.pause_ms / 1e3)
+        self._policy.sent_away(job, answer.away_ms / 1e3, trio.current_time())
+        # If the other peer knows a newer epoch than ours, ask it for the latest announcements.
+        if answer.fence > epoch:
+            self._outgoing.post(victim, JobsWanted())
+        return _Answer(
+            hints=tuple(map(PeerId, answer.hints[: limits.HINTS_MAX])),
+            parked=answer.parked,
+            was_held=answer.was_held,
+        )
+
+    async def _take_grant(self, ask: Ask, entry: Entry, answer: Give, epoch: int) -> _Answer:
+        """Open the workspace if there is none, and take the tasks if it is ready in time.
+
+        Otherwise decline, and return only when the opening has ended, so that the policy sends no
+        further request meanwhile.
+        """
+        job, victim = ask.job, ask.victim
         helped = self._workspaces.open(job, self._board.get(job) or entry, answer.key)
         with trio.move_on_after(GRANT_AGE_S_MAX):
             await helped.ready.wait()
         if helped.remote is None or self.jobs.get(job) is not helped:
-            self._decline(ask, answer, steal.epoch)
+            self._decline(ask, answer, epoch)
             await self._workspaces.until_ready(job, helped)
             # The job does have tasks, so it should not be made to pause like one that has none.
             if bid := self._bids.get(job):
@@ -556,7 +563,7 @@ class Helper:
             # next grant then opens a new one.
             if isinstance(error, RegroupedError) and self.jobs.get(job) is helped:
                 self._workspaces.retire(job)
-            self._decline(ask, answer, steal.epoch)
+            self._decline(ask, answer, epoch)
             raise
         helped.granted_s = trio.current_time()
         return _Answer(granted=True)

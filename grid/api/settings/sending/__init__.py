@@ -1,6 +1,5 @@
 """Pickles the changes that a script has made to its own modules. Start with `updates.py`.
 
-- `module_capture.py` makes all that is sent about the modules.
 - `updates.py` turns the changes into diffs and copies, which `diffs.py` pickles.
 - `addresses.py` gives each of a module's objects a name that is the same in every process.
 - `change_groups.py` finds the changes that must be pickled together.

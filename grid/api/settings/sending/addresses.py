@@ -26,7 +26,8 @@ from typing import Any, Final, TypeAlias
 from grid.api.call_types import SCALARS, SENTINEL
 from grid.api.pickling import paths
 from grid.api.settings import contents
-from grid.api.settings.finding.object_graph import (
+from grid.api.settings.module_snapshot import ModuleSnapshot
+from grid.api.settings.values.object_graph import (
     CONSTANT,
     DEFINITION,
     IMMUTABLE,
@@ -35,8 +36,7 @@ from grid.api.settings.finding.object_graph import (
     ROLES,
     Node,
 )
-from grid.api.settings.finding.watched_values import Target, WatchedValue
-from grid.api.settings.module_snapshot import ModuleSnapshot
+from grid.api.settings.values.watched_values import Target, WatchedValue
 
 Address: TypeAlias = tuple[Target, int]
 """The variable through which an original was first found, and the hash of its path from there."""

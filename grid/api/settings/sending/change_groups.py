@@ -11,13 +11,6 @@ from collections.abc import Container, Hashable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from grid.api.settings import contents
-from grid.api.settings.finding.object_graph import DEFINITION, GONE, OPAQUE, PLAIN, original
-from grid.api.settings.finding.watched_values import (
-    QUICK_BYTES_MAX,
-    Target,
-    WatchedValue,
-    module_of,
-)
 from grid.api.settings.module_snapshot import (
     NOT_REBOUND,
     Change,
@@ -26,6 +19,13 @@ from grid.api.settings.module_snapshot import (
     graphs_of,
 )
 from grid.api.settings.sending import hashed_keys
+from grid.api.settings.values.object_graph import DEFINITION, GONE, OPAQUE, PLAIN, original
+from grid.api.settings.values.watched_values import (
+    QUICK_BYTES_MAX,
+    Target,
+    WatchedValue,
+    module_of,
+)
 
 UNCHANGED_BYTES_MAX: Final = 4 << 20
 """A copy includes an unchanged value that shares objects with it only up to this size."""

@@ -29,11 +29,11 @@ from grid.api.pickling.module_origin import is_user_code
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.settings import contents
 from grid.api.settings.contents import Contents, Kept
-from grid.api.settings.finding.object_graph import DEFINITION, GONE, ORIGINALS, PLAIN, ROLES, Node
-from grid.api.settings.finding.watched_values import Target, WatchedValue
 from grid.api.settings.module_snapshot import ModuleSnapshot
 from grid.api.settings.sending import hashed_keys
 from grid.api.settings.sending.addresses import Address, address_of, is_bulk
+from grid.api.settings.values.object_graph import DEFINITION, GONE, ORIGINALS, PLAIN, ROLES, Node
+from grid.api.settings.values.watched_values import Target, WatchedValue
 
 Origin: TypeAlias = tuple[Any, Address, Kept]
 """An object in a copy, with the address of the original that it is a copy of."""

@@ -13,7 +13,7 @@ import functools
 from typing import Any
 
 from grid.api.settings import contents
-from grid.api.settings.finding.object_graph import DEFINITION, ORIGINALS, PLAIN, Node
+from grid.api.settings.values.object_graph import DEFINITION, ORIGINALS, PLAIN, Node
 
 
 def is_in_key(node: Node) -> bool:

@@ -16,8 +16,6 @@ from typing import Any, Final
 
 from grid.api.call_types import FROZENDICT
 from grid.api.settings import contents
-from grid.api.settings.finding.object_graph import DEFINITION, GONE, Graph, Node
-from grid.api.settings.finding.watched_values import Target, module_of
 from grid.api.settings.module_history import ImportLog, LoggedImport, Moment, is_unknown
 from grid.api.settings.module_snapshot import NOT_REBOUND, Change, Changes, ModuleSnapshot
 from grid.api.settings.sending.addresses import Address
@@ -25,6 +23,8 @@ from grid.api.settings.sending.change_groups import by_new_objects, lenders_to
 from grid.api.settings.sending.diffs import Edit, Writer, is_raw
 from grid.api.settings.sending.update_format import Diff, Import, View
 from grid.api.settings.sending.updates import edit_of, shared_address
+from grid.api.settings.values.object_graph import DEFINITION, GONE, Graph, Node
+from grid.api.settings.values.watched_values import Target, module_of
 
 PAST_DIFFS_MAX: Final = 64
 PAST_BYTES_MAX: Final = 1 << 20

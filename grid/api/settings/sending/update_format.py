@@ -15,8 +15,8 @@ import pickle
 import struct
 from typing import Final, NamedTuple, TypeAlias
 
-from grid.api.settings.finding.watched_values import Target
 from grid.api.settings.sending.diffs import Call
+from grid.api.settings.values.watched_values import Target
 
 _MARK: Final = pickle.SHORT_BINBYTES + b"\x08"
 _HEADER: Final = struct.Struct("<2sQ1s")

@@ -36,8 +36,6 @@ from grid.api.pickling import own_variables
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.settings import contents
 from grid.api.settings.advice import use_setup
-from grid.api.settings.finding.object_graph import GONE, ORIGINALS, PLAIN, Node, original
-from grid.api.settings.finding.watched_values import Target, WatchedValue, label_of
 from grid.api.settings.module_snapshot import (
     NOT_REBOUND,
     Change,
@@ -51,6 +49,8 @@ from grid.api.settings.sending.addresses import Address, address_of
 from grid.api.settings.sending.change_groups import Group, is_in_place, lenders_to
 from grid.api.settings.sending.diffs import Edit, Values, Writer, is_raw
 from grid.api.settings.sending.update_format import Diff, Update
+from grid.api.settings.values.object_graph import GONE, ORIGINALS, PLAIN, Node, original
+from grid.api.settings.values.watched_values import Target, WatchedValue, label_of
 
 DOUBLED_BYTES_MAX: Final = 256 << 10
 """Beside a copy above this size, the diffs are left out if they would merely repeat most of it."""

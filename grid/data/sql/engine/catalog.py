@@ -29,7 +29,7 @@ import functools
 import itertools
 import urllib.parse
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
@@ -95,18 +95,11 @@ def register(
     """
     from grid.data.sql.language.checker import Checker
 
+    queries = queries_of(query, tables)
+    totals = _FooterTotals(queries)
     # Each table takes its own files from this one iterator. `first_file` counts those taken.
     numbered_paths = enumerate(paths)
     first_file = 0
-    size = 0
-    # These are `query` itself and the queries that define its SQL views.
-    queries = queries_of(query, tables)
-    # These two sets come from a search of the queries' text. An empty `read_columns` means all.
-    summed_columns = {name for each in queries for name in text.summed(each)}
-    read_columns = _read_columns(queries)
-    # This bounds the absolute sum of each summed column, over all files that have its name.
-    sum_bounds: Counter[str] = Counter()
-    has_bad_stats = False
     layouts: _Layouts = {}
     linked_tables: list[tuple[Table, list[Path]]] = []
     # This maps the marks of all tables to the columns that they stand for.
@@ -120,94 +113,28 @@ def register(
         root.mkdir()
         table = _as_declared(table, paths[first_file:])
         first_file += len(table.files)
-        # A partition column that is a gap gets no folders, because it is scanned under a mark.
-        folder_gaps = drift.recorded_gaps(table, table.partitions)
-        levels_by_partition = {
-            key: _folder_levels(f"{key}_0_" if _may_be_stored(table, key) else key, values)
-            for key, values in table.partitions.items()
-            if key not in folder_gaps
-        }
-        links: list[Path] = []
-        # This groups the files by their `position` within the table. In contrast, `path_index`
-        # counts through the files of all tables.
-        files_by_schema: dict[Any, list[int]] = {}
-        # This has the name of one file for each schema. A file without rows can't spoil a result.
-        example_by_schema: dict[Any, str] = {}
-        # Each entry is (Parquet schema, Arrow schema, stored schema). `_stored_schema` fills it.
-        schema_cache: list[tuple[Any, Any, Any]] = []
-        for position, (path_index, path) in enumerate(
-            itertools.islice(numbered_paths, len(table.files))
-        ):
-            # The folder has one level for each key, as in `table0/year=2024/month=5`.
-            link_folder = root.joinpath(
-                *(
-                    f"{key}={values[position]}"
-                    for each in levels_by_partition.values()
-                    for key, values in each.items()
-                )
-            )
-            link_folder.mkdir(parents=True, exist_ok=True)
-            links.append(link_folder / f"{path_index:08}.parquet")
-            links[position].symlink_to(path)
-            footer = _footer(table, links, position)
-            size += footers.memory_bytes(footer, read_columns)
-            sum_bounds.update(footers.sum_bounds(footer, summed_columns))
-            has_bad_stats = has_bad_stats or footers.has_constant_floats(footer, read_columns)
-            has_bad_stats = has_bad_stats or footers.has_partial_statistics(footer, read_columns)
-            schema = _stored_schema(footer, schema_cache)
-            files_by_schema.setdefault(schema, []).append(position)
-            if footer.num_rows:
-                example_by_schema.setdefault(schema, table.path(position))
-        linked_tables.append((table, links))
+        linked = _link_files(table, root, numbered_paths, totals)
+        linked_tables.append((table, linked.links))
         # 2. Merge the files' schemas into one, and mark the columns that can't be scanned.
-        table_layout = layouts[name] = layout.of_table(
-            table, list(files_by_schema.items()), functools.partial(_footer, table, links)
-        )
-        columns = table_layout.schema.names
-        examples = [(file, schema) for schema, file in example_by_schema.items()]
-        gaps = drift.parquet_gaps(table, examples, read_columns, queries)
-        table_layout.gaps = drift.recorded_gaps(table, columns) | {
-            column: gaps[column.lower()] for column in columns if column.lower() in gaps
-        }
+        table_layout = layouts[name] = _layout_of(table, linked, totals.read_columns, queries)
         marked_columns = {*table_layout.unfit, *table_layout.conflicts, *table_layout.gaps}
         mark_by_column = {
             column: f"grid_unfit_{table_index}_{position}_"
-            for position, column in enumerate(columns)
+            for position, column in enumerate(table_layout.schema.names)
             if column in marked_columns
         }
         marks |= {mark: (name, column) for column, mark in mark_by_column.items()}
-        # 3. Register the scan. DataFusion can infer the schema by itself if all files have exactly
-        # the table's schema. The exception is an ENUM in the Parquet schema, which it would take
-        # for bytes.
-        can_infer_schema = (
-            list(files_by_schema) == [table_layout.schema]
-            and not mark_by_column
-            and not levels_by_partition
-        )
-        # `schema_cache[0][0]` is the first file's Parquet schema.
-        can_infer_schema = can_infer_schema and all(
-            each.converted_type != "ENUM" for each in schema_cache[0][0]
-        )
-        # With nested columns, reading only the needed fields saves more than string views do.
-        uses_string_views = bool(query) and not any(
-            map(pa.types.is_nested, table_layout.schema.types)
-        )
-        frame = _scan(
-            session,
-            root,
-            table,
-            table_layout.schema,
-            levels_by_partition,
-            mark_by_column,
-            can_infer_schema,
-            uses_string_views,
-        )
+        # 3. Register the scan. With nested columns, reading only the needed fields saves more than
+        # string views do.
+        schema = table_layout.schema
+        uses_string_views = bool(query) and not any(map(pa.types.is_nested, schema.types))
+        frame = _scan(session, root, table, schema, linked, mark_by_column, uses_string_views)
         session.register_view(text.quoted(name), frame)
     # DataFusion answers from a file's statistics where it can, so it must not see misleading ones.
     # For example, they ignore NaN, and a column of 1.0 and NaN would be read as all 1.0.
-    if has_bad_stats:
+    if totals.has_bad_stats:
         configure(session, {"execution.collect_statistics": False})
-    huge_columns = {name for name, bound in sum_bounds.items() if bound >= 1 << 63}
+    huge_columns = {name for name, bound in totals.sum_bounds.items() if bound >= 1 << 63}
     # A view may compute a column of any name.
     has_views = len(linked_tables) < len(tables)
     check = Checker(
@@ -217,9 +144,102 @@ def register(
         ),
     ).check
     # 4. Now that all tables exist, add the SQL views, and search the query's plan for marks.
-    facts = Registered(size, huge_columns, check)
+    facts = Registered(totals.size, huge_columns, check)
     _add_views_and_check_marks(session, tables, query, facts, layouts, marks, frugal)
     return facts
+
+
+class _FooterTotals:
+    """Adds up what the footers of all tables' files say about the columns that `queries` use."""
+
+    def __init__(self, queries: list[str]) -> None:
+        self._summed_columns = {name for each in queries for name in text.summed(each)}
+        self.read_columns = _read_columns(queries)
+        """The columns that a search of the queries' text has found. An empty set means all."""
+        self.size = 0
+        self.sum_bounds: Counter[str] = Counter()
+        """This bounds the absolute sum of each summed column, over all files that have its name."""
+        self.has_bad_stats = False
+
+    def add(self, footer: Any) -> None:
+        """Count one file."""
+        self.size += footers.memory_bytes(footer, self.read_columns)
+        self.sum_bounds.update(footers.sum_bounds(footer, self._summed_columns))
+        self.has_bad_stats = (
+            self.has_bad_stats
+            or footers.has_constant_floats(footer, self.read_columns)
+            or footers.has_partial_statistics(footer, self.read_columns)
+        )
+
+
+class _Linked(NamedTuple):
+    """A table's files, as links in the folders of their partitions."""
+
+    links: list[Path]
+    levels_by_partition: Mapping[str, Collection[str]]
+    """Maps each partition column to the keys of its folder levels."""
+    files_by_schema: dict[Any, list[int]]
+    """The positions within the table of the files that have each schema."""
+    example_by_schema: dict[Any, str]
+    """The name of one file for each schema. A file without rows can't spoil a result."""
+    has_enum: bool
+    """True if the first file has an ENUM, which DataFusion by itself would take for bytes."""
+
+
+def _link_files(
+    table: Table, root: Path, numbered_paths: Iterator[tuple[int, str]], totals: _FooterTotals
+) -> _Linked:
+    """Take the table's files from `numbered_paths`, link them below `root`, and count them."""
+    # A partition column that is a gap gets no folders, because it is scanned under a mark.
+    folder_gaps = drift.recorded_gaps(table, table.partitions)
+    levels_by_partition = {
+        key: _folder_levels(f"{key}_0_" if _may_be_stored(table, key) else key, values)
+        for key, values in table.partitions.items()
+        if key not in folder_gaps
+    }
+    links: list[Path] = []
+    files_by_schema: dict[Any, list[int]] = {}
+    example_by_schema: dict[Any, str] = {}
+    # Each entry is (Parquet schema, Arrow schema, stored schema). `_stored_schema` fills it.
+    schema_cache: list[tuple[Any, Any, Any]] = []
+    for position, (path_index, path) in enumerate(
+        itertools.islice(numbered_paths, len(table.files))
+    ):
+        # The folder has one level for each key, as in `table0/year=2024/month=5`.
+        link_folder = root.joinpath(
+            *(
+                f"{key}={values[position]}"
+                for each in levels_by_partition.values()
+                for key, values in each.items()
+            )
+        )
+        link_folder.mkdir(parents=True, exist_ok=True)
+        links.append(link_folder / f"{path_index:08}.parquet")
+        links[position].symlink_to(path)
+        footer = _footer(table, links, position)
+        totals.add(footer)
+        schema = _stored_schema(footer, schema_cache)
+        files_by_schema.setdefault(schema, []).append(position)
+        if footer.num_rows:
+            example_by_schema.setdefault(schema, table.path(position))
+    has_enum = any(each.converted_type == "ENUM" for first in schema_cache[:1] for each in first[0])
+    return _Linked(links, levels_by_partition, files_by_schema, example_by_schema, has_enum)
+
+
+def _layout_of(
+    table: Table, linked: _Linked, read_columns: set[str], queries: list[str]
+) -> layout.TableLayout:
+    """Return the table's layout, with the columns that some of its files lack."""
+    table_layout = layout.of_table(
+        table, list(linked.files_by_schema.items()), functools.partial(_footer, table, linked.links)
+    )
+    columns = table_layout.schema.names
+    examples = [(file, schema) for schema, file in linked.example_by_schema.items()]
+    gaps = drift.parquet_gaps(table, examples, read_columns, queries)
+    table_layout.gaps = drift.recorded_gaps(table, columns) | {
+        column: gaps[column.lower()] for column in columns if column.lower() in gaps
+    }
+    return table_layout
 
 
 def _may_be_stored(table: Table, key: str) -> bool:
@@ -257,13 +277,15 @@ def _as_declared(table: Table, paths: Sequence[str]) -> Table:
     """
     if not table.spelled:
         return table
-    kinds = partitions.declared_types(_footer(table, [Path(paths[0])], 0))
-    typed = {
-        key: partitions.as_declared(table.partitions[key], texts, kinds[key.lower()])
-        for key, texts in table.spelled.items()
-        if key.lower() in kinds
-    }
-    return dataclasses.replace(table, partitions=table.partitions | typed)
+    footer = _footer(table, [Path(paths[0])], 0)
+    own, hinted = partitions.own_types(footer), partitions.hinted_types(footer)
+    typed = dict(table.partitions)
+    for key, texts in table.spelled.items():
+        if key.lower() in own:
+            typed[key] = partitions.as_written(typed[key], texts, own[key.lower()])
+        elif key.lower() in hinted:
+            typed[key] = partitions.as_hinted(typed[key], texts, hinted[key.lower()])
+    return dataclasses.replace(table, partitions=typed)
 
 
 def sample(table: Table, column: str) -> list[str]:
@@ -380,9 +402,8 @@ def _scan(
     root: Path,
     table: Table,
     schema: Any,
-    levels_by_partition: Mapping[str, Collection[str]],
+    linked: _Linked,
     mark_by_column: Mapping[str, str],
-    can_infer_schema: bool,
     uses_string_views: bool,
 ) -> Any:
     """Return a `DataFrame` of the Parquet files below `root`, with its partition columns typed.
@@ -393,24 +414,20 @@ def _scan(
         SELECT CAST(city AS TEXT) AS city, grid_unfit_0_1_ AS id, CAST(year AS BIGINT) AS year
         FROM 'table0/'
 
-    - `levels_by_partition` maps each partition column to the keys of its folder levels.
-    - `mark_by_column` maps each unfit, conflicting or missing column to its mark. No file has a
-      column with the mark's name, so DataFusion doesn't touch the real column.
-    - `can_infer_schema` says that DataFusion would infer `schema` by itself.
-    - With `uses_string_views`, text is read in Arrow's type `string_view`, which is unrelated to
-      SQL views.
+    `mark_by_column` maps each unfit, conflicting or missing column to its mark. No file has a
+    column with the mark's name, so DataFusion doesn't touch the real column. With
+    `uses_string_views`, text is read in Arrow's type `string_view`, which is unrelated to SQL
+    views.
     """
     from datafusion import column, functions, literal
 
+    null_text = literal(pa.scalar(NULL_PARTITION))
+    levels_by_partition = linked.levels_by_partition
     string_view_columns = {
         each.name for each in schema if uses_string_views and each.type == pa.string()
     } - {*mark_by_column}
 
-    def type_of(name: str) -> Any:
-        """Return the schema's type, or else that of a partition's values, or else text."""
-        kinds = [each.type for each in schema if each.name == name]
-        kinds += [pa.array(table.partitions.get(name, [])).type, pa.string()]
-        return next(each for each in kinds if not pa.types.is_null(each))
+    type_of = functools.partial(_type_of, table, schema)
 
     def as_scanned(field: Any) -> Any:
         if field.name in mark_by_column:
@@ -427,23 +444,19 @@ def _scan(
     partition_columns = [
         (key, pa.string()) for each in levels_by_partition.values() for key in each
     ]
+    # DataFusion can infer the schema by itself if all files have exactly the table's schema.
+    is_as_stored = not (levels_by_partition or mark_by_column or string_view_columns)
+    is_uniform = [*linked.files_by_schema] == [schema] and not linked.has_enum
     frame = session.read_parquet(
         f"{root}/",
         table_partition_cols=partition_columns,
-        schema=None if can_infer_schema and not string_view_columns else scan_schema,
+        schema=None if is_as_stored and is_uniform else scan_schema,
     )
-    if not levels_by_partition and not mark_by_column and not string_view_columns:
+    if is_as_stored:
         return frame
 
-    def partition_text(name: str) -> Any:
-        """Return the expression for the text of the partition column `name`."""
-        first, *rest = (column(text.quoted(key)) for key in levels_by_partition[name])
-        return functions.concat(first, *rest) if rest else first
-
     def output_column(name: str, nulls: Collection[str]) -> Any:
-        """Return the expression for the column `name`, in the scan of those files whose partition
-        columns `nulls` are null.
-        """
+        """Return the column `name`, for the files whose partition columns `nulls` are null."""
         if name not in levels_by_partition:
             stored = column(text.quoted(mark_by_column.get(name, name)))
             return stored.cast(pa.string()) if name in string_view_columns else stored
@@ -454,25 +467,55 @@ def _scan(
             return literal(pa.scalar(None, pa.string())).cast(kind)
         # `nullif` hides the column's statistics from the optimizer. They are in text order, where
         # "10" < "9", and so would be wrong after the cast.
-        return functions.nullif(partition_text(name), null_text).cast(kind)
+        return functions.nullif(_partition_text(levels_by_partition[name]), null_text).cast(kind)
 
-    # Then give the columns their real names and types. The result is a union with one scan for each
-    # set of partition columns that are null together (`_null_patterns` says why).
+    names = dict.fromkeys([*schema.names, *levels_by_partition])
+    return _union_by_nulls(
+        frame,
+        table,
+        levels_by_partition,
+        lambda nulls: [output_column(name, nulls).alias(name) for name in names],
+    )
+
+
+def _union_by_nulls(
+    frame: Any,
+    table: Table,
+    levels_by_partition: Mapping[str, Collection[str]],
+    columns_for: Callable[[Collection[str]], list[Any]],
+) -> Any:
+    """Return a union with one scan for each set of partition columns that are null together.
+
+    `_null_patterns` says why. `columns_for` gives the expressions to select for such a set.
+    """
+    from datafusion import literal
+
     null_text = literal(pa.scalar(NULL_PARTITION))
     patterns = _null_patterns({name: table.partitions[name] for name in levels_by_partition})
-    names = dict.fromkeys([*schema.names, *levels_by_partition])
     scans = []
     for nulls in sorted(patterns) or [()]:
         scan = frame
         # If there are other patterns, restrict this scan to the files that have this one.
-        for name in levels_by_partition if patterns - {nulls} else ():
-            scan = scan.filter(
-                partition_text(name) == null_text
-                if name in nulls
-                else partition_text(name) != null_text
-            )
-        scans.append(scan.select(*(output_column(name, nulls).alias(name) for name in names)))
+        for name, levels in levels_by_partition.items() if patterns - {nulls} else ():
+            spelled = _partition_text(levels)
+            scan = scan.filter(spelled == null_text if name in nulls else spelled != null_text)
+        scans.append(scan.select(*columns_for(nulls)))
     return functools.reduce(lambda one, other: one.union(other), scans)
+
+
+def _type_of(table: Table, schema: Any, name: str) -> Any:
+    """Return the schema's type, or else that of a partition's values, or else text."""
+    kinds = [each.type for each in schema if each.name == name]
+    kinds += [pa.array(table.partitions.get(name, [])).type, pa.string()]
+    return next(each for each in kinds if not pa.types.is_null(each))
+
+
+def _partition_text(levels: Collection[str]) -> Any:
+    """Return the expression for the text of a partition column with these folder levels."""
+    from datafusion import column, functions
+
+    first, *rest = (column(text.quoted(key)) for key in levels)
+    return functions.concat(first, *rest) if rest else first
 
 
 def _null_patterns(columns: Partitions) -> set[tuple[str, ...]]:

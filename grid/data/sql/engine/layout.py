@@ -70,36 +70,8 @@ def of_table(
     footer of the file with an index, and is called only where types differ.
     """
     is_declared = table.schema is not None
-    # 1. Collect the table's column names. Of two that differ only in case, the first is used.
-    names = dict.fromkeys(table.schema.names if is_declared else table.partitions)
-    for schema, files in () if is_declared else schemas:
-        file_columns = schema.names
-        if len({*file_columns}) < len(file_columns):
-            duplicate = next(name for name in file_columns if file_columns.count(name) > 1)
-            raise SqlError(
-                f"{table.path(files[0])} has two columns named {duplicate}. Rename one of them"
-            )
-        table_columns = list(names)
-        names |= {
-            name: None
-            for name in file_columns
-            # `match` finds the table's spelling of a name, so None means a new column.
-            if types.match(name, file_columns, table_columns) is None
-        }
-    # 2. Collect the spellings and types that each column has in the files.
-    variants_by_column: dict[str, list[_Variant]] = {name: [] for name in names}
-    for schema, files in schemas:
-        file_columns = schema.names
-        for each in schema:
-            name = (
-                each.name
-                if each.name in names
-                else types.match(each.name, file_columns, list(names))
-            )
-            if name is not None:
-                variants_by_column[name].append(_Variant(each.name, each.type, files))
-
-    # 3. Choose one type for each column, and find the files that are unfit for it.
+    variants_by_column = _variants(table, schemas)
+    # Choose one type for each column, and find the files that are unfit for it.
     layout = TableLayout(None)
     fields = []
     for name, variants in variants_by_column.items():
@@ -144,6 +116,40 @@ def of_table(
         fields = fields[len(table.partitions) :] + fields[: len(table.partitions)]
     layout.schema = pa.schema(fields)
     return layout
+
+
+def _variants(table: Table, schemas: Sequence[tuple[Any, list[int]]]) -> dict[str, list[_Variant]]:
+    """Return the spellings and types that each of the table's columns has in the files."""
+    is_declared = table.schema is not None
+    # Of two names that differ only in case, the first is used.
+    names = dict.fromkeys(table.schema.names if is_declared else table.partitions)
+    for schema, files in () if is_declared else schemas:
+        file_columns = schema.names
+        if len({*file_columns}) < len(file_columns):
+            duplicate = next(name for name in file_columns if file_columns.count(name) > 1)
+            raise SqlError(
+                f"{table.path(files[0])} has two columns named {duplicate}. Rename one of them"
+            )
+        table_columns = list(names)
+        names |= {
+            name: None
+            for name in file_columns
+            # `match` finds the table's spelling of a name, so None means a new column.
+            if types.match(name, file_columns, table_columns) is None
+        }
+    variants_by_column: dict[str, list[_Variant]] = {name: [] for name in names}
+    for schema, files in schemas:
+        file_columns = schema.names
+        for each in schema:
+            name = (
+                each.name
+                if each.name in names
+                else types.match(each.name, file_columns, list(names))
+            )
+            if name is not None:
+                variants_by_column[name].append(_Variant(each.name, each.type, files))
+
+    return variants_by_column
 
 
 def _common(variants: list[_Variant], footer: Callable[[int], Any]) -> tuple[Any, list[_Variant]]:

@@ -109,7 +109,7 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
     If no file looks like data, files that would have been left out are returned after all. Raises
     SqlError if the files include a Delta or Iceberg table.
     """
-    # 1. Find each file's tail, and its path as the user would write it. `root` is the folder before
+    # Find each file's tail, and its path as the user would write it. `root` is the folder before
     # the first wildcard. Escapes such as `[*]` are masked, because they are no wildcards.
     root, rest = split_pattern(re.sub(r"\[[*?[]\]", "_", pattern))
     root_depth = len(_parts(root, script_folder()))
@@ -134,8 +134,28 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
         Found(file, "/".join([*fixed_parts, *tail]), (*fixed_partitions, *tail[:-1]))
         for file, tail in zip(files, tails, strict=True)
     ]
-    # 2. Decide which files are data. Two kinds of name are suspicious: hidden ones, which begin
-    # with `_`, and those of documentation. The first rule in the loop below that applies decides.
+    data, skipped = _divided(candidates, tails, wildcard_parts)
+    # If there is no other data, the skipped files are read instead.
+    if data and skipped:
+        others = f" and {len(skipped) - 1:,} more" if len(skipped) > 1 else ""
+        print(
+            f"warning: {typed} is read without {skipped[0].path}{others}, because such a name "
+            "usually marks a file that is not data. To read all, use a pattern such as "
+            f"'{'/'.join([*fixed_parts, '**', '*' + skipped[0].file.suffix])}'",
+            file=sys.stderr,
+        )
+    # The last resort is every match, even empty files and those without a suffix.
+    return data or skipped or candidates
+
+
+def _divided(
+    candidates: list[Found], tails: list[tuple[str, ...]], wildcard_parts: list[str]
+) -> tuple[list[Found], list[Found]]:
+    """Return the files that are data, and those that are left out although they could be.
+
+    Two kinds of name are suspicious: hidden ones, which begin with `_`, and those of documentation.
+    The first rule in the loop below that applies decides.
+    """
     is_match = matcher("/".join(wildcard_parts) or "/", whole=True)
     is_bare = not wildcard_parts or not wildcard_parts[-1].strip("*")
 
@@ -156,7 +176,6 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
         if not _is_hidden(tail) and not _is_documentation(candidate.file)
     }
     data = []
-    # This gets only those files that are left out although they could be data, for the warning.
     skipped = []
     for candidate, tail in zip(candidates, tails, strict=True):
         file = candidate.file
@@ -165,7 +184,7 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
             continue
         has_data_suffix = file.suffix in data_suffixes or not data_suffixes
         # A list of checksums is data only if it is alone, or if the pattern picks files by name.
-        if is_bare and _CHECKSUMS.fullmatch(file.name) and len(files) > 1:
+        if is_bare and _CHECKSUMS.fullmatch(file.name) and len(candidates) > 1:
             is_data = False
         elif is_asked_for(tail) and (has_data_suffix or not is_bare):
             # The user's pattern overrides a suspicious name: `*.csv` takes `_old.csv`.
@@ -182,17 +201,7 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
             data.append(candidate)
         elif has_data_suffix and file.suffix and file.size and UNFINISHED not in tail:
             skipped.append(candidate)
-    # 3. Warn. If there is no other data, the skipped files are read instead.
-    if data and skipped:
-        others = f" and {len(skipped) - 1:,} more" if len(skipped) > 1 else ""
-        print(
-            f"warning: {typed} is read without {skipped[0].path}{others}, because such a name "
-            "usually marks a file that is not data. To read all, use a pattern such as "
-            f"'{'/'.join([*fixed_parts, '**', '*' + skipped[0].file.suffix])}'",
-            file=sys.stderr,
-        )
-    # The last resort is every match, even empty files and those without a suffix.
-    return data or skipped or candidates
+    return data, skipped
 
 
 def _is_hidden(tail: Sequence[str]) -> bool:

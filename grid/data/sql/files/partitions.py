@@ -50,52 +50,51 @@ def columns(texts: dict[str, list[str]]) -> Partitions:
     return {key: _typed(each) for key, each in texts.items()}
 
 
-def declared_types(footer: Any) -> dict[str, Any]:
-    """Return the Arrow types that a Parquet file's `footer` declares, by their lower-case names.
+def hinted_types(footer: Any) -> dict[str, Any]:
+    """Return the Arrow types that a Parquet file's `footer` has, by their lower-case names.
 
-    pandas leaves the partition columns out of a file, but its metadata still describes them. So
-    does that of our own files, whose columns are returned as fields, which `as_declared` obeys.
+    pandas leaves the partition columns out of a file, but its metadata still describes them.
     """
     kinds = {each.name.lower(): types.queried(each.type) for each in types.stored_schema(footer)}
     with contextlib.suppress(KeyError, TypeError, ValueError):
         for column in json.loads(footer.metadata[b"pandas"])["columns"]:
             name = str(column["name"]).lower()
             pandas_type = str(column["pandas_type"])
-            # Only a category that is text can have the leading zero that `as_declared` looks for.
+            # Only a category that is text can have the leading zero that `as_hinted` looks for.
             if pandas_type in ("unicode", "object", "categorical"):
                 kinds.setdefault(name, pa.string())
             elif pandas_type.startswith("float"):
                 kinds.setdefault(name, pa.float64())
             elif pandas_type == "datetimetz":
                 kinds.setdefault(name, pa.timestamp("us", column["metadata"]["timezone"]))
-    return kinds | {field.name.lower(): field for field in own_fields(footer)}
+    return kinds
 
 
-def own_fields(footer: Any) -> list[Any]:
-    """Return the partition columns of a file that peergrid has written, as Arrow fields."""
+def own_types(footer: Any) -> dict[str, Any]:
+    """Return the same for the partition columns of a file that peergrid has written."""
     with contextlib.suppress(KeyError, TypeError, ValueError, OSError):
         data = bytes.fromhex(footer.metadata[DECLARED].decode())
-        return [*pa.ipc.read_schema(pa.py_buffer(data))]
-    return []
+        return {each.name.lower(): each.type for each in pa.ipc.read_schema(pa.py_buffer(data))}
+    return {}
 
 
-def as_declared(values: list[Any], texts: list[str], kind: Any) -> list[Any]:
-    """Return a column's `values` in the Arrow type `kind`, which its files declare.
+def as_written(values: list[Any], texts: list[str], kind: Any) -> list[Any]:
+    """Return a column in its type from `own_types`. `texts` has the folders' spelling of it."""
+    plain = [None if text == NULL_PARTITION else urllib.parse.unquote(text) for text in texts]
+    # Another program may have added a folder that doesn't fit.
+    with contextlib.suppress(ValueError):
+        return [each if each.is_valid else None for each in pa.array(plain, pa.string()).cast(kind)]
+    return values
+
+
+def as_hinted(values: list[Any], texts: list[str], kind: Any) -> list[Any]:
+    """Return a column's `values` in the Arrow type `kind`, which comes from `hinted_types`.
 
     `texts` has the values as the folders spell them. Only the types that a folder's name can't show
     have an effect: `state=06` may be text, `price=1` a float, and a time may have a zone. Other
     integers stay integers even if they were written from text, as they do in DuckDB. Raises
     SqlError for a zone that this machine doesn't know.
     """
-    if isinstance(kind, pa.Field):
-        plain = [None if text == NULL_PARTITION else urllib.parse.unquote(text) for text in texts]
-        # Another program may have added a folder that doesn't fit.
-        with contextlib.suppress(ValueError):
-            return [
-                each if each.is_valid else None
-                for each in pa.array(plain, pa.string()).cast(kind.type)
-            ]
-        return values
     pairs = [(value, urllib.parse.unquote(text)) for value, text in zip(values, texts, strict=True)]
     lost_zero = any(type(value) is int and str(value) != text for value, text in pairs)
     if lost_zero and kind in (pa.string(), pa.large_string()):

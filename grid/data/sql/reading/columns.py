@@ -457,9 +457,8 @@ def examined(
         extremes = pc.min_max(best).as_py().values() if best.type == pa.int64() else ()
         kinds = {notation: each.type for notation, each in values_by_notation.items()}
         has_huge = any(abs(n) >= 10**18 for n in extremes)
-        return known + Evidence(
-            kinds, has_huge=has_huge, has_unquoted=has_unquoted
-        ), values_by_notation
+        added = Evidence(kinds, has_huge=has_huge, has_unquoted=has_unquoted)
+        return known + added, values_by_notation
 
     def cell(at: int) -> Cell:
         return Cell(texts[at].as_py(), file, None if row is None else row + at)
@@ -493,9 +492,22 @@ def examined(
         evidence = replace(evidence, **blamed)  # type: ignore[arg-type]
     elif not kinds:
         evidence = replace(evidence, culprit=cell(first_index))
-    # 6. For dates, check whether a two-digit year leaves the century or the order in doubt.
-    # `25/03/01` may also begin with its year, until some date fails to parse that way.
-    best = next(iter(kinds), PLAIN)
+    evidence = _with_year_doubts(evidence, texts, values_by_notation, cell, first_index)
+    return evidence, values_by_notation
+
+
+def _with_year_doubts(
+    evidence: Evidence,
+    texts: Any,
+    values_by_notation: ByNotation,
+    cell: Callable[[int], Cell],
+    first_index: int,
+) -> Evidence:
+    """For dates, check whether a two-digit year leaves the century or the order in doubt.
+
+    `25/03/01` may also begin with its year, until some date fails to parse that way.
+    """
+    best = next(iter(evidence.kinds or ()), PLAIN)
     if isinstance(best, Calendar) and not best.pattern and not evidence.old_year:
         evidence = replace(evidence, old_year=_old_year(values_by_notation[best], cell))
     if isinstance(best, Calendar) and best in ORDERS and not evidence.has_year_last:
@@ -504,7 +516,7 @@ def examined(
         )
         fits = year_first_notation.pattern and notations.parsed(texts, [year_first_notation])
         evidence = replace(evidence, has_year_last=not fits)
-    return evidence, values_by_notation
+    return evidence
 
 
 def sampled(cells: Any, known: Evidence, rules: Rules) -> tuple[str, ...]:

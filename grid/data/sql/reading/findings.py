@@ -131,28 +131,26 @@ def explained(
             remarks.append(Remark(why, "unparsed", column))
         else:
             # The column stayed text because no notation fits, or because several disagree.
-            why = (
-                f"the column {column} is text, because "
-                f"{_why_no_type(column, column_evidence, function)}"
-            )
-            why_text[column] = why
-            # An ambiguous column deserves a warning on any use. One that merely looks like numbers
-            # or dates does so only where comparing it as text would mislead. That excludes codes of
-            # one length, such as 01234 (`sorts_as_text`).
-            if column_evidence.rivals or (
-                column_evidence.resembles_values and not column_evidence.sorts_as_text
-            ):
-                remarks.append(
-                    Remark(why, "used" if column_evidence.rivals else "compared", column)
-                )
-            # `invisible` is a cell with characters that can't be seen, such as trailing spaces.
-            if column_evidence.invisible:
-                remarks.append(
-                    Remark(_invisible_warning(column, column_evidence.invisible), "matched", column)
-                )
+            reason = _why_no_type(column, column_evidence, function)
+            why = why_text[column] = f"the column {column} is text, because {reason}"
+            remarks += _remarks_on_text(column, column_evidence, why)
     calls = _explicit_calls(function, table, evidence, readings, notes, options)
     remarks += [Remark(call, "described") for call in calls]
     return why_text, tuple(remark for remark in remarks if remark.text)
+
+
+def _remarks_on_text(column: str, evidence: Evidence, why: str) -> list[Remark]:
+    """Return the remarks on a column that stayed text, for the reason `why`."""
+    remarks = []
+    # An ambiguous column deserves a warning on any use. One that merely looks like numbers
+    # or dates does so only where comparing it as text would mislead. That excludes codes of
+    # one length, such as 01234 (`sorts_as_text`).
+    if evidence.rivals or (evidence.resembles_values and not evidence.sorts_as_text):
+        remarks.append(Remark(why, "used" if evidence.rivals else "compared", column))
+    # `invisible` is a cell with characters that can't be seen, such as trailing spaces.
+    if evidence.invisible:
+        remarks.append(Remark(_invisible_warning(column, evidence.invisible), "matched", column))
+    return remarks
 
 
 def warnings(notes: Sequence[Note]) -> Iterator[Remark]:

@@ -107,29 +107,7 @@ def gather(
                 databases.describe_table, found, tags=pushdown.tags_of(found)
             )
             found = database_tables[key].empty
-        keep(key, found, is_own)
-
-    def keep(key: str, found: Table, is_own: bool) -> None:
-        """Store `found` under `key`. A table with `parts` becomes a UNION ALL view of them.
-
-        An Iceberg table has parts if columns were renamed. UNION ALL matches columns by position
-        and takes their names from part 0, which has the files with the current names.
-        """
-        if parts := found.parts:
-            scope = {f"part{index}": f"part {index} of {key}" for index in range(1 + len(parts))}
-            for part_key, part in zip(
-                scope.values(), (replace(found, parts=()), *parts), strict=True
-            ):
-                keep(part_key, part, is_own=False)
-            found = Table((), view=(" UNION ALL ".join(f"FROM {each}" for each in scope), scope))
-        # `File.part()` is unrelated to those parts. It makes a file lazy, so that a task downloads
-        # only the bytes that it reads.
-        tables[key] = replace(
-            found,
-            files=[file.part() for file in found.files],
-            hidden=not is_own,
-            is_rewritable=True,
-        )
+        _keep(tables, key, found, is_own)
 
     for key, (name, source, reader) in _named(query, given).items():
         add(key, name, source, reader, query, is_own=True)
@@ -146,26 +124,51 @@ def gather(
         tables[view_keys[name]] = Table(
             (), view=(view.query, scope), hidden=name not in direct_names
         )
-    # `database_tables` has the database tables, which are still empty. Do steps 2 and 3 for them.
     if database_tables:
-        # These are the tags that a machine needs in order to read all the tables' files.
-        tags = local.tags_of(files_of(tables))
-        statements = _call(pushdown.plan_reads, query, tables, database_tables, tags=tags)
-        reads = {
-            key: grid.options(
-                pure=False, tags=pushdown.tags_of(database_tables[key].database)
-            ).submit(databases.read_table, database_tables[key].database, each)
-            for key, each in statements.items()
-            if read
-        }
-        for key, statement in statements.items():
-            # If no rows were fetched, the table keeps its empty file from step 1. `asked` records
-            # the statement that was sent to the database.
-            files = reads[key].result() if read else []
-            tables[key] = replace(
-                tables[key], files=files or tables[key].files, asked=statement.text
-            )
+        _read_databases(query, tables, database_tables, read)
     return tables
+
+
+def _keep(tables: Tables, key: str, found: Table, is_own: bool) -> None:
+    """Store `found` under `key`. A table with `parts` becomes a UNION ALL view of them.
+
+    An Iceberg table has parts if columns were renamed. UNION ALL matches columns by position
+    and takes their names from part 0, which has the files with the current names.
+    """
+    if parts := found.parts:
+        scope = {f"part{index}": f"part {index} of {key}" for index in range(1 + len(parts))}
+        for part_key, part in zip(scope.values(), (replace(found, parts=()), *parts), strict=True):
+            _keep(tables, part_key, part, is_own=False)
+        found = Table((), view=(" UNION ALL ".join(f"FROM {each}" for each in scope), scope))
+    # `File.part()` is unrelated to those parts. It makes a file lazy, so that a task downloads
+    # only the bytes that it reads.
+    tables[key] = replace(
+        found,
+        files=[file.part() for file in found.files],
+        hidden=not is_own,
+        is_rewritable=True,
+    )
+
+
+def _read_databases(
+    query: str, tables: Tables, database_tables: dict[str, databases.Described], read: bool
+) -> None:
+    """Do steps 2 and 3 for the database tables, which are still empty in `tables`."""
+    # These are the tags that a machine needs in order to read all the tables' files.
+    tags = local.tags_of(files_of(tables))
+    statements = _call(pushdown.plan_reads, query, tables, database_tables, tags=tags)
+    reads = {
+        key: grid.options(pure=False, tags=pushdown.tags_of(database_tables[key].database)).submit(
+            databases.read_table, database_tables[key].database, each
+        )
+        for key, each in statements.items()
+        if read
+    }
+    for key, statement in statements.items():
+        # If no rows were fetched, the table keeps its empty file from step 1. `asked` records
+        # the statement that was sent to the database.
+        files = reads[key].result() if read else []
+        tables[key] = replace(tables[key], files=files or tables[key].files, asked=statement.text)
 
 
 def _sees_users_files() -> bool:

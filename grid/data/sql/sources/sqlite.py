@@ -11,7 +11,7 @@ import os
 import re
 import shutil
 import urllib.parse
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -93,29 +93,7 @@ class Sqlite:
             cursor.execute(statement)
             return cursor.fetchall()
 
-        tables = [
-            name
-            for (name,) in rows(
-                "SELECT name FROM sqlite_master WHERE type IN ('table', 'view') ORDER BY name"
-            )
-        ]
-        tables = [name for name in tables if not name.startswith("sqlite_")]
-        table = self.table or (tables[0] if len(tables) == 1 else self.alias)
-        # Leave out the hidden columns of a virtual table (1). A generated column (2) may call a
-        # function that only the file's own program has, so leave it out unless the query needs it.
-        declared_types = {
-            name: declared_type
-            for name, declared_type, hidden in rows(
-                f"SELECT name, lower(type), hidden FROM pragma_table_xinfo({self.string(table)})"
-            )
-            if hidden != 1 and (hidden != 2 or self.used is None or name.lower() in self.used)
-        }
-        if not declared_types:
-            name = self.file.name
-            what = f"no table {table}" if self.table else f"{len(tables)} tables"
-            raise SqlError(
-                f"{name} has {what}. Write {name}/TABLE with one of: {', '.join(tables)}"
-            )
+        table, declared_types = self._declared_types(rows)
         # One pass over the table lists the classes in each column, such as "integer,null".
         class_expressions = (
             _CLASS.format(name, _IS_HUGE.format(name)) for name in map(quoted, declared_types)
@@ -165,6 +143,33 @@ class Sqlite:
                     "To keep it, cast the column to text in a view in the database"
                 )
         return TableDescription(self, quoted(table), columns, why_text)
+
+    def _declared_types(self, rows: Callable[[str], Any]) -> tuple[str, dict[str, str]]:
+        """Return the table's name and its columns' declared types. `rows` runs a statement."""
+        tables = [
+            name
+            for (name,) in rows(
+                "SELECT name FROM sqlite_master WHERE type IN ('table', 'view') ORDER BY name"
+            )
+        ]
+        tables = [name for name in tables if not name.startswith("sqlite_")]
+        table = self.table or (tables[0] if len(tables) == 1 else self.alias)
+        # Leave out the hidden columns of a virtual table (1). A generated column (2) may call a
+        # function that only the file's own program has, so leave it out unless the query needs it.
+        declared_types = {
+            name: declared_type
+            for name, declared_type, hidden in rows(
+                f"SELECT name, lower(type), hidden FROM pragma_table_xinfo({self.string(table)})"
+            )
+            if hidden != 1 and (hidden != 2 or self.used is None or name.lower() in self.used)
+        }
+        if not declared_types:
+            name = self.file.name
+            what = f"no table {table}" if self.table else f"{len(tables)} tables"
+            raise SqlError(
+                f"{name} has {what}. Write {name}/TABLE with one of: {', '.join(tables)}"
+            )
+        return table, declared_types
 
     def can_compare(self, sign: str, value: str) -> bool:
         # SQLite's LIKE stops at a NUL character. Text that is not UTF-8 is decoded only after it

@@ -64,15 +64,12 @@ def of_table(model: Model) -> Columns:
         kind = plain.type if isinstance(plain.type, pa.BaseExtensionType) else field.type
         # In our own files, a column is required only because a query happened to give it no nulls.
         stored.append(pa.field(field.name, kind, field.nullable or partitions.DECLARED in metadata))
-    declared = partitions.declared_types(footer)
+    own, hinted = partitions.own_types(footer), partitions.hinted_types(footer)
     keys = []
     for key, values in partitions.columns(model.partitions).items():
-        kind = declared.get(key.lower(), pa.array(values).type)
-        if isinstance(kind, pa.Field):
-            kind = kind.type
-        elif kind == pa.string():
-            # Such names may also stand for truth values or decimals.
-            kind = pa.null()
+        guessed = hinted.get(key.lower(), pa.array(values).type)
+        # Names that look like text may also stand for truth values or decimals.
+        kind = own.get(key.lower(), pa.null() if guessed == pa.string() else guessed)
         keys.append(pa.field(key, kind))
     # A new file may become the first one, so it must tell readers the same.
     kept = {key: metadata[key] for key in (b"pandas", partitions.DECLARED) if key in metadata}

@@ -73,11 +73,6 @@ def as_batch(
     `--output`, `--error` and `--input`). If the job `waits` for others, those may yet create the
     folder and the input. Notes for the user go to `directives.notes`. Raises PackError.
 
-    1. Turn `#SBATCH --array` into items.
-    2. Turn the job's name and resources into options, and build the `SLURM_*` variables.
-    3. Set up the log files and the warning signal.
-    4. Find the script's input files.
-
     The single commands don't exist yet. The result's `adjust` is applied to each of them when the
     job is packed.
     """
@@ -91,43 +86,10 @@ def as_batch(
     text = inputs.text_of(program.file)
     # A Python script may also have grid options in its PEP 723 header.
     header = script_header.read(Path(program.file), text).options if program.is_python else {}
-    # Step 1. `#SBATCH --array` applies only if the command line has listed no items.
-    if uses_sbatch_array := command.items is None and "array" in sbatch_values:
-        array, limit = items.split_limit(sbatch_values["array"])
-        indexes = items.array_indexes(array)
-        # `squeue` and `sacct` list the single runs of such an array.
-        if len(indexes) <= ARRAY_RUNS_MAX and len(sbatch_values["array"]) <= ARRAY_CHARS_MAX:
-            options["array"] = sbatch_values["array"]
-        command = command._replace(items=[(str(index),) for index in indexes], limit=limit)
-    elif "array" in sbatch_values and array is None:
-        directives.ignored.append(f"--array={sbatch_values['array']}")
-    # Step 2. `sbatch_values` is keyed by sbatch's options, and `slurm_values` by the names of
-    # environment variables without "SLURM_". `header | options` is what overrides the lines.
-    if "job-name" in sbatch_values and "name" not in header:
-        options.setdefault("name", sbatch_values["job-name"])
-    resource_options, slurm_values = resources.request(directives, header | options, machines)
-    options |= {
-        key: value for key, value in resource_options.items() if key not in header | options
-    }
-    slurm_values |= FIXED | _array_variables(array)
-    slurm_values |= {
-        "JOB_NAME": options.get("name") or command.name,
-        "SUBMIT_HOST": os.uname().nodename,
-    }
-    slurm_values["JOB_USER"] = str(os.getuid())
-    # In a container, the user may have no name.
-    with contextlib.suppress(KeyError, OSError):
-        slurm_values["JOB_USER"] = getpass.getuser()
-    variables = {
-        f"SLURM_{key}": str(value) for key, value in slurm_values.items() if value is not None
-    }
-    if exported := formats.exported(sbatch_values.get("export", "")):
-        options["env"] = exported | options.get("env", {})
-    # An `--export` without ALL says that the script is meant to lack all other variables.
-    if not formats.has_all(sbatch_values.get("export", "ALL")):
-        options["inherits-variables"] = False
+    uses_sbatch_array = command.items is None and "array" in sbatch_values
+    command, array = _with_array(command, directives, array, options)
+    variables = _with_resources(command, directives, array, options, header, machines)
 
-    # Step 3. The signal warns the script of its time limit.
     batch = Batch(variables)
     in_place = "in-place" in options
     if has_files:
@@ -139,7 +101,7 @@ def as_batch(
             )
         else:
             batch = batch._replace(notice=sbatch_values["signal"])
-    # Step 4. The run reads its stdin and the files that it appends to, so these are inputs too. Of
+    # The run reads its stdin and the files that it appends to, so these are inputs too. Of
     # the symbols in their names, only %a (the index) and %x (the job's name) are filled in.
     input_patterns = [batch.input]
     if batch.appends:
@@ -173,6 +135,61 @@ def as_batch(
     return command._replace(
         adjust=adjust, named=named_paths, sent=sent_descriptions, logs=_logs(batch)
     )
+
+
+def _with_array(
+    command: Command, directives: Directives, array: str | None, options: OptionValues
+) -> tuple[Command, str | None]:
+    """Turn `#SBATCH --array` into items, unless the command line has listed some."""
+    sbatch_values = directives.values
+    if command.items is None and "array" in sbatch_values:
+        array, limit = items.split_limit(sbatch_values["array"])
+        indexes = items.array_indexes(array)
+        # `squeue` and `sacct` list the single runs of such an array.
+        if len(indexes) <= ARRAY_RUNS_MAX and len(sbatch_values["array"]) <= ARRAY_CHARS_MAX:
+            options["array"] = sbatch_values["array"]
+        command = command._replace(items=[(str(index),) for index in indexes], limit=limit)
+    elif "array" in sbatch_values and array is None:
+        directives.ignored.append(f"--array={sbatch_values['array']}")
+    return command, array
+
+
+def _with_resources(
+    command: Command,
+    directives: Directives,
+    array: str | None,
+    options: OptionValues,
+    header: OptionValues,
+    machines: list[Machine],
+) -> dict[str, str]:
+    """Add the job's name and resources to `options`, and return the `SLURM_*` variables."""
+    sbatch_values = directives.values
+    # `sbatch_values` is keyed by sbatch's options, and `slurm_values` by the names of
+    # environment variables without "SLURM_". `header | options` is what overrides the lines.
+    if "job-name" in sbatch_values and "name" not in header:
+        options.setdefault("name", sbatch_values["job-name"])
+    resource_options, slurm_values = resources.request(directives, header | options, machines)
+    options |= {
+        key: value for key, value in resource_options.items() if key not in header | options
+    }
+    slurm_values |= FIXED | _array_variables(array)
+    slurm_values |= {
+        "JOB_NAME": options.get("name") or command.name,
+        "SUBMIT_HOST": os.uname().nodename,
+    }
+    slurm_values["JOB_USER"] = str(os.getuid())
+    # In a container, the user may have no name.
+    with contextlib.suppress(KeyError, OSError):
+        slurm_values["JOB_USER"] = getpass.getuser()
+    variables = {
+        f"SLURM_{key}": str(value) for key, value in slurm_values.items() if value is not None
+    }
+    if exported := formats.exported(sbatch_values.get("export", "")):
+        options["env"] = exported | options.get("env", {})
+    # An `--export` without ALL says that the script is meant to lack all other variables.
+    if not formats.has_all(sbatch_values.get("export", "ALL")):
+        options["inherits-variables"] = False
+    return variables
 
 
 def _logs(batch: Batch) -> str:

@@ -40,13 +40,7 @@ def request(
     sbatch_values = lines.values
     ntasks = sbatch_values.get("ntasks") or sbatch_values.get("ntasks-per-node")
     tasks = ntasks or 1
-    if sbatch_values.get("nodes", 1) > 1 or tasks > sbatch_values.get("ntasks-per-node", tasks):
-        lines.refuse(
-            "nodes" if sbatch_values.get("nodes", 1) > 1 else "ntasks",
-            "asks for several nodes, but each run gets one machine",
-            "write #SBATCH --nodes=1, and give the number of all tasks with --ntasks alone. "
-            "To use more machines, divide the work with --array",
-        )
+    _check_one_node(lines, tasks)
 
     # Add up the GPUs, cores and memory of one run.
     gpu_option = _last_given(
@@ -63,7 +57,7 @@ def request(
     memory_factor = {"mem-per-cpu": cpus, "mem-per-gpu": gpus}.get(memory_option, 1)
     mebibytes = int(sbatch_values.get(memory_option, 0) * memory_factor)
 
-    mem, cores = ("--mem", "-c") if lines.is_for_sbatch else ("--memory", "--cpus")
+    mem = "--mem" if lines.is_for_sbatch else "--memory"
     waiting = "" if lines.is_for_sbatch else f"to wait for such a machine, add --gpus {gpus}; "
     # Too many cores cost only time, so they get a warning. Too many GPUs or bytes are refused.
     if gpu_machines := [machine for machine in machines if len(machine.gpus or ()) >= gpus]:
@@ -86,14 +80,7 @@ def request(
             "this job offers",
             f"add {mem} {max(memory_sizes) // MIB}M, or the size that the script needs",
         )
-    most_slots = max((machine.slots.total for machine in machines), default=cpus)
-    if cpus > most_slots:
-        # No single option is to blame, so the warning names only the script.
-        lines.warn(
-            "",
-            f"asks for {cpus} cores, but no machine has more than {plural(most_slots, 'slot')}: "
-            f"each run takes a whole machine. To tell the script so, add {cores} {most_slots}",
-        )
+    _warn_of_cores(lines, cpus, machines)
 
     # Express the result as the grid's options, and as the variables that Slurm would set. An option
     # with the value 0 is left out at the end, and so keeps its default.
@@ -117,6 +104,29 @@ def request(
         key = "mem-per-node" if memory_option == "mem" else memory_option
         variables[key.upper().replace("-", "_")] = sbatch_values[memory_option]
     return {key: value for key, value in options.items() if value}, variables
+
+
+def _check_one_node(lines: Directives, tasks: int) -> None:
+    sbatch_values = lines.values
+    if sbatch_values.get("nodes", 1) > 1 or tasks > sbatch_values.get("ntasks-per-node", tasks):
+        lines.refuse(
+            "nodes" if sbatch_values.get("nodes", 1) > 1 else "ntasks",
+            "asks for several nodes, but each run gets one machine",
+            "write #SBATCH --nodes=1, and give the number of all tasks with --ntasks alone. "
+            "To use more machines, divide the work with --array",
+        )
+
+
+def _warn_of_cores(lines: Directives, cpus: int, machines: list[Machine]) -> None:
+    cores = "-c" if lines.is_for_sbatch else "--cpus"
+    most_slots = max((machine.slots.total for machine in machines), default=cpus)
+    if cpus > most_slots:
+        # No single option is to blame, so the warning names only the script.
+        lines.warn(
+            "",
+            f"asks for {cpus} cores, but no machine has more than {plural(most_slots, 'slot')}: "
+            f"each run takes a whole machine. To tell the script so, add {cores} {most_slots}",
+        )
 
 
 def _last_given(asked: Mapping[str, Any], *names: str) -> str:

@@ -39,7 +39,7 @@ from grid.ipc.channel import Channel, ChannelClosed
 from grid.ipc.patterns import unfinished_folder
 from grid.packing import tarball, versions
 from grid.protocol import listing
-from grid.protocol.job import APPENDED, APPENDED_UNSEEN, BlobRef, OutputFile
+from grid.protocol.job import BlobRef, Origin, OutputFile
 from grid.protocol.traits import Trait
 from grid.worker.child.shell.transfers import Uploads
 from tests.e2e.transfers.oracle import cuts, program, referee
@@ -161,7 +161,11 @@ class _Peer:
         for name, text in texts.items():
             mode = stat.S_IFREG | 0o666
             if is_final and attempt.touched.get(name):
-                mode |= APPENDED if name in attempt.submitted else APPENDED_UNSEEN
+                mode |= (
+                    Origin.APPENDED_TO_SENT.value
+                    if name in attempt.submitted
+                    else Origin.BEGUN_BY_APPENDING.value
+                )
             time_ns = (attempt.folder / WORK / name).stat().st_mtime_ns
             files.append(
                 OutputFile(os.path.join(prefix, name), blob, mode, start, len(text), time_ns)

@@ -33,8 +33,8 @@ from grid.api.call_types import FROZENDICT, SCALARS, SENTINEL
 from grid.api.pickling.module_origin import is_library_function, is_user_code
 from grid.api.settings import contents
 from grid.api.settings.contents import Contents
-from grid.api.settings.finding import batches, checksums
-from grid.api.settings.finding.checksums import Checksum
+from grid.api.settings.values import batches, checksums
+from grid.api.settings.values.checksums import Checksum
 
 CONSTANT: Final = "constant"
 """The role of an object that is immutable or is pickled by name. It gets no node."""

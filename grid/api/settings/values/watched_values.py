@@ -26,8 +26,8 @@ from typing import Any, Final, NamedTuple
 
 from grid.api.call_types import SENTINEL
 from grid.api.errors import tell
-from grid.api.settings.finding import checksums
-from grid.api.settings.finding.object_graph import (
+from grid.api.settings.values import checksums
+from grid.api.settings.values.object_graph import (
     DEFINITION,
     IMMUTABLE,
     OPAQUE,

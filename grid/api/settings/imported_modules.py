@@ -17,8 +17,6 @@ from typing import Any
 
 from grid.api.call_types import SCALARS
 from grid.api.module_lookup import frame_module, top_package
-from grid.api.settings.finding.object_graph import original
-from grid.api.settings.finding.watched_values import AssignedValue, Target, WatchedValue
 from grid.api.settings.module_history import ImportLog
 from grid.api.settings.module_snapshot import (
     MISSING,
@@ -27,6 +25,8 @@ from grid.api.settings.module_snapshot import (
     take_snapshots,
 )
 from grid.api.settings.unsent_changes import UnsentChanges
+from grid.api.settings.values.object_graph import original
+from grid.api.settings.values.watched_values import AssignedValue, Target, WatchedValue
 
 
 class ImportedModules:

@@ -28,9 +28,9 @@ from grid.api.pickling import deferred
 from grid.api.pickling.main_module import LOOKUPS, SUBCLASSES, nested
 from grid.api.pickling.module_origin import is_user_code
 from grid.api.pickling.reducers import CACHE
-from grid.api.settings.finding.object_graph import original
-from grid.api.settings.finding.watched_values import Target, WatchedValue
 from grid.api.settings.modules import MODULES
+from grid.api.settings.values.object_graph import original
+from grid.api.settings.values.watched_values import Target, WatchedValue
 
 OBJECTS_MAX: Final = 5_000
 """A search that meets more objects ends, and the call then counts as reaching everything."""

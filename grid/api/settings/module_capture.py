@@ -13,10 +13,7 @@ from typing import Final
 from grid.api.module_lookup import if_imported, top_package
 from grid.api.settings.applied_changes import AppliedChanges
 from grid.api.settings.assignments import assigned
-from grid.api.settings.finding.checksums import are_equal
-from grid.api.settings.finding.imported_modules import ImportedModules
-from grid.api.settings.finding.object_graph import is_constant
-from grid.api.settings.finding.watched_values import AssignedValue, Target, module_of
+from grid.api.settings.imported_modules import ImportedModules
 from grid.api.settings.module_snapshot import (
     MISSING,
     NOT_REBOUND,
@@ -34,6 +31,9 @@ from grid.api.settings.sending.past_views import PastViews
 from grid.api.settings.sending.update_format import History, Import, Update, dump_state
 from grid.api.settings.sending.updates import Unsent, Updates
 from grid.api.settings.sources import SOURCES, is_outdated
+from grid.api.settings.values.checksums import are_equal
+from grid.api.settings.values.object_graph import is_constant
+from grid.api.settings.values.watched_values import AssignedValue, Target, module_of
 
 MODULES_WITH_INSTANCES_MAX: Final = 200
 """With more modules, workers don't compare the instances that their imports make. In a large
