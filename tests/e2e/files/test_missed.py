@@ -444,3 +444,20 @@ def test_a_job_that_writes_to_one_of_the_users_links_fails(peer, line):
     # The grid has failed the script, whereas the command itself has succeeded.
     (changed,) = peer.folder.glob("grid-*/unfinished/current" if len(line) == 1 else "current")
     assert changed.read_text() == "old\nnew\n"
+
+
+STILL_WRITING = """
+import grid, os
+def read(_):
+    return os.path.exists("partial.txt") and open("partial.txt").read()
+file = open("partial.txt", "w")
+print("row", file=file, flush=True)
+print(grid.submit({}).result())
+"""
+
+
+@pytest.mark.parametrize("call", ["read, 1", "read, grid.submit(int)", "str, grid.submit(read, 1)"])
+def test_a_task_that_reads_a_file_which_the_script_still_writes_fails(peer, call):
+    done = peer.job(STILL_WRITING.format(call))
+    assert done.status == 1
+    assert "while the script had it open for writing" in done.err
