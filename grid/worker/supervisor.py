@@ -251,7 +251,10 @@ class WorkerSupervisor:
         self, worker: WorkerHandle, lease: Lease, report: wire.Message
     ) -> None:
         """Warn of a worker's GPUs before the job can end, as when a task has left them unused."""
-        if worker.running:
+        if bundle := worker.running:
+            # The grid's own check of a worker has no use for the job's GPU.
+            if self._runner.store.stages[bundle.stage].name == wire.CHECK_STAGE:
+                return
             self.warn_of_gpus(worker, lease.warning)
             lease.warning = ""
         observer = self._runner.slots.gpus.observer

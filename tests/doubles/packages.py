@@ -6,6 +6,7 @@ import base64
 import hashlib
 import http.server
 import io
+import re
 import tarfile
 import threading
 import zipfile
@@ -33,6 +34,8 @@ def wheel(
     name = name.replace("-", "_")
     info = f"{name}-{version}.dist-info"
     metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
+    extras = re.findall(r'extra == "(.*?)"', " ".join(requires))
+    metadata += "".join(f"Provides-Extra: {each}\n" for each in extras)
     entries = {
         f"{name}.py": source,
         **(files or {}),

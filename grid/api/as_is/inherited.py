@@ -164,7 +164,9 @@ def _is_shared_array(part: Any) -> bool:
     """Return True for a tensor or an array whose changes other processes may see."""
     # This method identifies PyTorch's tensors, which know whether they are shared.
     if hasattr(type(part), "share_memory_"):
-        return bool(part.is_shared())
+        # Every method of a `TypedStorage`, which a tensor's pickle holds, warns that it is
+        # outdated.
+        return bool(getattr(part, "_untyped_storage", part).is_shared())
     if type(part) is not memoryview and not hasattr(type(part), "__array_interface__"):
         return False
     # An array may be a view. `base` is then the object that has the memory.

@@ -596,7 +596,7 @@ class _Chooser:
     def _is_used_by_command(self, environment: Installed) -> bool:
         """Return whether a command names a package of conda's base, or of the system's Python."""
         is_general = _is_users_environment(environment) or sys.prefix == sys.base_prefix
-        return is_general and not self._wanted.is_shell and bool(self._needed_from(environment))
+        return is_general and not self._wanted.is_shell and bool(self._used_from(environment))
 
     def _installed(self, environment: Installed, *, is_whole: bool = True) -> Packages | None:
         """Return an environment's packages, or only the needed ones unless it `is_whole`.
@@ -607,8 +607,10 @@ class _Chooser:
 
         resolver, imports = self._resolver, self._imports
         names = environment.distributions.keys() - self._names_with_version
-        needed = self._needed_from(environment) - self._names_with_version
-        added, notes = optional.select(environment, resolver, needed, names if is_whole else ())
+        used = self._used_from(environment)
+        needed = set().union(*map(environment.required_by, used)) - self._names_with_version
+        others = names if is_whole else ()
+        added, notes = optional.select(environment, resolver, needed, others, used)
         names &= needed | added
         packages = environment.packages(names, resolver, required=False)
         lacking = sorted(names - names_in(packages))
@@ -628,8 +630,8 @@ class _Chooser:
             )
         return optional.only_where_built(self._with_locked_sources(packages), added)
 
-    def _needed_from(self, environment: Installed) -> set[str]:
-        """Return the packages that the job imports, runs or names, with their dependencies."""
+    def _used_from(self, environment: Installed) -> set[str]:
+        """Return the packages that the job imports, runs or names."""
         from grid.packing.packages import optional
 
         wanted = self._wanted
@@ -644,7 +646,7 @@ class _Chooser:
             is_own = folder and projects.is_own(folder)
             if wanted.is_shell or is_own or (is_used and not is_source):
                 names.add(name)
-        return set().union(*map(environment.required_by, names))
+        return names
 
     def _with_locked_sources(self, packages: Packages) -> Packages:
         """Take private packages from where the lock says, which has them for other platforms."""

@@ -4,8 +4,9 @@ Libraries load plug-ins and optional imports in ways that no script's text shows
 that is installed. The user has not asked for these packages, so they must never do harm:
 
 - A private one is left out, since all members could read it. So is one that has no wheel.
-- A very large one is left out. SciPy, for example, has imports of PyTorch, which would make every
-  machine download gigabytes that the job never uses.
+- A very large one is left out, unless it extends a needed one. SciPy, for example, has imports of
+  PyTorch, which would make every machine download gigabytes that the job never uses. But without
+  its plug-in for CUDA, JAX would compute on the CPU.
 - A compiled one is installed only on the platforms for which it has a wheel.
 - One that depends on a package that is left out is left out too.
 """
@@ -58,15 +59,24 @@ def plugins(environment: Installed, hosts: Collection[str]) -> set[str]:
 
 
 def select(
-    environment: Installed, resolver: Resolver, needed: set[str], optional: Collection[str]
+    environment: Installed,
+    resolver: Resolver,
+    needed: set[str],
+    optional: Collection[str],
+    used: Collection[str] = (),
 ) -> tuple[set[str], Notes]:
-    """Return the `optional` packages that join the `needed` ones, and notes about the others."""
+    """Return the `optional` packages that join the `needed` ones, and notes about the others.
+
+    `used` are those that the job names itself. Their extras may be of any size, as may plug-ins.
+    """
     added = {
         name: environment.required_by(name) - needed for name in optional if name not in needed
     }
     large = {name for name in added if environment.size(added[name]) > LARGE_BYTES}
     parts = set().union(*(added[name] for name in large))
     large |= {name for name in parts if environment.size([name]) > LARGE_PART_BYTES}
+    if large:
+        large -= environment.needed_by({*used, *(plugins(environment, needed) - needed)})
     small = {name for name in added if large.isdisjoint(added[name])}
     public = environment.public(set().union(*(added[name] for name in small)), resolver)
     # A package from another index would be sent as a wheel.

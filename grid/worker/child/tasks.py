@@ -39,6 +39,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -79,6 +80,10 @@ GROUP_GROWTH: Final = 4
 GROUP_TASKS_MAX: Final = 1024
 PROOF_TASKS_MIN: Final = 256
 """For fewer tasks, a system call after each costs less than the proof that it is needless."""
+CUDA_ERROR: Final = "CUDA error|CUDA_ERROR_(?!OUT_OF_MEMORY)|cudaError(?!MemoryAllocation)"
+"""Matches errors such as a failed assertion in a kernel, after which all of a process's calls of
+CUDA fail.
+"""
 PRINTED: Final = "its prints"
 """The label in `TaskLoop._cleanup_reasons` for a task that may have written to stdout."""
 
@@ -502,6 +507,9 @@ class TaskLoop:
         """Clean up after task `index`, and report its error together with its files."""
         with contextlib.suppress(Exception):
             self._after_task(error)
+        with contextlib.suppress(Exception):
+            if re.search(CUDA_ERROR, str(error)):
+                self._must_exit = self._seeder.active = True
         self._take_files(index)
         main_module.explain(error)
         self.reporter.fail(index, error, error.__traceback__)

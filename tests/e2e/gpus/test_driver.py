@@ -125,6 +125,49 @@ def test_job_is_told_once_if_it_holds_a_card_in_vain(grid: Grid, sandbox):
     assert (failing.status, "held a GPU" in failing.err) == (3, False)
 
 
+BREAKS = """
+import builtins, grid
+def look_up(index):
+    if index > 3 or hasattr(builtins, "is_broken"):
+        builtins.is_broken = True
+        raise RuntimeError("CUDA error: device-side assert triggered")
+    return index
+results = grid.map(look_up, [1, 9, 2, 3] * 3, return_exceptions=True)
+print(*(each if type(each) is int else "-" for each in results))
+"""
+
+
+def test_a_task_that_breaks_cuda_spoils_no_other(grid: Grid):
+    peer = Station(grid, "desk", Card()).start()
+    runs(peer.job(BREAKS, "--gpus", "1"), "1 - 2 3 1 - 2 3 1 - 2 3\n")
+
+
+STAYS_LOCAL = """
+import importlib, multiprocessing, os, sys, time
+sys.path.append(os.environ["LIBRARY"])
+library = importlib.import_module("li" + "brary")
+def has_started(_):
+    time.sleep(0.5)
+    return library.has_started()
+if __name__ == "__main__":
+    with multiprocessing.get_context("spawn").Pool(2) as pool:
+        print(all(pool.map(has_started, range(4))))
+"""
+
+
+def test_the_check_of_a_pool_that_stays_local_holds_no_card_in_vain(grid: Grid, tmp_path):
+    site = tmp_path / "site-packages"
+    site.mkdir()
+    (site / "library.py").write_text(
+        "import os\nTOKEN = os.urandom(8)\ndef has_started():\n    return bool(TOKEN)\n"
+    )
+    peer = Station(grid, "desk", Card()).start()
+    done = peer.job(STAYS_LOCAL, "--as-is", "--gpus", "1", "--env", f"LIBRARY={site}")
+    runs(done, "True\n")
+    assert "library.TOKEN, which differs on other machines" in done.err
+    assert "a task held a GPU" not in done.err
+
+
 @pytest.mark.parametrize("offer", ["all", "0,1"])
 def test_job_is_told_that_it_sees_only_one_partition(grid: Grid, offer):
     peer = Station(grid, "desk", Card(partitions=1), Card(partitions=1)).start(gpus=offer)

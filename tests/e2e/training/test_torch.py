@@ -219,3 +219,13 @@ def test_actor_that_is_rebuilt_from_a_snapshot_continues_its_random_numbers(tmp_
         """
     done = run(tmp_path, script)
     assert done.stdout == "True\n", done.stderr
+
+
+def test_the_check_of_a_tensor_gives_no_warning() -> None:
+    import torch
+
+    from grid.api.as_is.inherited import _is_shared_array
+
+    tensors = torch.ones(2), torch.ones(2).share_memory_()
+    storages = [tensor.__reduce_ex__(2)[1][0] for tensor in tensors]
+    assert [*map(_is_shared_array, storages)] == [False, True]

@@ -132,6 +132,22 @@ def test_very_large_package_is_left_out_unless_the_job_uses_it(desk, site, monke
     assert desk.packages("import by_group").keys() == ALL
 
 
+@pytest.mark.parametrize("engine", ["host_cuda", "backend"])
+def test_large_plugin_or_extra_of_a_used_package_is_kept(desk, monkeypatch, engine):
+    folder = desk.public.folder
+    wheel(folder, "host", requires=('backend; extra == "gpu"',))
+    wheel(folder, engine)
+    wheel(folder, "unrelated")
+    monkeypatch.setenv("VIRTUAL_ENV", str(desk.folder.parent / "active"))
+    environment(desk, "host", engine, "unrelated", name="../active")
+    monkeypatch.setattr(
+        optional.Installed,
+        "size",
+        lambda _, names: 2 * optional.LARGE_BYTES * len({*names} - {"host"}),
+    )
+    assert desk.packages("import host").keys() == {"host", engine}
+
+
 def test_compiled_package_is_limited_to_the_platforms_of_its_wheels():
     def condition(*tags):
         wheels = [{"url": f"https://example.org/linux_a/a-1-cp311-cp311-{tag}.whl"} for tag in tags]
