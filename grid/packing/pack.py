@@ -167,7 +167,6 @@ def pack(
 def _notes_on_sent(
     prepared: Prepared, scan: unsent.Scan, sent_descriptions: list[str], options: JobOptions
 ) -> list[str]:
-
     stdin = prepared.submission.options.get("stdin", "")
     if "dry-run" in options:
         return [*dry_run.listing(prepared, scan.sent, (), stdin)]

@@ -540,7 +540,6 @@ def _check_kind(
     script: Path, uses_grid: bool, options: JobOptions, job_options: JobOptions
 ) -> None:
     """Refuse what a command can't do. `job_options` has the header's options too."""
-
     if uses_grid and "resumable" in options:
         raise PackError(
             f"{script.name} imports grid, but a program with --resumable can't make calls",

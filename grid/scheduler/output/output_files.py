@@ -237,7 +237,6 @@ def _removals(top: int, submitted_states: Submitted) -> tuple[list[str], list[st
 
 
 def _relative_to(workdir: str, name: str) -> str:
-
     if name.startswith(f"{workdir}/"):
         return name[len(workdir) + 1 :]
     return posixpath.relpath(name, workdir)

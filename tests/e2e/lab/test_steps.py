@@ -157,7 +157,8 @@ def test_rows_are_not_joined_with_another_file(peer: Peer) -> None:
     jobs = []
     for header in "lr", "loss":
         (peer.folder / "rows.csv").write_text(f"{header}\n")
-        jobs.append(appending(peer, "1"))
+        # With one name, the second job would count as a rerun if the first had ended by then.
+        jobs.append(appending(peer, "1", "--name", header))
     other = appending(peer, "2")
     whole = queue(peer, *after(other), "--", "sh", "-c", "echo 3 > rows.csv")
     for earlier in jobs, [jobs[1], whole]:
