@@ -13,7 +13,7 @@ from cli.errors import UsageError
 from cli.submitting import dependencies
 from cli.submitting.command_jobs import CommandOrScript
 from cli.submitting.submit_options import SubmitFlags
-from grid.ipc.answers.machines import Gpu, Machine, Members, SlotUse
+from grid.ipc.answers.machines import Machine, Members
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client, NoPeer
 from grid.ipc.phrases import series, warning_note
@@ -158,10 +158,6 @@ def _machines(local: int | None, tags: list[str]) -> list[Machine]:
             serving = [peer for peer in peers if peer.slots.total]
             return [peer for peer in serving if required_tags <= {*(peer.tags or ())}]
     # With --local, or without a running peer, only this machine is known.
-    from grid.platform import capacity
-    from grid.platform.resources import machine_bytes
-    from grid.worker.gpu_devices import available
+    from grid.peer.offered import local_machine
 
-    slots = SlotUse(max(1, capacity.cpus() // (local or 1)))
-    gpus = [Gpu(device, "", 0) for device in available() or ()]
-    return [Machine("", "", slots=slots, memory_bytes=machine_bytes()[0], gpus=gpus)]
+    return [local_machine(local or 1)]

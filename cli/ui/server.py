@@ -36,7 +36,7 @@ async def serve(app: Guard, listener: socket.socket) -> None:
     application: Any = app
     while True:
         config.bind = [f"fd://{os.dup(listener.fileno())}"]
-        # Some malformed requests make Hypercorn raise an exception, and any user can send them.
+        # Some malformed requests make Hypercorn 0.18 raise an exception, and anyone can send them.
         try:
             await hypercorn_serve(application, config, mode="asgi")
         except* Exception:

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from grid.ipc.answers.machines import Offer
+from grid.ipc.answers.machines import Gpu, Machine, Offer, SlotUse
 from grid.peer.home import ConfigError, JoinOptions
 
 SLOTS_MAX: Final = 4096
@@ -70,3 +70,14 @@ def describe(options: JoinOptions, devices: Sequence[str]) -> Offer:
         list(options.tags or ()),
         until_s=options.until_s,
     )
+
+
+def local_machine(peer_count: int) -> Machine:
+    """Return what each peer of a local grid with this many peers would offer."""
+    from grid.platform import capacity
+    from grid.platform.resources import machine_bytes
+    from grid.worker.gpu_devices import available
+
+    slots = SlotUse(max(1, capacity.cpus() // peer_count))
+    gpus = [Gpu(device, "", 0) for device in available() or ()]
+    return Machine("", "", slots=slots, memory_bytes=machine_bytes()[0], gpus=gpus)

@@ -214,7 +214,8 @@ def test_script_without_lines_gets_its_index_or_a_warning():
 def test_python_script_is_a_command_unless_it_imports_grid():
     header = "# /// script\n# [tool.grid]\n# cpus = 3\n# ///\n"
     job = submit(f"#SBATCH -a 1-2 -c 2\n{header}", script="job.py")
-    assert (len(job.calls), job.options, job.batch.variables["SLURM_CPUS_ON_NODE"]) == (2, {}, "3")
+    assert (len(job.calls), job.options) == (2, {"array": "1-2"})
+    assert job.batch.variables["SLURM_CPUS_ON_NODE"] == "3"
     with pytest.raises(PackError, match="can't repeat a script that uses the grid"):
         submit("#SBATCH -a 1-2\nimport grid", script="job.py")
     job = submit("#SBATCH -c 2 --typo\nimport grid", script="job.py")

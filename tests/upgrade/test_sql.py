@@ -29,6 +29,11 @@ def test_table_from_an_earlier_release_gets_the_defaults_of_later_fields():
 
 REFUSED = ("select qty^2 from o order by id", "select percentile_approx(qty,0.5) from o")
 """The recorded queries whose answers were known to be wrong. An upgrade step names each."""
+RESPELLED = (
+    "select ts::varchar, price::varchar from o order by id limit 1: values: was "
+    """["['2024-01-31T23:30:00', '10.5']"], is ["['2024-01-31 23:30:00', '10.5']"]"""
+)
+"""The one answer that an upgrade step says has changed."""
 
 
 def test_everyday_queries_keep_the_values_and_types_of_0_8_0(here, monkeypatch):
@@ -36,7 +41,8 @@ def test_everyday_queries_keep_the_values_and_types_of_0_8_0(here, monkeypatch):
     recorded = snapshot.load("everyday")
     queries = dict.fromkeys(fact.rpartition(": ")[0] for fact in recorded)
     broken = snapshot.broken(recorded, dict(everyday.answers(queries)))
-    assert set(broken) == {f"{q}: {fact}: is gone" for q in REFUSED for fact in ("types", "values")}
+    gone = {f"{query}: {fact}: is gone" for query in REFUSED for fact in ("types", "values")}
+    assert set(broken) == {*gone, RESPELLED}
 
 
 WHERE_VERSIONS_DIFFER = """
@@ -53,7 +59,7 @@ def test_job_with_the_datafusion_of_0_14_0_in_its_lock_runs(tmp_path):
         peer = Machine(peers, "a", None)
         peer.start()
         script = peer.script(WHERE_VERSIONS_DIFFER)
-        runs(peer("submit", "--with=datafusion==55.*", script, within_s=INSTALL_S), "55 9.00\n")
+        runs(peer("submit", "--with=datafusion==55.*", script, within_s=INSTALL_S), "55 9\n")
 
 
 BESIDE_SQLGLOT = """

@@ -69,6 +69,7 @@ class World:
             slots=self.slots,
             installing={},
             refusal=lambda spec: None,
+            marker=lambda job, spec: None,
         )
         self.folder = folder
         self.nursery = nursery
@@ -85,6 +86,10 @@ class World:
 
     def hello(self, peer: PeerId) -> None:
         """Tell nothing of any peer's release."""
+
+    def has_room_for(self, peer: PeerId) -> bool:
+        """Have every message queued, as for a peer that is not connected."""
+        return False
 
     async def request(self, peer: PeerId, message: bytes, timeout_s: float) -> bytes:
         """Deliver a request, in place of the real network."""

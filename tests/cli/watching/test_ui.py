@@ -1,5 +1,6 @@
 """Tests the server of `grid ui`, and `grid report`, beside a real peer."""
 
+import importlib.metadata
 import json
 import re
 import socket
@@ -133,11 +134,11 @@ def test_a_malformed_body_is_refused(ui, body):
 
 
 def send(ui, data):
-    """Send raw bytes, and return all that arrives until the server closes the connection."""
+    """Send raw bytes, and return the answer's first line, or b"" if the server gives none."""
     with socket.create_connection(("127.0.0.1", ui.port), PATIENCE_S) as connection:
         connection.sendall(data)
         with connection.makefile("rb") as answer:
-            return answer.read()
+            return answer.readline()
 
 
 def test_a_large_body_is_refused_before_it_has_arrived(ui):
@@ -149,7 +150,9 @@ def test_a_large_body_is_refused_before_it_has_arrived(ui):
 def test_a_request_that_breaks_the_library_does_not_end_the_server(ui):
     upgrade = b"Connection: upgrade\r\nUpgrade: h2c\r\nHTTP2-Settings: a\r\n\r\n"
     send(ui, b"GET / HTTP/1.1\r\nHost: localhost\r\n" + upgrade)
-    ui.process.lines_until("stderr", "a malformed request")
+    # Only Hypercorn 0.18, which is the last for Python 3.12, must be restarted.
+    if importlib.metadata.version("hypercorn").startswith("0.18"):
+        ui.process.lines_until("stderr", "a malformed request")
     assert ui("/api/grid").status == 200
 
 
@@ -157,7 +160,7 @@ def test_a_request_that_breaks_the_library_does_not_end_the_server(ui):
 
 
 def test_the_grid_has_loads_and_follows_a_job_until_it_is_cancelled(ui, peer, tmp_path):
-    load = ui("/api/grid").json["loads"][peer.id]
+    load = until(lambda: ui("/api/grid").json["loads"].get(peer.id), "the peer's load")
     assert 0 < load["memory_used"] < load["memory_total"]
     gate = Gate(tmp_path / "gate")
     script = "print('a', flush=True); gate(); print('b', flush=True); gate(2)"

@@ -68,16 +68,24 @@ def test_script_runs_elsewhere_with_its_input_status_and_files(pair: Pair) -> No
     [
         (POOL, ["--as-is"], "10\n"),
         (HELLO, ["--network", "--script-on", "any"], "hello\n"),
-        (CALLS, [], "3\n"),
-        ("BACKEND = 'grid'\n" + HELLO, [], "hello\n"),
     ],
-    ids=["as it is", "with the network", "with calls", "with possible calls"],
+    ids=["as it is", "with the network"],
 )
 def test_script_moves(pair: Pair, text: str, options: list[str], out: str) -> None:
     done = pair.laptop.job(text, *options)
     runs(done, out)
     assert STAYS not in done.err
     assert pair.laptop.show("last")["leader"] == pair.station.id
+
+
+@pytest.mark.parametrize(
+    ("text", "out"),
+    [(CALLS, "3\n"), ("BACKEND = 'grid'\n" + HELLO, "hello\n")],
+    ids=["with calls", "with possible calls"],
+)
+def test_script_takes_a_free_slot(grid: Grid, text: str, out: str) -> None:
+    # Such a script never waits, so no earlier test's job may still seem to hold the slot.
+    test_script_moves(start_pair(grid), text, [], out)
 
 
 @pytest.mark.parametrize(
