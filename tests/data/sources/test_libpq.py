@@ -60,6 +60,11 @@ def test_url_outranks_service_file_outranks_variables(
     (sent,) = libpq.for_submission().values()
     assert '"PGDATABASE": "b"' in sent
     assert "sesame" not in sent
+    # A job inherits short variables such as PGPORT, and lacks the service file.
+    monkeypatch.setenv(libpq.SUBMITTED, sent)
+    monkeypatch.delenv("PGSERVICEFILE")
+    options = libpq.completed(places.parse("postgresql://db/a/t")).options
+    assert (options["port"], "service" in options) == ("2", False)
 
 
 def test_variables_reach_commands_jobs_and_sessions(postgres: Server, tmp_path: Path) -> None:

@@ -48,7 +48,7 @@ from grid.data.sql.sources import (
     views,
 )
 from grid.data.sql.sources.places import Place
-from grid.data.sql.sources.postgres import Postgres
+from grid.data.sql.sources.postgres import Postgres, is_completed
 from grid.data.sql.sources.sqlite import Sqlite
 from grid.data.sql.table import Reader, Table, Tables, files_of
 from grid.data.sql.tables import resolve, shared
@@ -231,12 +231,10 @@ def _open(
         return resolve(name, source, query, reader)
     access.check_package(place.kind, name)
     if place.kind == "postgresql":
-        # Tasks on a grid don't see the user's variables, such as PGHOST, so their values are added
+        # Tasks on a grid lack some of the user's settings, such as PGHOST, so the values are added
         # to the URL (see `libpq.py`). They must not affect a view's table. A URL with the option
-        # `machine` comes from `grid sql`, which has added them already. The script is on a grid
-        # after `grid.connect` (`is_session`), or if it was submitted with those variables.
-        is_on_grid = is_session(current().setup) or libpq.SUBMITTED in os.environ
-        if is_own and is_on_grid and "machine" not in place.options:
+        # `machine` comes from `grid sql`, which has added them already.
+        if is_own and is_completed() and "machine" not in place.options:
             place = libpq.completed(place)
         database = Postgres(place)
         if is_own and not current().setup.is_remote:

@@ -17,6 +17,7 @@ import re
 import urllib.parse
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from grid.data.sql.sources.places import Place
 from grid.data.sql.sources.urls import UrlOptions
@@ -64,12 +65,18 @@ def for_submission() -> dict[str, str]:
     """Return the environment that gives a submitted script the libpq settings of this process."""
     variables = {VARIABLES[key]: value for key, value in _defaults().items() if key in VARIABLES}
     variables |= {name: os.environ[name] for name in SERVER_SETTINGS if name in os.environ}
-    return {SUBMITTED: json.dumps(variables)} if variables else {}
+    # The job inherits some of these too. They must not outrank what the service file has said.
+    inherited = {name: os.environ[name] for name in VARIABLES.values() if name in os.environ}
+    return {SUBMITTED: json.dumps({**variables, "inherited": inherited})} if variables else {}
 
 
 def _environment() -> dict[str, str]:
     """Return this process's variables, with the submitter's libpq variables as defaults."""
-    return {**json.loads(os.environ.get(SUBMITTED, "{}")), **os.environ}
+    submitted: dict[str, Any] = json.loads(os.environ.get(SUBMITTED, "{}"))
+    inherited = submitted.pop("inherited", {})
+    return submitted | {
+        name: each for name, each in os.environ.items() if inherited.get(name) != each
+    }
 
 
 def password(place: Place) -> str | None:

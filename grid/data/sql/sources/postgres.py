@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
-from grid.api.extension import current, how_to_share, objection
+from grid.api.extension import current, how_to_share, is_session, objection
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import access, libpq, postgres_types
 from grid.data.sql.sources.databases import Statement, TableDescription, warn
@@ -116,6 +116,9 @@ class Postgres:
             os.getenv("PGSSLMODE"),
         ):
             raise SqlError(f"can't read {self}: its root certificate is missing{sandbox_hint}")
+        # On a grid, the URL has the service's settings, and this machine lacks the service file.
+        if is_completed():
+            os.environ.pop("PGSERVICE", None)
         try:
             return dbapi.connect(f"{self.place.path}?{query}")
         except dbapi.Error as error:
@@ -198,6 +201,11 @@ def _remedy(option: str, path: str) -> str:
             "so log in with a password from grid secret NAME"
         )
     return f"type {how_to_share(path)}"
+
+
+def is_completed() -> bool:
+    """Return whether this job adds the user's settings to its URLs (see `libpq.py`)."""
+    return is_session(current().setup) or libpq.SUBMITTED in os.environ
 
 
 def _hidden_files(options: UrlOptions) -> UrlOptions:
