@@ -16,7 +16,8 @@ def unsent_in(text: str) -> str:
     def may_be_named(path: str) -> bool:
         # Folders above, such as /tmp, hold files that are called like any word of a message.
         folder, _, name = path.rpartition("/")
-        return (f"/{name}" if here.startswith(f"{folder}/") else name) in text
+        is_above = here.startswith(f"{folder}/")
+        return path in text or (f"../{name}" if is_above else name) in text
 
     return named_in(text, unsent_hooks.lacked(re.findall(r"[\w./-]+", text), may_be_named))
 

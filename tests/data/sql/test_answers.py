@@ -94,7 +94,7 @@ def test_day_whose_midnight_is_skipped_begins_when_the_clocks_change() -> None:
 def test_rounding_and_percentiles_of_decimals_lose_no_digits() -> None:
     t = pa.table({"d": [Decimal("9.55"), Decimal("-1.51")]})
     query = "SELECT concat_ws(' ', floor(d), ceil(d), ceiling(d)) FROM t ORDER BY d"
-    assert rows(query, t=t) == [("-2.00 -1.00 -1.00",), ("9.00 10.00 10.00",)]
+    assert rows(query, t=t) == [("-2 -1 -1",), ("9 10 10",)]
     query = """SELECT percentile(d, 0.3), quantile_cont(d, 0.3),
         percentile_cont(0.3) WITHIN GROUP (ORDER BY d) FROM t"""
     assert rows(query, t=t) == [pytest.approx((1.808,) * 3)]

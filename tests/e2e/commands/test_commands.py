@@ -83,7 +83,7 @@ def test_failures_do_not_stop_the_other_items(peer: Peer) -> None:
 @pytest.mark.slow
 def test_a_word_of_an_error_is_not_taken_for_a_file_in_a_folder_above(peer: Peer) -> None:
     (peer.folder.parent / "fatal").write_text("")
-    plain = peer("submit", "--array", "1-1", "--", "sh", "-c", "echo fatal error >&2; exit 1")
+    plain = peer("submit", "--array", "1-1", "--", "sh", "-c", "echo fatal: /fatal/x >&2; exit 1")
     assert (plain.status, "--file" in plain.err) == (1, False), plain.err
     script = "echo ../fa''tal: No such file >&2; exit 1"
     assert "--file ../fatal" in peer("submit", "--array", "1-1", "--", "sh", "-c", script).err
