@@ -65,6 +65,8 @@ class JobTrace:
     """The job's description. It has `errors` if the leader has recorded no lane."""
     lanes: list[PlacedLane]
     """The lanes in the order of their beginning. A machine that has restarted has several."""
+    queued_s: float = 0.0
+    """The time in the queue. A `TaskRun`'s `start_s` includes it, unlike the lanes' times."""
 
     @property
     def seconds(self) -> float:
@@ -165,7 +167,8 @@ class TraceReader:
         ]
         job = typed(Traced, stream.result).job
         queued_s = job.started_s - first_began_s if job.started_s else 0.0
-        return JobTrace(job, without_queue(lanes, queued_s))
+        lanes = without_queue(lanes, queued_s)
+        return JobTrace(job, lanes, -lanes[0].offset_s if lanes else 0.0)
 
 
 def without_queue(lanes: list[PlacedLane], queued_s: float) -> list[PlacedLane]:
@@ -192,7 +195,7 @@ def _row(job: JobTrace, lane: PlacedLane, task: Task, is_live: bool) -> TaskRun:
         machine=job.name(peer),
         # This is the worker's line in the timeline, not a row of the task table. -1 is unknown.
         row=task.row if task.row >= 0 else None,
-        start_s=round(lane.offset_s + task.start_us / 1e6, 6),
+        start_s=round(job.queued_s + lane.offset_s + task.start_us / 1e6, 6),
         seconds=task.elapsed_us / 1e6,
         cpu_s=task.cpu_us / 1e6 or None,
         start_bytes=task.start_bytes or None,

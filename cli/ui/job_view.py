@@ -54,7 +54,10 @@ def job_view(
         "seconds": trace.seconds,
         "stale_s": STALE_S,
         "lanes": [_lane(each, trace) for each in trace.lanes],
-        "tasks": msgspec.to_builtins(shown_tasks),
+        "tasks": [
+            msgspec.to_builtins(task) | {"start_s": task.start_s - trace.queued_s}
+            for task in shown_tasks
+        ],
         "task_counts": task_counts,
     }
 
