@@ -242,7 +242,7 @@ class JobReader:
         self._trace = TraceReader(job)
         self._trace_lock = threading.Lock()
         self._tails = dict.fromkeys(("stdout", "stderr"), (0, b"", 0))
-        """For each stream, the number of bytes before its tail, that tail, and its length."""
+        """Maps each stream to the offset and bytes of its latest output, and its total length."""
         self._running_commands: list[TaskRun] = []
         self._files: FileList | None = None
 

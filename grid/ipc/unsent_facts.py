@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 
 class Claim(enum.StrEnum):
-    """What a fact says of its path."""
+    """The kinds of statement that a `Fact` can make about a path on the user's machine."""
 
     UNSENT = "unsent"
     """The user has it, and the job has neither a copy nor a placeholder."""
@@ -38,7 +38,7 @@ class Claim(enum.StrEnum):
 
 
 class Shape(enum.StrEnum):
-    """What is known of an unsent path's contents."""
+    """The kinds of unsent folder whose entries the job can't list. `ANY` is any other path."""
 
     ANY = ""
     CLOSED = "/"

@@ -191,7 +191,7 @@ class Trust(Struct):
 
 
 class Access(Struct):
-    """What one machine lets jobs reach."""
+    """The settings that decide which folders and networks jobs can use on one machine."""
 
     name: str
     shares: list[str]

@@ -503,9 +503,10 @@ def _with_year_doubts(
     cell: Callable[[int], Cell],
     first_index: int,
 ) -> Evidence:
-    """For dates, check whether a two-digit year leaves the century or the order in doubt.
+    """Return `evidence` with any doubt that a two-digit year leaves about a date's meaning.
 
-    `25/03/01` may also begin with its year, until some date fails to parse that way.
+    The century may be unclear. And `25/03/01` may begin with its year, until some date fails to
+    parse that way.
     """
     best = next(iter(evidence.kinds or ()), PLAIN)
     if isinstance(best, Calendar) and not best.pattern and not evidence.old_year:
