@@ -1240,8 +1240,8 @@ class ActorSnapshot(FromChild, tag=98, frozen=True):
     snapshot: Parcel | None
 
 
-class ActorDiverged(FromChild, tag=99, frozen=True):
-    """Reports that a rebuilt actor has answered differently. `why` is for the user."""
+class ActorFailed(FromChild, tag=99, frozen=True):
+    """Fails the job, as when a rebuilt actor has answered differently. `why` is for the user."""
 
     why: str
 

@@ -207,7 +207,7 @@ class Producer(StageOwner):
                     self._replayer.repeated(self._functions[fn].same, index)
             case wire.ActorCalls():
                 self._actors.call(self.link, message)
-            case wire.ActorDone() | wire.ActorSnapshot() | wire.ActorDiverged():
+            case wire.ActorDone() | wire.ActorSnapshot() | wire.ActorFailed():
                 self._actors.hosts.report(self.link, message)
             case wire.ActorServe():
                 self._actors.hosts.serve(self.link, message)

@@ -174,7 +174,7 @@ class Drawing:
                 await child.work(DESK.mean_s)
                 answer = wire.Parcel(str(ticket).encode())
                 if recorded not in (None, answer):
-                    child.say(wire.ActorDiverged(f"the desk gave {answer}, not {recorded}"))
+                    child.say(wire.ActorFailed(f"the desk gave {answer}, not {recorded}"))
                 child.say(wire.ActorDone((answer,)))
                 ticket += 1
                 if ticket % SAVE_EVERY == 0:

@@ -34,10 +34,12 @@ from collections import deque
 from typing import Any, Final, NoReturn
 
 from grid.api.actors import parcels
+from grid.api.actors.own_files import OwnFiles
 from grid.api.call_types import Function, Kwargs
 from grid.api.channel import open_stages
 from grid.api.channel.reading import Ready
 from grid.api.errors import GridError, UnpicklableResult
+from grid.api.folders import folder
 from grid.api.pickling import compare, serialize
 from grid.api.pickling.unsendable import unpicklable
 from grid.api.session import interruptions, task_output
@@ -46,6 +48,7 @@ from grid.api.session.current import current
 from grid.api.session.session import Session
 from grid.ipc import wire
 from grid.ipc.masking import masked
+from grid.ipc.phrases import first_few
 
 SAVE_AFTER_S: Final = 1.0
 """A snapshot is due once a rebuild would spend this long repeating calls."""
@@ -116,6 +119,7 @@ class _Server(open_stages.Stage):
     def __init__(self, session: Session, stateless: bool) -> None:
         self._session = session
         self._object: Any = None
+        self._own_files = folder.current and OwnFiles(folder.current)
         self._number = 0
         """The number of the next call."""
         self._inbox: deque[wire.ActorStart | wire.ActorWork] = deque()
@@ -175,6 +179,7 @@ class _Server(open_stages.Stage):
             _, args, kwargs = parcels.unpack_call(arguments)()
             began_s = time.monotonic()
             self._object = self._as_caller(-1, factory, args, kwargs)
+            self._refuse_files("its constructor")
             self._rebuild_s = time.monotonic() - began_s
             return
         self._object, generators = parcels.load(parcels.fetch(start.snapshot))
@@ -250,22 +255,36 @@ class _Server(open_stages.Stage):
             if self._session.error is not None:
                 raise
             error = raised
+        self._refuse_files(method)
         answer = _pack_error(error) if error is not None else _pack_value(value)
         # The method's printed text travels with its answer. That of a repeated call is dropped.
         printed = task_output.take_own()
         if recorded is None:
             return _with_text(answer, printed) if printed else answer
         if not _is_alike(answer, recorded):
-            why = (
+            self._fail_job(
                 f"the actor {type(self._object).__name__} was rebuilt in a new worker, "
                 f"and {method} (its call number {self._number + 1}) answered {_shown(answer)} "
                 f"instead of {_shown(recorded)}. An actor's methods must be deterministic: keep "
                 "clocks and unseeded randomness out of them, or use grid.options(stateless=True)"
             )
-            self._session.send(wire.ActorDiverged(why))
-            while True:  # The job is about to end.
-                self._next()
         return _REPLAYED
+
+    def _refuse_files(self, method: str) -> None:
+        """Fail the job if `method` has changed files of the job's folder (see `own_files.py`)."""
+        if self._own_files and (paths := self._own_files.changed()):
+            self._fail_job(
+                f"the actor {type(self._object).__name__} changed "
+                f"{first_few(paths, folder.SHOWN_MAX)} in {method}, but an actor's files would be "
+                "lost with its worker. Return the data and write it in the script, or use a path "
+                "from grid.scratch() for a file that only the actor needs"
+            )
+
+    def _fail_job(self, why: str) -> NoReturn:
+        """Have the leader fail the job, and wait for this worker's end."""
+        self._session.send(wire.ActorFailed(why))
+        while True:
+            self._next()
 
     def _add(self, answer: wire.Parcel, is_last: bool) -> None:
         """Buffer an answer. Send the buffer if it is full, or if no call is waiting (`is_last`)."""

@@ -11,6 +11,7 @@ Every module that 0.12.0 lacked, and that a user's process can load, therefore b
 
 NEWER_MODULES = frozenset(
     {
+        "grid.api.actors.own_files",
         "grid.api.analysis.drawn_values",
         "grid.api.analysis.import_differences",
         "grid.api.analysis.recorded_draws",

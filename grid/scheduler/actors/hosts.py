@@ -278,13 +278,13 @@ class Hosts(StageOwner):
         )
 
     def report(
-        self, link: Link, message: wire.ActorDone | wire.ActorSnapshot | wire.ActorDiverged
+        self, link: Link, message: wire.ActorDone | wire.ActorSnapshot | wire.ActorFailed
     ) -> None:
         """Take a message from an actor's worker, unless that worker has been replaced."""
         host = self._hosts.get(link.serves)
         if host is None:
             return
-        if isinstance(message, wire.ActorDiverged):
+        if isinstance(message, wire.ActorFailed):
             self._actors.fail(message.why[: limits.TEXT_MAX])
         elif isinstance(message, wire.ActorDone):
             self._on_answers(host, message.answers)

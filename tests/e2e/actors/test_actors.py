@@ -134,6 +134,50 @@ counter.crash_once("{tmp_path}/crashed").result()
     assert "must be deterministic" in done.err
 
 
+WRITER = """
+import logging, os, subprocess, grid
+logging.basicConfig(filename="run.log", format="%(message)s")
+
+class Writer:
+    def __init__(self):
+        {constructor}
+    def work(self, number):
+        {method}
+        return number
+
+writer = grid.actor(Writer)
+print(*[writer.work(number).result() for number in range(3)])
+"""
+
+
+@pytest.mark.parametrize(
+    ("constructor", "method", "where"),
+    [
+        ("open('best.txt', 'w').write('0')", "pass", "best.txt in its constructor"),
+        ("pass", "number and open('best.txt', 'w').write('1')", "best.txt in work"),
+        ("pass", "subprocess.run('mkdir -p out; date >out/a', shell=True)", "out/a in work"),
+        ("pass", "self.file = open('rows.csv', 'a')", "rows.csv in work"),
+        ("pass", "os.remove('job.py')", "job.py in work"),
+    ],
+)
+def test_actor_that_leaves_a_file_fails_the_job(
+    one: Peer, constructor: str, method: str, where: str
+) -> None:
+    done = one.job(WRITER.format(constructor=constructor, method=method))
+    assert (done.status, done.out) == (125, "")
+    assert f"the actor Writer changed {where}" in done.said
+
+
+def test_actor_may_read_log_and_use_temporary_files(one: Peer) -> None:
+    method = (
+        "open('job.py').read(); logging.error(f'line {number}'); grid.scratch().write_text('x'); "
+        "open('passing', 'w').close(); os.remove('passing')"
+    )
+    done = one.job(WRITER.format(constructor="os.mkdir('empty')", method=method))
+    assert (done.status, done.out) == (0, "0 1 2\n"), done.err
+    assert [done.err.count(f"line {number}") for number in range(3)] == [1, 1, 1]
+
+
 def test_rerun_that_makes_another_call_fails_the_job(one: Peer) -> None:
     script = """
 def work(counter):
