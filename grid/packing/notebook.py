@@ -6,10 +6,10 @@ peer calls `pack` when the process connects.
 Workers on the same machine import directly from the process's `sys.path`. Other machines get the
 code in two ways:
 
-- Distributions that came from a package index are pinned to their installed versions in a lock
-  file, and the other machines install them.
+- Distributions that the package index has with the same files are pinned to their installed
+  versions in a lock file, and the other machines install them.
 - Everything else is sent as files in a tarball. That covers modules next to the notebook, editable
-  installs, and packages that were installed from this disk.
+  installs, private packages, and packages that were installed from this disk.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from __future__ import annotations
 import ast
 import os
 import re
+import sys
 import tempfile
 import threading
 import urllib.request
@@ -24,18 +25,19 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from http.client import HTTPException
-from importlib.metadata import Distribution, distributions
+from importlib.metadata import Distribution
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from grid.api.pickling.module_origin import is_installed
 from grid.ipc.errors import PackError
 from grid.packing import credentials, imports, libraries, tarball
 from grid.packing.own_code.import_path import is_peergrid
 from grid.packing.packages import pinned
-from grid.packing.packages.installed import CachedDistribution
+from grid.packing.packages.installed import Installed
 from grid.packing.packages.resolver import Request, Resolver
-from grid.packing.terms import NamedFiles, Notes, canonicalize_name
+from grid.packing.project import PythonEnvironment
+from grid.packing.terms import NamedFiles, Notes
 from grid.worker.processes.environment import REFUSED
 from grid.worker.processes.indexes import without_credentials
 
@@ -53,6 +55,10 @@ UNKNOWN_MAX = 8
 """The maximum number of attempts to resolve the lock file. A failed attempt can show that the
 package index lacks some distributions. The next attempt omits those.
 """
+COMPARED_BYTES_MAX = 16 << 20
+"""A larger distribution is taken to be the index's one of that name and version. Comparing the two
+takes a download, for which the session would have to wait.
+"""
 CACHED_S = 1.0
 """The time after which a resolution is assumed to need the package index."""
 ANSWER_S_MAX = 3.0
@@ -64,8 +70,6 @@ NEEDED_LOCK_S_MAX = 45.0
 _INSTALLED = re.compile(r"(site|dist)-packages$")
 _STANDARD = re.compile(r"(/python\d(\.\d+|\d+\.zip)|/lib-dynload)$")
 """Matches the entries of `sys.path` that hold the standard library."""
-_Pinned: TypeAlias = dict[str, Distribution]
-"""The distributions that other machines install from an index, by their names."""
 
 
 def pack(
@@ -81,11 +85,15 @@ def pack(
     """
     notes: Notes = []
     sites = [entry for entry in path if _INSTALLED.search(entry)]
-    to_pin, to_send = _distributions(sites)
+    prefix = Path(sites[0] if sites else sys.prefix)
+    installed = Installed(
+        PythonEnvironment(prefix, Path(sys.executable), resolver.python, (*sites,))
+    )
+    to_send = [each for name, each in installed.distributions.items() if installed.is_direct(name)]
     if alone:
         lock = f"{REFUSED}the session began before this peer joined\n"
     else:
-        lock = _lock_in_time(to_pin, to_send, resolver, notes, works=works)
+        lock = _lock_in_time(installed, to_send, resolver, notes, works=works)
     modules: NamedFiles = {}
     for entry in path:
         if entry not in sites and not _STANDARD.search(entry):
@@ -97,26 +105,6 @@ def pack(
         _withhold_secrets(modules, Path(folder), notes)
         _write(modules, target, notes)
     return lock, notes
-
-
-def _distributions(
-    sites: Sequence[str],
-) -> tuple[_Pinned, list[Distribution]]:
-    """Return two groups of distributions: those installed from a package index, keyed by name, and
-    a list of all others.
-    """
-    to_pin: _Pinned = {}
-    to_send: list[Distribution] = []
-    for distribution in map(CachedDistribution, distributions(path=list(sites))):
-        name = canonicalize_name(distribution.metadata["Name"] or "")
-        if not name or name == pinned.OWN_NAME or name in to_pin:
-            continue
-        # Installers write this file for a package that came from a path or a URL (PEP 610).
-        if distribution.read_text("direct_url.json"):
-            to_send.append(distribution)
-        else:
-            to_pin[name] = distribution
-    return to_pin, to_send
 
 
 def _begin(work: Callable[[], Any]) -> Future[Any]:
@@ -140,7 +128,7 @@ def _ask(url: str) -> None:
 
 
 def _lock_in_time(
-    to_pin: _Pinned,
+    installed: Installed,
     to_send: list[Distribution],
     resolver: Resolver,
     notes: Notes,
@@ -164,10 +152,10 @@ def _lock_in_time(
     # The thread gets its own containers, because it may outlive this call.
     not_on_index: list[Distribution] = []
     lock_notes: Notes = []
-    lock = _begin(lambda: _lock(dict(to_pin), not_on_index, resolver, lock_notes))
+    lock = _begin(lambda: _lock(installed, not_on_index, resolver, lock_notes))
     if wait([lock], CACHED_S if works else NEEDED_LOCK_S_MAX).not_done:
         index = without_credentials(resolver.machine.default).rstrip("/")
-        probe = _begin(lambda: _ask(f"{index}/{min(to_pin, default='')}/"))
+        probe = _begin(lambda: _ask(f"{index}/{min(installed.distributions, default='')}/"))
         wait([lock, probe], ANSWER_S_MAX, "FIRST_COMPLETED")
         if wait([lock], LOCK_S_MAX if works and probe.done() else 0).not_done:
             notes.append(
@@ -181,17 +169,22 @@ def _lock_in_time(
 
 
 def _lock(
-    to_pin: _Pinned,
+    installed: Installed,
     to_send: list[Distribution],
     resolver: Resolver,
     notes: Notes,
 ) -> str:
     """Return the lock file.
 
-    `to_pin` holds the distributions to pin, and `to_send` holds those to send as files. A
-    distribution that the default index doesn't offer is moved from `to_pin` to `to_send`. If
-    resolving fails for another reason, add a note and return a lock file that no machine accepts.
+    A distribution that the default index doesn't offer, or only with other files, is added to
+    `to_send`. If resolving fails for another reason, add a note and return a lock file that no
+    machine accepts.
     """
+    to_pin = {
+        name: each
+        for name, each in installed.distributions.items()
+        if not installed.is_direct(name)
+    }
     for _ in range(UNKNOWN_MAX):
         pins = [f"{name}=={distribution.version}" for name, distribution in sorted(to_pin.items())]
         if not pins:
@@ -205,8 +198,10 @@ def _lock(
             uv_error = str(error.__cause__ or error)
         else:
             # Only packages from PyPI or this machine's default index (`is_default`) are pinned.
-            to_send += [to_pin[each.name] for each in packages if not resolver.is_default(each)]
-            return "".join(map(pinned.lock_line, filter(resolver.is_default, packages)))
+            private = {each.name for each in packages if not resolver.is_default(each)}
+            private |= _namesakes(installed, to_pin.keys() - private, resolver)
+            to_send += [to_pin[name] for name in sorted(private)]
+            return "".join(pinned.lock_line(each) for each in packages if each.name not in private)
         unknown = [
             name
             for name in to_pin
@@ -219,6 +214,16 @@ def _lock(
         f"other peers can't take part, because they can't install this session's packages: {why}"
     )
     return f"{REFUSED}the session's packages could not be locked\n"
+
+
+def _namesakes(installed: Installed, names: set[str], resolver: Resolver) -> set[str]:
+    """Return those of these distributions whose files differ from the default index's."""
+    compared = {
+        name
+        for name in names
+        if installed.is_from_wheel(name) and installed.size([name]) <= COMPARED_BYTES_MAX
+    }
+    return compared - installed.public(compared, resolver).keys()
 
 
 def _add_folder(modules: NamedFiles, folder: Path, notes: Notes) -> None:

@@ -23,7 +23,7 @@ def test_session_waits_only_for_an_index_that_answers(
 ) -> None:
     released = threading.Event()
     machine = SimpleNamespace(default="http://me:secret@127.0.0.1:1/simple")
-    resolver: Any = SimpleNamespace(machine=machine)
+    resolver: Any = SimpleNamespace(machine=machine, python="3.15")
     monkeypatch.setattr(notebook, "_lock", lambda *_: (not works or released.wait()) and "locked")
     monkeypatch.setattr(notebook, "_ask", lambda _: released.set() if answers else released.wait())
     monkeypatch.setattr(notebook, "CACHED_S", 0)

@@ -280,7 +280,7 @@ class Installed:
         """
         public = self.public(names, resolver)
         private_names = sorted({*names} - public.keys())
-        unsendable_names = [name for name in private_names if not self._is_from_wheel(name)]
+        unsendable_names = [name for name in private_names if not self.is_from_wheel(name)]
         if unsendable_names and required:
             raise self.not_on_index(
                 f"{name} {self.distributions[name].version}" for name in unsendable_names
@@ -293,7 +293,7 @@ class Installed:
 
     def private(self, names: Collection[str], resolver: Resolver) -> Packages:
         """Return those named packages that pip or uv has installed, but not from the index."""
-        names = {name for name in names if name in self.distributions and self._is_from_wheel(name)}
+        names = {name for name in names if name in self.distributions and self.is_from_wheel(name)}
         private_names = names - self.public(names, resolver).keys()
         return [self._own(name, resolver) for name in sorted(private_names)]
 
@@ -401,7 +401,7 @@ class Installed:
             for name, distribution in self.distributions.items()
         }
 
-    def _is_from_wheel(self, name: str) -> bool:
+    def is_from_wheel(self, name: str) -> bool:
         """Return whether a package was installed from a wheel, so that it can become one again."""
         distribution = self.distributions[name]
         installer = (distribution.read_text("INSTALLER") or "").strip()
@@ -411,7 +411,7 @@ class Installed:
 
     def is_direct(self, name: str) -> bool:
         """Return whether a package is known to have come from a path or URL, and not an index."""
-        return self._is_from_wheel(name) and bool(
+        return self.is_from_wheel(name) and bool(
             self.distributions[name].read_text("direct_url.json")
         )
 
@@ -431,7 +431,7 @@ class Installed:
         distribution = self.distributions[name]
         files = wheels.files_in(folder)
         tags = wheels.tags_in(next(folder.glob("*.dist-info/WHEEL")).read_text("utf-8"))
-        is_same_build = self._is_from_wheel(name) and tags == wheels.tags_in(
+        is_same_build = self.is_from_wheel(name) and tags == wheels.tags_in(
             distribution.read_text("WHEEL") or ""
         )
         # Installers change .dist-info and move the contents of .data, so neither is compared.

@@ -3,14 +3,17 @@
 import os
 import subprocess
 import sys
+import tarfile
 
 import pytest
 
 from grid.ipc.script_header import Header
+from grid.packing import notebook
 from grid.packing import project as projects
 from grid.packing.packages import choose
 from grid.packing.packages.installed import Installed
 from grid.packing.packages.pinned import Package
+from grid.packing.packages.resolver import Resolver
 from tests.doubles.packages import project, serve, wheel
 from tests.packing.packages.test_indexes import ACME, index_table, pinned_to, write_project
 from tests.packing.test_pack import told
@@ -129,6 +132,16 @@ def test_package_installed_from_a_private_index_never_becomes_its_namesake(
         desk.write("requirements.txt", requirements)
     assert desk.packages("import acme, tool") == {"acme": "company", "tool": "public 2.0"}
     assert desk.travelling == ["acme"]
+
+
+def test_connected_process_sends_a_package_that_has_a_public_namesake(desk, company, tmp_path):
+    site = environment(desk, "--index", company.url, "acme", "tool")
+    target = tmp_path / "code.tar"
+    pins, _ = notebook.pack([str(site)], Resolver(), target, alone=False, works=False)
+    assert ("tool==2.0" in pins, "acme" in pins) == (True, False)
+    with tarfile.open(target) as archive:
+        (module,) = (name for name in archive.getnames() if name.endswith(".py"))
+        assert archive.extractfile(module).read() == b"company"
 
 
 def test_conda_packages_that_pypi_lacks_are_named(desk, company, monkeypatch):
