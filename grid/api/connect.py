@@ -108,10 +108,11 @@ def connect(
     - `name` is the name under which the job is listed.
     - `network=True` lets tasks use the network. They then run only on machines that have
       `--allow-network`.
-    - `env` names variables that tasks get, as in `env=["HF_TOKEN"]`. Every member can read their
-      values. Tasks also get your shell's numbers and short words, and the variables that this
-      process sets, except secrets. A task fails if it reads such a secret, or if its own code reads
-      another variable from your shell.
+    - `env` names variables that tasks get with their present values, as in `env=["HF_TOKEN"]`.
+      These are encrypted, but any member who runs the tasks can learn them. Tasks also get your
+      shell's numbers and short words, and the variables that this process sets, except secrets. A
+      task fails if it reads such a secret, or if its own code reads another variable from your
+      shell.
 
     Raises `GridError` if no peer runs on this machine, if no machine is allowed to run the tasks,
     if this process belongs to a submitted job, or if it has connected with different arguments.
@@ -135,12 +136,13 @@ def connect(
         if current.wants_in_process():
             _connection = Connection(current.start(), home, network, sent)
             return _connection
-        channel, setup, notes = _attach(home, name, network)
+        sealed = {each: os.environ[each] for each in sorted(sent) if each in os.environ}
+        channel, setup, notes = _attach(home, name, network, sealed)
         # The embedded grid finishes its calls, but gets no new ones.
         if current.is_embedded():
             current.retire()
         # Workers inherit nothing from this process, so its settings must be sent with the calls.
-        process.PROCESS.begin_elsewhere(sent)
+        process.PROCESS.begin_elsewhere(sealed)
         session = current.attach(channel, setup)
         # Show the text that tasks print at once, in the notebook cell that made the call.
         session.callers = Callers()
@@ -155,7 +157,7 @@ def connect(
 
 
 def _attach(
-    home: str | os.PathLike[str] | None, name: str, network: bool
+    home: str | os.PathLike[str] | None, name: str, network: bool, sealed: dict[str, str]
 ) -> tuple[Channel, wire.Setup, list[str]]:
     """Begin a job on this machine's peer. Return its channel, its setup and notes for the user."""
     # This describes the process's script, import path and working folder, for workers to match.
@@ -170,6 +172,7 @@ def _attach(
             path=process_origin["path"],
             cwd=process_origin["cwd"],
             network=network,
+            env=sealed,
             library_path=os.pathsep.join(loader.library_path()),
         )
     except ControlError as error:

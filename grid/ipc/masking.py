@@ -26,8 +26,6 @@ ARGUMENT_CHARS_MIN: Final = 4
 
 own_forms: list[str] = []
 """The forms of the job's secrets, if this process runs a job's script or tasks."""
-follows_environment = False
-"""True in the workers of `grid.connect(env=...)`, whose secrets arrive with each function."""
 
 
 def forms_of(values: Iterable[str], chars_min: int = SECRET_CHARS_MIN) -> list[str]:

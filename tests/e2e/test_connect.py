@@ -250,6 +250,25 @@ def test_secret_variables_reach_tasks_only_if_they_are_named(peers, monkeypatch)
     assert done.out == "given shell 5 None\nFalse own own\n" + "True " * 6 + "None\n", done.err
 
 
+def test_named_variable_is_stored_only_encrypted(tmp_path, monkeypatch) -> None:
+    text = """
+import os, pathlib, sys, grid
+grid.connect(env=["TOKEN"])
+print(grid.submit(lambda: os.environ["TOKEN"].upper()).result())
+files = (path for path in pathlib.Path(os.environ["HOMES"]).rglob("*") if path.is_file())
+print([path for path in files if os.environb[b"TOKEN"] in path.read_bytes()])
+os.environ["TOKEN"] = "renewed"
+print("set it before" in str(grid.submit(os.getenv, "TOKEN").exception()))
+"""
+    monkeypatch.setenv("TOKEN", "madeupmackerel")
+    monkeypatch.setenv("HOMES", str(tmp_path))
+    with Grid(tmp_path) as grid:
+        laptop = grid.home("laptop").start("--no-work")
+        grid.join(laptop)
+        done = session(laptop, text)
+    assert done.out == "MADEUPMACKEREL\n[]\nTrue\n", done.err
+
+
 def test_plain_variables_of_the_shell_reach_tasks(peers, monkeypatch) -> None:
     for name in "SEED", "WINDOW", "GROUP":
         monkeypatch.setenv(name, "7")

@@ -121,6 +121,29 @@ def test_honest_machines_agree_on_results_of_every_kind(three: list[Peer]) -> No
     assert "40 checked (spot:100%)\n" in done.err
 
 
+STILL_WRITING = """
+import logging, pathlib, grid
+logging.basicConfig(filename="run.log", format="%(message)s")
+
+def read(number):
+    logging.error(f"task {number}")
+    return pathlib.Path("rows.txt").read_text().split()
+
+with open("rows.txt", "w") as rows:
+    for number in range(3):
+        print(number, file=rows, flush=True)
+        logging.error(f"script {number}")
+        print(*grid.submit(read, number).result())
+"""
+
+
+def test_task_reads_what_the_script_has_written_to_an_open_file(three: list[Peer]) -> None:
+    done = three[0].job(STILL_WRITING, "--verify", "spot:100%")
+    assert (done.status, done.out) == (0, "0\n0 1\n0 1 2\n"), done.err
+    assert (three[0].folder / "rows.txt").read_text() == "0\n1\n2\n"
+    assert len((three[0].folder / "run.log").read_text().splitlines()) == 6
+
+
 def test_files_that_stay_in_a_sandbox_are_told_in_the_log(three: list[Peer]) -> None:
     if probe().why:
         pytest.skip(f"no sandbox here: {probe().why}")

@@ -20,7 +20,8 @@ every run (see `Layers`).
 A file that is open in write-only mode is unfinished, so it is *withheld*. Most such files are logs,
 which would cost a layer for each call, and would differ in each run. A task that reads a withheld
 file fails the job (`check_reads`). A file that is open for both reading and writing is assumed to
-be a database or a memory map. It is sent with the contents that it has on disk.
+be a database or a memory map. It is sent with the contents that it has on disk. Under `--verify`,
+where results don't list their reads, so is every open file but those of logging handlers.
 
 A script may make a call after writing each of a million files, so the cost of a call must not grow
 with the size of the folder. When there are too many layers, only the newest ones are merged, as in
@@ -47,7 +48,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from grid.api.channel import requests
-from grid.api.folders import changes, large_files, outside_writes
+from grid.api.folders import changes, large_files, log_files, outside_writes
 from grid.api.folders.changes import (
     DEFERRED,
     FOLDER,
@@ -143,6 +144,8 @@ class LayerBuilder:
         """
         self._pending_changes: list[Change] = []
         """The changes of the next layer. They stay here until the layer has been stored."""
+        self.withholds_only_logs = False
+        """True if `check_reads` is told of no reads, and so can't guard a withheld file."""
         self.has_new_writer = False
         """True if Python has opened a file for writing since the last search for open files."""
         # `copy.first` has the state of each name in the base snapshot.
@@ -302,6 +305,11 @@ class LayerBuilder:
         # second's are taken out of it below.
         writing_inodes = open_inodes(copy.root)
         read_write_inodes = open_inodes(copy.root, os.O_RDWR) if writing_inodes else {}
+        if writing_inodes and self.withholds_only_logs:
+            logs = log_files.find(copy.root)
+            read_write_inodes |= {
+                inode: name for inode, name in writing_inodes.items() if name not in logs
+            }
         self._read_write_names = tuple(read_write_inodes.values())
         # `events` has an inotify mask for each name to examine. The mask 0 stands for no event.
         events = {**dict.fromkeys(self._read_write_names, 0), **copy.since_call}

@@ -203,21 +203,23 @@ class Process:
         # then be taken out, so the state has to be computed.
         reading.state = _UNKNOWN if self._effects.version else None
 
-    def begin_elsewhere(self, sent: frozenset[str]) -> None:
+    def begin_elsewhere(self, sealed: dict[str, str]) -> None:
         """Record the baseline when workers inherit nothing from this process, as under
         `grid.connect`.
 
         The workers' defaults are unknown, so most settings are always sent. The environment
         variables are an exception: they are compared with this process's initial environment.
-        Those named in `sent` are always sent, and other secrets never (see `withheld.py`).
+        Workers start with the job's encrypted variables, `sealed`. No other secret is sent (see
+        `withheld.py`).
         """
         self.begin()
         self._base |= dict.fromkeys(
             ("time zone", "umask", *PYTHON_SETTINGS, *LIBRARIES, "switches"), _UNSET
         )
-        self._base["environment"] = started_with(sent.union(withheld.plain_inherited()))
+        given = {os.fsencode(name): os.fsencode(text) for name, text in sealed.items()}
+        self._base["environment"] = started_with(withheld.plain_inherited()) | given
         self._table["environment"] = TABLE["environment"]._replace(
-            pack=functools.partial(pack_without_secrets, sent)
+            pack=functools.partial(pack_without_secrets, given.keys())
         )
         self._refresh().state = _UNKNOWN
 

@@ -28,7 +28,7 @@ import sys
 import threading
 import time
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any, NamedTuple, TypeAlias
 
 from grid.api.call_types import Function, Reduced
@@ -37,7 +37,6 @@ from grid.api.pickling.pickler import cloud_dumps
 from grid.api.settings import locales, warning_hooks, withheld
 from grid.api.settings.loggers import apply_logging, pack_logging, read_logging
 from grid.api.settings.warning_hooks import FORWARDED
-from grid.ipc import masking
 from grid.ipc.secrets import has_login, is_secret_variable
 from grid.platform import processes
 
@@ -149,7 +148,7 @@ values, which refer to another machine or to another process's GPUs.
 """
 
 
-def started_with(sent: frozenset[str]) -> Environment:
+def started_with(sent: Container[str]) -> Environment:
     """Return the part of this process's initial environment that is not sent to workers.
 
     They do get the locale, the time zone, the variables in `sent`, and the names of secrets. The
@@ -178,8 +177,6 @@ def _apply_environment(value: Environment) -> None:
     withheld.receive(value)
     current = _read_environment()
     os.environb.update({name: text for name, text in value.items() if current.get(name) != text})
-    if masking.follows_environment:
-        masking.own_forms[:] = masking.secret_forms(os.environ, os.environ)
 
 
 def _pack_environment(value: Environment, base: Environment) -> Any:
@@ -216,12 +213,16 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
     return packed
 
 
-def pack_without_secrets(sent: frozenset[str], value: Environment, base: Environment) -> Any:
-    """Pack the environment of a connected process, with no secrets but those named in `sent`."""
+def pack_without_secrets(sealed: Container[bytes], value: Environment, base: Environment) -> Any:
+    """Pack the environment of a connected process. Its workers start with `sealed`."""
     # An unchanged variable is not sent anyway, and a per-machine one loses its original text.
     unchanged = dict(value.items() & base.items())
-    kept = sent.union(map(os.fsdecode, unchanged), PER_MACHINE_VARIABLES)
-    names = sorted(name for name in unchanged if not withheld.is_per_machine(name, value[name]))
+    kept = {*map(os.fsdecode, unchanged), *PER_MACHINE_VARIABLES}
+    names = sorted(
+        name
+        for name in unchanged
+        if name not in sealed and not withheld.is_per_machine(name, value[name])
+    )
     marker = {withheld.SHELL: withheld.MARK.join(names)}
     return _pack_environment(withheld.replace_secrets(value, kept) | marker, base)
 

@@ -136,7 +136,7 @@ def _refuse_if_marked(name: str) -> None:
         why = "seems to hold a secret" if is_secret else "comes from your shell"
         fail(
             f"a task reads the variable {name}, which {why} and so stays in your "
-            f"process. To send it, although every member could then read it, connect with "
+            "process. To send it to the members who run the tasks, set it before you call "
             f"grid.connect(env=[{name!r}]). If tasks don't need it, first run "
             f"del os.environ[{name!r}]"
         )

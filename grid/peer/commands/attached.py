@@ -19,7 +19,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import trio
@@ -65,11 +65,17 @@ class AttachedJob(JobRun):
         links: Links,
         stream: trio.SocketStream,
         caller: Caller,
+        key: bytes,
     ) -> None:
         super().__init__(job, spec, services, links)
         self._stream = stream
         self._caller = caller
+        self._key = key
         self._attached_driver: Child | None = None
+
+    @property
+    def key(self) -> bytes:
+        return self._key
 
     async def _run(self) -> Outcome:
         async with self.execution.opened(caller=self._caller) as tenancy:
@@ -153,7 +159,7 @@ async def _serve(
         lock, notes = await trio.to_thread.run_sync(
             partial(notebook.pack, path, resolver, tarball, alone=alone, works=works)
         )
-        submission = {
+        submission: dict[str, Any] = {
             "name": name,
             "kind": JobKind.SESSION,
             "script": SESSION_SCRIPT,
@@ -162,9 +168,10 @@ async def _serve(
             "python": resolver.python,
             "lock": lock,
             "cwd": notebook.FOLDER,
+            "env": params.get("env"),
             "options": {"network": params.get("network")},
         }
-        spec, signed, _, _ = await submissions.accept(submission, pins)
+        spec, signed, _, key = await submissions.accept(submission, pins)
     if lock.startswith(REFUSED):
         if not works or services.refusal(spec):
             services.store.unpin(pins)
@@ -194,7 +201,7 @@ async def _serve(
         # The job has no replicas, but the files that its tasks store on other peers still need
         # copies.
         links = led.links(signed, spec, replicas=())
-        run = AttachedJob(job_id(signed.payload), spec, services, links, stream, caller)
+        run = AttachedJob(job_id(signed.payload), spec, services, links, stream, caller, key)
         led.start_alone(run, signed, pins)
     except OSError:
         services.store.unpin(pins)

@@ -85,9 +85,10 @@ def _apply_variables(setup: wire.Setup) -> None:
         del os.environ[umask.VARIABLE]
     # Pickles travel to other machines and into the job's log. `paths` keeps secrets out of them:
     # the values of the `sealed` variables, and the passwords in the addresses of proxies.
-    paths.set_secrets([setup.env[name] for name in setup.sealed])
+    # A connected process may read a result after its job, and could then restore no secret.
+    if setup.kind is not wire.JobKind.SESSION:
+        paths.set_secrets([setup.env[name] for name in setup.sealed])
     masking.own_forms[:] = masking.secret_forms(setup.env, setup.sealed)
-    masking.follows_environment = setup.kind is wire.JobKind.SESSION
     if setup.base_snapshot:
         paths.set_proxies(proxies.proxies(setup.env))
     time.tzset()
@@ -116,6 +117,8 @@ def _copy_folder(setup: wire.Setup) -> None:
             # inotify reports the files that a task changes, but only so many workers may use it.
             watcher.claim_instance(os.path.dirname(setup.code), setup.watchers_max)
         folder.begin(setup.code, setup.base_snapshot, setup.role == "worker", room_bytes)
+        assert folder.current is not None
+        folder.current.layer_builder.withholds_only_logs = not setup.notes_reads
         # These folders differ between machines, so pickles refer to them by tokens.
         paths.set_code(setup.code)
         paths.set_models(setup.models)
