@@ -201,6 +201,8 @@ class Slots:
         """The slots that the last `fill` has kept free for each job."""
         self._lent = NONE_LENT
         """The slots that idle scripts were lending at the last `fill`."""
+        self._has_given_out_memory = False
+        """True if a task that declares memory has started since the last `_make_room`."""
         self._is_holding_back = False
         """True if the last `fill` has kept all free slots for a task that needs more of them."""
         self._turns: dict[str, Turns] = {}
@@ -421,15 +423,14 @@ class Slots:
             self._is_shrinking = free_slots < 0
             for each in self.runners:
                 _guarded(each, each.end_workers, busy_too=False)
-        has_given_out_memory = self._serve(
-            queued, bids, waiting, in_use, claimants, free_slots, free_bytes, now_s
-        )
-        if has_given_out_memory is None:
+        if self._serve(queued, bids, waiting, in_use, claimants, free_slots, free_bytes, now_s):
+            self._fill_again = True
             return
         self.meter.read(now_s, in_use)
         # A new task may allocate its declared memory before the next measurement, so any idle
         # workers that hold that memory must end now.
-        if has_given_out_memory:
+        if self._has_given_out_memory:
+            self._has_given_out_memory = False
             self._make_room(now_s)
         # Step 3: queue ahead. A worker that always has its next batch queued never frees its slot,
         # so this is allowed only while no other tasks wait, and no slot has to be given up.
@@ -451,13 +452,11 @@ class Slots:
         free_slots: int,
         free_bytes: int,
         now_s: float,
-    ) -> bool | None:
+    ) -> bool:
         """Do step 2 of `_share`, and remove the served demands from `waiting`.
 
-        Return whether a task that declares memory has started, or None if `_share` must begin
-        again.
+        Return True if `_share` must begin again.
         """
-        has_given_out_memory = False
         has_coreless = self.reservations.by_job and any(not each.needs.cpus for each in queued)
         # Serve one winner at a time. The loop ends once only bids are waiting, because
         # the slots that are left stay free for them anyway. A script with `--cpus 0` needs none.
@@ -492,14 +491,13 @@ class Slots:
                 if not demand.awaits_exits:
                     # The grant changes which reservations compete: the owner's next one may now
                     # do so. We therefore begin again, and step 1 counts this one as in use.
-                    self._fill_again = True
-                    return None
+                    return True
             elif _guarded(handler, handler.feed, demand):
                 # The runner has started a task or been promised one, and goes to the back.
                 self.runners.remove(handler)
                 self.runners.append(handler)
                 in_use[handler.party] = self._in_use_by(handler.party)
-                has_given_out_memory |= demand.needs.memory_bytes > 0
+                self._has_given_out_memory |= demand.needs.memory_bytes > 0
                 if self.reservations.by_job and handler.busy:
                     self.reservations.note_running(handler.party)
             else:
@@ -508,7 +506,7 @@ class Slots:
                 continue
             free_slots -= self._charge(demand, promised_before, waiting)
             free_bytes -= demand.needs.memory_bytes
-        return has_given_out_memory
+        return False
 
     def _charge(self, demand: Demand, promised_before: int, waiting: list[Demand]) -> int:
         """Charge a winner for one task, started or only promised, and return the task's slots."""
