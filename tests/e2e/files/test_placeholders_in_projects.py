@@ -243,6 +243,15 @@ greet: ; @printf '#!/bin/sh\\necho hello\\n' >$@; chmod +x $@; echo row >> `echo
 
 
 @pytest.mark.skipif(not shutil.which("make"), reason="needs make")
+def test_shell_code_that_no_program_reads_may_stay_unsent(peer):
+    (peer.folder / "Makefile").write_text("all:\n\t@echo hello\nother:\n\tcd $(D); sh helper.sh\n")
+    (peer.folder / "tools").mkdir()
+    for name in "Makefile", "helper.sh":
+        (peer.folder / "tools" / name).write_text("exit 1\n")
+    runs(peer("submit", "--", "make"), "hello\n")
+
+
+@pytest.mark.skipif(not shutil.which("make"), reason="needs make")
 def test_a_second_build_gets_the_results_of_the_first_and_nothing_else(peer):
     (peer.folder / "Makefile").write_text(MAKEFILE)
     runs(peer("submit", "--", "make", "test"), "hello\n")

@@ -18,6 +18,7 @@ from collections.abc import Iterable, Iterator
 from io import FileIO
 from typing import Final
 
+from grid.api.folders import placeholders
 from grid.api.patches import exists
 
 SCRIPT_BYTES_MAX: Final = 256 << 10
@@ -86,10 +87,19 @@ def _read(name: str) -> Iterator[str]:
     is_sought = name.endswith((".sh", ".mk", "akefile")) and not os.path.isfile(name)
     for path in glob.glob(f"**/{os.path.basename(name)}", recursive=True) if is_sought else [name]:
         with contextlib.suppress(OSError, ValueError):
-            if exists(path) and os.path.isfile(path) and os.path.getsize(path) <= SCRIPT_BYTES_MAX:
+            if _may_read(path):
                 with FileIO(path) as file:
                     data = file.readall()
                 yield "" if b"\0" in data else os.fsdecode(data)
+
+
+def _may_read(path: str) -> bool:
+    """Return True for a small file that is no placeholder. Opening one would stop the job."""
+    if not (exists(path) and os.path.isfile(path)):
+        return False
+    status = os.stat(path)
+    is_placeholder = placeholders.is_hidden(os.path.realpath(path), status)
+    return status.st_size <= SCRIPT_BYTES_MAX and not is_placeholder
 
 
 def _any_of(words: Iterable[str], code: str, depth: int) -> str:
