@@ -35,6 +35,7 @@ from grid.packing import credentials, imports, libraries, tarball
 from grid.packing.own_code.import_path import is_peergrid
 from grid.packing.packages import pinned
 from grid.packing.packages.installed import Installed
+from grid.packing.packages.pinned import Packages
 from grid.packing.packages.resolver import Request, Resolver
 from grid.packing.project import PythonEnvironment
 from grid.packing.terms import NamedFiles, Notes
@@ -198,10 +199,9 @@ def _lock(
             uv_error = str(error.__cause__ or error)
         else:
             # Only packages from PyPI or this machine's default index (`is_default`) are pinned.
-            private = {each.name for each in packages if not resolver.is_default(each)}
-            private |= _namesakes(installed, to_pin.keys() - private, resolver)
-            to_send += [to_pin[name] for name in sorted(private)]
-            return "".join(pinned.lock_line(each) for each in packages if each.name not in private)
+            public = _as_installed(installed, [*filter(resolver.is_default, packages)], resolver)
+            to_send += [to_pin[each.name] for each in packages if each not in public]
+            return "".join(map(pinned.lock_line, public))
         unknown = [
             name
             for name in to_pin
@@ -216,14 +216,15 @@ def _lock(
     return f"{REFUSED}the session's packages could not be locked\n"
 
 
-def _namesakes(installed: Installed, names: set[str], resolver: Resolver) -> set[str]:
-    """Return those of these distributions whose files differ from the default index's."""
+def _as_installed(installed: Installed, packages: Packages, resolver: Resolver) -> Packages:
+    """Return the index's `packages` except those whose installed files differ."""
     compared = {
         name
-        for name in names
+        for name in pinned.names_in(packages)
         if installed.is_from_wheel(name) and installed.size([name]) <= COMPARED_BYTES_MAX
     }
-    return compared - installed.public(compared, resolver).keys()
+    namesakes = compared - installed.public(compared, resolver, packages).keys()
+    return [each for each in packages if each.name not in namesakes]
 
 
 def _add_folder(modules: NamedFiles, folder: Path, notes: Notes) -> None:

@@ -19,7 +19,7 @@ import functools
 import json
 import os
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from functools import cached_property
 from importlib.metadata import Distribution, distributions
 from pathlib import Path
@@ -297,11 +297,13 @@ class Installed:
         private_names = names - self.public(names, resolver).keys()
         return [self._own(name, resolver) for name in sorted(private_names)]
 
-    def public(self, names: Collection[str], resolver: Resolver) -> dict[str, Package]:
+    def public(
+        self, names: Collection[str], resolver: Resolver, resolved: Sequence[Package] = ()
+    ) -> dict[str, Package]:
         """Return those of the named packages that the index has with the same files, by name.
 
         Comparing a large package takes seconds, so the cache remembers the public ones, until one
-        of their files changes.
+        of their files changes. `resolved` has the index's entries for them, if those are known.
         """
         # `resolver.settings` has the job's indexes, and `resolver.machine` has this machine's.
         inputs = self.environment.prefix, resolver.python, resolver.settings, resolver.machine
@@ -313,7 +315,7 @@ class Installed:
                 known = msgspec.msgpack.decode(cache_file.read_bytes())
         stamps = {name: self._stamp(name) for name in sorted(names)}
         changed = [name for name in stamps if name not in known or known[name][0] != stamps[name]]
-        found = self._on_index(changed, resolver)
+        found = self._on_index(changed, resolver, resolved)
         public = {name: Package(known[name][1]) for name in stamps if name not in changed}
         if found:
             known |= {name: (stamps[name], package.entry) for name, package in found.items()}
@@ -332,7 +334,9 @@ class Installed:
                     facts += file, status.st_size, status.st_mtime_ns
         return cache_key(facts)
 
-    def _on_index(self, names: Collection[str], resolver: Resolver) -> dict[str, Package]:
+    def _on_index(
+        self, names: Collection[str], resolver: Resolver, resolved: Sequence[Package]
+    ) -> dict[str, Package]:
         """Do the work of `public`, without its cache.
 
         `look_up` asks the index for the installed versions. `matching` then downloads their wheels,
@@ -365,9 +369,12 @@ class Installed:
             return None
 
         with ThreadPoolExecutor(LOOKUPS_MAX) as pool:
-            candidates = look_up(*names) or [
-                candidate for batch in pool.map(look_up, names) for candidate in batch
-            ]
+            known = [each for each in resolved if each.name in names]
+            candidates = (
+                known
+                or look_up(*names)
+                or [candidate for batch in pool.map(look_up, names) for candidate in batch]
+            )
             matches = matching(*candidates)
             if matches is None:
                 matches = [
