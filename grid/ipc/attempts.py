@@ -32,6 +32,8 @@ class Cause(StrEnum):
     DEVICE_TAKEN_BACK = "took its GPU back"
     STOPPED = "stopped it"
     """The machine has stopped a command without resting or leaving, as for lack of memory."""
+    SAW_FAILURE = "saw it fail"
+    """A resumable program has failed soon after a restart, perhaps because of a torn save."""
 
     KILLED = "killed"
     """The script has had SIGKILL, or the process that ran a task has died."""

@@ -191,6 +191,8 @@ class ProgramCheckpoints(Extension):
             old_blobs = program.blobs()
             program.saved = replace(program.saved, record=ref, holders=(peer,))
             program.record = record
+            if record.has_fallen_back:
+                self._scheduler.hooks.fell_back((offer.stage, offer.index))
             self._log(program)
             await self._scheduler.recorder.flushed()
             self._delete(old_blobs.keys() - program.blobs().keys(), program)

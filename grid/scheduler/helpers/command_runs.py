@@ -136,6 +136,11 @@ class CommandRuns:
         if (run := self._runs.get(task)) is not None:
             run.has_files = True
 
+    def fell_back(self, task: Task) -> None:
+        """Note that a resumable program's own failure is the cause of its coming restart."""
+        if (run := self._runs.get(task)) is not None:
+            run.why = Cause.SAW_FAILURE
+
     def _runs_on(self, peer: PeerId) -> list[_Run]:
         return [run for run in self._runs.values() if run.peer == peer]
 

@@ -284,6 +284,7 @@ class Helpers:
             lost=self._command_runs.requeued,
             began=self._command_runs.changed_here,
             wrote_files=self._command_runs.wrote_files,
+            fell_back=self._command_runs.fell_back,
         )
         context = GateContext(scheduler, self._speculator, self._placement.asked, self._wake_peer)
         scheduler.connect(hooks, policy.open_gate(context))

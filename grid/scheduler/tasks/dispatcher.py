@@ -220,6 +220,8 @@ class HelperHooks:
     """Called when a task on this machine has begun, or a command was stopped."""
     wrote_files: Callable[[Task], None] = lambda task: None
     """Called when a command that has run for long turns out to have written files."""
+    fell_back: Callable[[Task], None] = lambda task: None
+    """Called when a resumable program has failed, and will run again without using a retry."""
 
 
 _NO_LOG = Recorder()

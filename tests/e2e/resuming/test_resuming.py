@@ -147,6 +147,7 @@ def test_failure_after_a_torn_save_is_repeated_and_then_tries_the_quiet_snapshot
     assert story.events == ["0", "0", "5"]
     log = said(laptop("logs", job))
     assert (log.count("starts again on"), log.count("may be torn")) == (3, 1)
+    assert "saw it fail" in said(laptop("status", job))
 
 
 def test_retry_gets_the_newest_save_after_failures_that_had_another_cause(grid, story):
