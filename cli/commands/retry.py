@@ -158,7 +158,7 @@ class _Retrier:
             words = (name if name in os.environ else f"{name}=VALUE" for name in sorted(missing))
             options = " ".join(command("--env", word) for word in words)
             raise UsageError(
-                "the values of the jobs' --env variables are not stored", f"add: {options}"
+                "the grid doesn't keep the values of --env variables", f"add: {options}"
             )
         # Variables that none of the old jobs had go to the first job only.
         used = set(chain.from_iterable(variables.values()))

@@ -273,7 +273,7 @@ def _comparable(options: JoinOptions) -> dict[str, object]:
 
 
 def _show(offer: Offer, before: JoinOptions, options: JoinOptions) -> None:
-    """Print all settings, and name those that changed. `options` are the ones saved by now."""
+    """Print the settings that have changed, or else all. `options` are the ones saved by now."""
     offer.settings = {name: getattr(options, each.field) for name, each in SETTINGS.items()}
     if console.json:
         console.record(offer)
@@ -286,10 +286,12 @@ def _show(offer: Offer, before: JoinOptions, options: JoinOptions) -> None:
         "until": in_words(offer.until_s, time.time()) if offer.until_s else "off",
     }
     values |= {name: SETTINGS[name].show(value) for name, value in offer.settings.items()}
-    console.lines([[(f"{name:15}", "dim"), (clean(text), "")] for name, text in values.items()])
     old = _comparable(before)
     new = _comparable(options)
-    if changed := [name for name in new if new[name] != old[name]]:
+    changed = [name for name in new if new[name] != old[name]]
+    shown = {name: text for name, text in values.items() if name in changed} or values
+    console.lines([[(f"{name:15}", "dim"), (clean(text), "")] for name, text in shown.items()])
+    if changed:
         console.say(f"Changed: {', '.join(changed)}", "green")
     if not offer.running:
         console.say("No peer is running here. These values apply at the next grid join")

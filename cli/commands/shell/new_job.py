@@ -68,7 +68,7 @@ def submit(
                 remaining = transfer.text(typed(Copying, data).missing)
                 console.busy(f"Copying the shell's files to other machines: {remaining}")
             elif name == "preparing":
-                console.busy("Waiting until another machine has installed the shell's packages")
+                console.busy("Waiting until another machine has set up the shell")
             elif name == "note":
                 console.warn(typed(Note, data).text)
             elif name == "accepted":

@@ -276,8 +276,8 @@ class _Server(open_stages.Stage):
             self._fail_job(
                 f"the actor {type(self._object).__name__} changed "
                 f"{first_few(paths, folder.SHOWN_MAX)} in {method}, but an actor's files would be "
-                "lost with its worker. Return the data and write it in the script, or use a path "
-                "from grid.scratch() for a file that only the actor needs"
+                "lost with its worker. Return the data and write it in the script, or write a file "
+                "that only the actor needs to the path grid.scratch('NAME')"
             )
 
     def _fail_job(self, why: str) -> NoReturn:

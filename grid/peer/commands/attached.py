@@ -179,7 +179,8 @@ async def _serve(
             raise ControlError(
                 "usage",
                 f"no machine can run this session's tasks. This one doesn't run them, and {cause}",
-                "fix that and connect again" + ("" if works else ", or type: grid set --work"),
+                "connect again once that has changed"
+                + ("" if works else ", or type: grid set --work"),
             )
         if not alone:
             notes[0] += " (to try again, type grid.connect().close() and then grid.connect())"

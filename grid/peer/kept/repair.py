@@ -284,7 +284,9 @@ class Repair:
                 if peer != self.jobs.me and self.access.runs(peer, archived_job.spec)
             }
             if ranks and note is not None:
-                await note(f"handing over the results of {archived_job.spec.name}")
+                await note(
+                    f"handing over the results of {archived_job.spec.name} ({job.hex()[:8]})"
+                )
             # Try the preferred machines first, then also the submitter, and then borrowed ones.
             for worst_rank in sorted({*ranks.values()}):
                 targets = {peer for peer in ranks if ranks[peer] <= worst_rank}

@@ -436,9 +436,14 @@ class Reuser:
         return list(self._fetching)
 
     def summary(self) -> str:
-        """Return the line that says how many calls were reused, and why the others were not."""
+        """Return the line that says how many calls were reused, and why the others were not.
+
+        Return "" if the earlier job has finished none of them, so that none could be expected.
+        """
         reused = self._reasons[""]
         total = self._reasons.total()
+        if total and total == self._reasons[book.UNFINISHED]:
+            return ""
         text = f"reused {reused:,} of {plural(total, 'result')} from job "
         why = [
             f"{count:,} {reason}"

@@ -78,6 +78,7 @@ class Reuse(Extension):
         # A resumed program has said what it continues from, and has no result to reuse.
         commands = self.scheduler.commands
         is_told = self.resume_programs is not None and commands is not None and commands.total == 1
-        if (reuser := self.scheduler.reuser) is not None and not (self._is_first_start or is_told):
-            self.scheduler.recorder.tell("reuse", reuser.summary())
+        reuser = self.scheduler.reuser
+        if reuser and not (self._is_first_start or is_told) and (summary := reuser.summary()):
+            self.scheduler.recorder.tell("reuse", summary)
         return ""

@@ -48,10 +48,9 @@ def test_values_are_checked_and_saved_without_a_peer(grid):
         done = machine("set", "--add-tag", "wrong", *words)
         assert (done.status, done.out) == (2, ""), done.error
     done = machine("set", "--slots", "0", "--add-tag", "c", "--drop-tag", "a", "--memory", "all")
-    assert [line.split()[:3] for line in done.out.splitlines()[:4]] == [
+    assert [line.split()[:3] for line in done.out.splitlines()[:3]] == [
         ["slots", "0", "(this"],
         ["memory", "all"],
-        ["gpus", "none"],
         ["tags", "b", "c"],
     ]
     assert machine("set", "--json", "--tag", "").json["tags"] == []
@@ -145,4 +144,4 @@ def test_useless_memory_is_refused_and_excessive_memory_gets_a_warning(grid):
     assert not machine.home.exists()
     done = machine("set", "--memory", "999T", "--add-tag", "a,b", "--add-tag", "c")
     assert "warning: --memory 999T is more than" in done.err
-    assert done.out.splitlines()[3].split() == ["tags", '"a,b"', "c"]
+    assert done.out.splitlines()[1].split() == ["tags", '"a,b"', "c"]
