@@ -181,7 +181,8 @@ class Prints:
     def _before_subprocess(self) -> None:
         """Move the stdout file's contents to memory before a subprocess starts.
 
-        The subprocess might open /dev/stdout for writing, which would truncate the file.
+        The subprocess might open /dev/stdout for writing, which would truncate the file. Its stderr
+        takes another way to the peer, and would overtake the pending copies, so these are sent.
         """
         if current.is_forked():
             return
@@ -189,6 +190,7 @@ class Prints:
         with self._lock:
             self._held.extend(self._cut())
             self._shared = True
+            self.flush()
 
     def _in_fork(self) -> None:
         """Make a fork write to the file, because the worker can't see the fork's memory."""

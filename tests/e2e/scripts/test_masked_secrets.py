@@ -41,13 +41,20 @@ def logs(peer: Peer, *words: str) -> str:
     return done.out + done.err
 
 
+def first_task_log(peer: Peer) -> str:
+    """Return the first task's log without its child's line, which may arrive inside another."""
+    before, line, after = logs(peer, "--task", "0:0").partition("task child ***\n")
+    assert line, before
+    return before + after
+
+
 def test_script_tasks_and_actors_store_no_secret_and_still_see_it(one: Peer) -> None:
     done = one.job(SCRIPT + CALLS, "--env", "TOKEN=made up+halibut")
     assert (done.status, done.out) == (1, "OSError True\n" * 2), done.err
     for text in "script ***", "actor ***", "task warns ?key=***&raw=***", "OSError: ?key=***":
         assert text in done.err
-    for text in "task ***", "task child ***", "task ends with made", "OSError: ?key=***&raw=***":
-        assert text in logs(one, "--task", "0:0")
+    for text in "task ***", "task ends with made", "OSError: ?key=***&raw=***":
+        assert text in first_task_log(one)
     assert traces(one, "halibut") == []
 
 
@@ -83,6 +90,6 @@ with grid.connect(env=["TOKEN"]):
     words = [sys.executable, one.script(script)]
     done = Command(words, one.environment(TOKEN="made up+sardine"), one.folder).finish()
     assert done.out == "True\n", done.err
-    assert "task ***" in logs(one, "--task", "0:0")
+    assert "task ***" in first_task_log(one)
     assert "OSError: ?key=***&raw=***" in done.err
     assert "fetch('task', '***')" in done.err
