@@ -90,7 +90,7 @@ def pack(
     installed = Installed(
         PythonEnvironment(prefix, Path(sys.executable), resolver.python, (*sites,))
     )
-    to_send = [each for name, each in installed.distributions.items() if installed.is_direct(name)]
+    to_send = [*filter(_is_from_path_or_url, installed.distributions.values())]
     if alone:
         lock = f"{REFUSED}the session began before this peer joined\n"
     else:
@@ -106,6 +106,11 @@ def pack(
         _withhold_secrets(modules, Path(folder), notes)
         _write(modules, target, notes)
     return lock, notes
+
+
+def _is_from_path_or_url(distribution: Distribution) -> bool:
+    # Installers write this file for such a package (PEP 610).
+    return bool(distribution.read_text("direct_url.json"))
 
 
 def _begin(work: Callable[[], Any]) -> Future[Any]:
@@ -184,7 +189,7 @@ def _lock(
     to_pin = {
         name: each
         for name, each in installed.distributions.items()
-        if not installed.is_direct(name)
+        if not _is_from_path_or_url(each)
     }
     for _ in range(UNKNOWN_MAX):
         pins = [f"{name}=={distribution.version}" for name, distribution in sorted(to_pin.items())]
