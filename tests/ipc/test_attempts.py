@@ -36,7 +36,7 @@ def test_cause_is_repeated_up_to_its_limit(limits, cause, retries, repetitions) 
 def test_words_that_released_logs_have_stay_the_same() -> None:
     stored = [
         *["began to rest", "left the grid", "was lost", "lost the job's leadership"],
-        *["took its GPU back", "stopped it", "killed", "lost", "discarded"],
+        *["took its GPU back", "stopped it", "saw it fail", "killed", "lost", "discarded"],
     ]
     assert list(Cause)[: len(stored)] == stored
 
