@@ -304,12 +304,7 @@ class LayerBuilder:
         # Both map inodes to names. The first has all files that are open for writing, until the
         # second's are taken out of it below.
         writing_inodes = open_inodes(copy.root)
-        read_write_inodes = open_inodes(copy.root, os.O_RDWR) if writing_inodes else {}
-        if writing_inodes and self.withholds_only_logs:
-            logs = log_files.find(copy.root)
-            read_write_inodes |= {
-                inode: name for inode, name in writing_inodes.items() if name not in logs
-            }
+        read_write_inodes = self._sent_while_open(writing_inodes) if writing_inodes else {}
         self._read_write_names = tuple(read_write_inodes.values())
         # `events` has an inotify mask for each name to examine. The mask 0 stands for no event.
         events = {**dict.fromkeys(self._read_write_names, 0), **copy.since_call}
@@ -375,6 +370,14 @@ class LayerBuilder:
         ]
         self._update_fingerprints(layer, newly_changed, own_names)
         return layer
+
+    def _sent_while_open(self, writing_inodes: dict[int, str]) -> dict[int, str]:
+        """Return those of the files that are open for writing which are not withheld."""
+        sent = open_inodes(self._copy.root, os.O_RDWR)
+        if self.withholds_only_logs:
+            logs = log_files.find(self._copy.root)
+            sent |= {inode: name for inode, name in writing_inodes.items() if name not in logs}
+        return sent
 
     def _update_fingerprints(
         self, layer: list[Change], newly_changed: list[str], own_names: dict[str, None]
