@@ -39,6 +39,7 @@ from grid.packing.packages.pinned import Packages
 from grid.packing.packages.resolver import Request, Resolver
 from grid.packing.project import PythonEnvironment
 from grid.packing.terms import NamedFiles, Notes
+from grid.worker.processes import namesakes
 from grid.worker.processes.environment import REFUSED
 from grid.worker.processes.indexes import without_credentials
 
@@ -57,8 +58,8 @@ UNKNOWN_MAX = 8
 package index lacks some distributions. The next attempt omits those.
 """
 COMPARED_BYTES_MAX = 16 << 20
-"""A larger distribution is taken to be the index's one of that name and version. Comparing the two
-takes a download, for which the session would have to wait.
+"""Comparing a distribution with the index's takes a download, for which the session has to wait.
+A larger one is therefore compared by the machines that install it (see `namesakes.py`).
 """
 CACHED_S = 1.0
 """The time after which a resolution is assumed to need the package index."""
@@ -206,7 +207,12 @@ def _lock(
             # Only packages from PyPI or this machine's default index (`is_default`) are pinned.
             public = _as_installed(installed, [*filter(resolver.is_default, packages)], resolver)
             to_send += [to_pin[each.name] for each in packages if each not in public]
-            return "".join(map(pinned.lock_line, public))
+            comments = [
+                namesakes.comment(each.name, to_pin[each.name])
+                for each in public
+                if installed.is_from_wheel(each.name) and _is_large(installed, each.name)
+            ]
+            return "".join([*map(pinned.lock_line, public), *comments])
         unknown = [
             name
             for name in to_pin
@@ -226,10 +232,14 @@ def _as_installed(installed: Installed, packages: Packages, resolver: Resolver) 
     compared = {
         name
         for name in pinned.names_in(packages)
-        if installed.is_from_wheel(name) and installed.size([name]) <= COMPARED_BYTES_MAX
+        if installed.is_from_wheel(name) and not _is_large(installed, name)
     }
-    namesakes = compared - installed.public(compared, resolver, packages).keys()
-    return [each for each in packages if each.name not in namesakes]
+    private = compared - installed.public(compared, resolver, packages).keys()
+    return [each for each in packages if each.name not in private]
+
+
+def _is_large(installed: Installed, name: str) -> bool:
+    return installed.size([name]) > COMPARED_BYTES_MAX
 
 
 def _add_folder(modules: NamedFiles, folder: Path, notes: Notes) -> None:

@@ -15,6 +15,7 @@ which runs the script. The code inside them is in `grid.worker.child`. Start rea
   `uv_command.py`.
 - `wheels.py` decides which packages come from wheels that travel with the job, and `indexes.py`
   finds this machine's package indexes. `uv_settings.py` selects the settings that apply to uv.
+- `namesakes.py` checks that a package from the index is the one that the job's owner has.
 - `shared_files.py` keeps one copy of each file that several environments have in common.
 - `conda/` adds a job's conda packages to its environment.
 - `members.py` defines how packages come from other members if the index fails.

@@ -289,6 +289,7 @@ async def ensure(
     """
     _check_job(lock_text, python_version)
     # These imports are late because they would slow down every start of the peer.
+    from grid.worker.processes import namesakes
     from grid.worker.processes.conda import lock
     from grid.worker.processes.installer import Installer
 
@@ -313,6 +314,7 @@ async def ensure(
             ):
                 return
         await job_installer.install(lock_text, wheels, venv)
+        await trio.to_thread.run_sync(namesakes.check, lock_text, venv)
 
     key = _key_of(lock_text, wheels, python_version, cache_dir, job_installer, bool(conda_lock))
     environment = _open(cache_dir, key, python_version)

@@ -1,11 +1,13 @@
 """Tests that a script without a header gets the versions of its project or environment."""
 
+import contextlib
 import os
 import subprocess
 import sys
 import tarfile
 
 import pytest
+import trio
 
 from grid.ipc.script_header import Header
 from grid.packing import notebook
@@ -14,6 +16,7 @@ from grid.packing.packages import choose
 from grid.packing.packages.installed import Installed
 from grid.packing.packages.pinned import Package
 from grid.packing.packages.resolver import Resolver
+from grid.worker.processes.environment import EnvironmentFailed, ensure, python_minor
 from tests.doubles.packages import project, serve, wheel
 from tests.packing.packages.test_indexes import ACME, index_table, pinned_to, write_project
 from tests.packing.test_pack import told
@@ -142,6 +145,20 @@ def test_connected_process_sends_a_package_that_has_a_public_namesake(desk, comp
     with tarfile.open(target) as archive:
         (module,) = (name for name in archive.getnames() if name.endswith(".py"))
         assert archive.extractfile(module).read() == b"company"
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_large_package_of_a_connected_process_is_compared_where_it_is_installed(
+    desk, company, tmp_path, monkeypatch, is_private
+):
+    monkeypatch.setattr(notebook, "COMPARED_BYTES_MAX", -1)
+    wheel(company.folder, "acme", "company", files={"acme_prices.py": ""})
+    index = ["--index", company.url] if is_private else []
+    site = environment(desk, *index, "acme==1.0", "tool")
+    lock, _ = notebook.pack([str(site)], Resolver(), tmp_path / "tar", alone=False, works=False)
+    refusal = pytest.raises(EnvironmentFailed, match="the index's acme has other files")
+    with refusal if is_private else contextlib.nullcontext():
+        trio.run(ensure, lock, python_minor(), tmp_path / "environments")
 
 
 def test_conda_packages_that_pypi_lacks_are_named(desk, company, monkeypatch):
