@@ -203,6 +203,14 @@ class Folder:
             self.copy.poll()
             return self.copy.changed(self.copy.since_task, self._start_states)
 
+    def newly_changed(self) -> Changed:
+        """Do the work of `changed`, and forget the events. This is for a task that never ends."""
+        if self.copy.quiet() and not self.copy.since_task:
+            return {}
+        changed = self.changed()
+        self.copy.since_task.clear()
+        return changed
+
     def base_state(self, name: str) -> State | None:
         """Return the state that a name had at the start of the task, or None if it was absent."""
         return self._start_states.get(name)

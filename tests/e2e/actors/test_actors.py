@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -176,6 +177,26 @@ def test_actor_may_read_log_and_use_temporary_files(one: Peer) -> None:
     done = one.job(WRITER.format(constructor="os.mkdir('empty')", method=method))
     assert (done.status, done.out) == (0, "0 1 2\n"), done.err
     assert [done.err.count(f"line {number}") for number in range(3)] == [1, 1, 1]
+
+
+def test_actor_logs_each_line_once_through_a_rotating_handler(one: Peer) -> None:
+    script = """
+import logging.handlers, grid
+logging.root.addHandler(logging.handlers.RotatingFileHandler("run.log", "a", 50, backupCount=2))
+
+class Writer:
+    def work(self, number):
+        logging.error(f"line {number}a")
+        logging.error(f"line {number}b")
+
+writer = grid.actor(Writer)
+for number in range(20):
+    writer.work(number).result()
+"""
+    done = one.job(script)
+    assert done.status == 0, done.err
+    lines = re.findall(r"line \d+[ab]", done.err)
+    assert lines == [f"line {number}{part}" for number in range(20) for part in "ab"]
 
 
 def test_rerun_that_makes_another_call_fails_the_job(one: Peer) -> None:
