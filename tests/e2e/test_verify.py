@@ -144,6 +144,13 @@ def test_task_reads_what_the_script_has_written_to_an_open_file(three: list[Peer
     assert len((three[0].folder / "run.log").read_text().splitlines()) == 6
 
 
+def test_task_that_reads_the_open_log_fails_the_job(three: list[Peer]) -> None:
+    script = STILL_WRITING.replace('Path("rows.txt")', 'Path("run.log")')
+    done = three[0].job(script, "--verify", "spot:100%")
+    assert (done.status, done.out) == (1, "")
+    assert "a task used 'run.log' while the script had it open" in done.said
+
+
 def test_files_that_stay_in_a_sandbox_are_told_in_the_log(three: list[Peer]) -> None:
     if probe().why:
         pytest.skip(f"no sandbox here: {probe().why}")

@@ -21,7 +21,7 @@ A file that is open in write-only mode is unfinished, so it is *withheld*. Most 
 which would cost a layer for each call, and would differ in each run. A task that reads a withheld
 file fails the job (`check_reads`). A file that is open for both reading and writing is assumed to
 be a database or a memory map. It is sent with the contents that it has on disk. Under `--verify`,
-where results don't list their reads, so is every open file but those of logging handlers.
+where results list only their reads of logging handlers' files, so is every other open file.
 
 A script may make a call after writing each of a million files, so the cost of a call must not grow
 with the size of the folder. When there are too many layers, only the newest ones are merged, as in
@@ -145,7 +145,7 @@ class LayerBuilder:
         self._pending_changes: list[Change] = []
         """The changes of the next layer. They stay here until the layer has been stored."""
         self.withholds_only_logs = False
-        """True if `check_reads` is told of no reads, and so can't guard a withheld file."""
+        """True if `check_reads` is told only of reads of logs, and so can guard no other file."""
         self.has_new_writer = False
         """True if Python has opened a file for writing since the last search for open files."""
         # `copy.first` has the state of each name in the base snapshot.

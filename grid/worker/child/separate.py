@@ -21,7 +21,7 @@ import os
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from grid.api.folders import outside_writes
+from grid.api.folders import outside_writes, touches
 from grid.api.folders.effects import Read, TaskEffects, Temporary
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import set_namespace
@@ -113,7 +113,9 @@ class SeparateReporter(Reporter):
     def _attach_reads(self, index: int, reads: Iterable[Read]) -> None:
         # Each read is sent only with the first task that causes it, so equal results would differ.
         # The user gets general warnings instead (see also `siblings.are_unreported`).
-        pass
+        # The caller's logs are withheld, so each task that has read one must say so.
+        if log_reads := [read for read in reads if read.text in touches.current.logs]:
+            self.attach(index, TaskEffects(reads=log_reads))
 
     def _attach_temporaries(self, index: int, found: list[Temporary]) -> None:
         # Temporary files differ between machines too, so the user only gets a warning.
