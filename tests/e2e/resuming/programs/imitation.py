@@ -14,7 +14,6 @@ import signal
 import sqlite3
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 import pace
@@ -78,7 +77,7 @@ class Truncates:
     def save(self, step, value):
         with open("model", "wb", buffering=0) as file:
             file.write(encoded(step, value)[:1000])
-            time.sleep(SLOW_S / 20)
+            pace.dawdle(SLOW_S / 20)
             file.write(encoded(step, value)[1000:])
         print(step, file=self.log)
 
@@ -95,7 +94,7 @@ class Edits:
         with open("chain", "r+b", buffering=0) as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             file.write(encoded(step, value)[:1000])
-            time.sleep(SLOW_S / 2)
+            pace.dawdle(SLOW_S / 2)
             file.write(encoded(step, value)[1000:])
 
 

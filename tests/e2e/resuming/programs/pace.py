@@ -11,5 +11,9 @@ def step(number, slow_s=0.2):
     if CONTROL:
         with open(f"{CONTROL}/steps", "a") as steps:
             print(os.environ.get("GRID_ATTEMPT", 0), number, time.time(), file=steps)
-        if not os.path.exists(f"{CONTROL}/hurry"):
-            time.sleep(slow_s)
+    dawdle(slow_s)
+
+
+def dawdle(seconds):
+    if CONTROL and not os.path.exists(f"{CONTROL}/hurry"):
+        time.sleep(seconds)
