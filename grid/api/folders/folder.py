@@ -931,10 +931,12 @@ def enter_inherited(layers: Layers) -> None:
     current.enter(layers)
 
 
-def begin(root: str, base_snapshot: str, worker: bool, room_bytes: int) -> None:
+def begin(setup: wire.Setup, room_bytes: int) -> None:
     """Give this process its own copy of the job's folder. Raises OSError."""
     global current
-    current = Folder(root, base_snapshot, worker, room_bytes)
+    worker = setup.role == "worker"
+    current = Folder(setup.code, setup.base_snapshot, worker, room_bytes)
+    current.layer_builder.withholds_only_logs = not setup.notes_reads
     # Start recording how Python opens files, such as for appending.
     opens.note_modes()
     large_files.fail_later = outside_writes.current.fail_later

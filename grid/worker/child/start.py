@@ -116,9 +116,7 @@ def _copy_folder(setup: wire.Setup) -> None:
         if setup.role == "worker":
             # inotify reports the files that a task changes, but only so many workers may use it.
             watcher.claim_instance(os.path.dirname(setup.code), setup.watchers_max)
-        folder.begin(setup.code, setup.base_snapshot, setup.role == "worker", room_bytes)
-        assert folder.current is not None
-        folder.current.layer_builder.withholds_only_logs = not setup.notes_reads
+        folder.begin(setup, room_bytes)
         # These folders differ between machines, so pickles refer to them by tokens.
         paths.set_code(setup.code)
         paths.set_models(setup.models)
