@@ -118,10 +118,9 @@ def test_recipe_for_borrowed_machines_adds_every_machine_of_an_array(tmp_path: P
     page = (HERE.parents[2] / "docs/operate/borrowed.md").read_text()
     (recipe,) = re.findall(r"```sh\n(#!/bin/bash\n#SBATCH.*?)```", page, re.DOTALL)
     (tmp_path / "peer.sbatch").write_text(recipe)
-    (tmp_path / "plain.sh").write_text("env | grep ^SLURM || echo nothing")
-    (tmp_path / "array.sh").write_text(
-        "#SBATCH -a 7\necho $SLURM_ARRAY_TASK_ID $SLURM_MEM_PER_NODE"
-    )
+    (project := tmp_path / "project").mkdir()
+    (project / "plain.sh").write_text("env | grep ^SLURM || echo nothing")
+    (project / "array.sh").write_text("#SBATCH -a 7\necho $SLURM_ARRAY_TASK_ID $SLURM_MEM_PER_NODE")
     out = with_slurm(
         tmp_path,
         """export HOME=$PWD TMPDIR=$PWD GRID_HOME=$PWD/desk
@@ -133,6 +132,7 @@ def test_recipe_for_borrowed_machines_adds_every_machine_of_an_array(tmp_path: P
             sleep 1
         done
         grid pause >&2
+        cd project
         grid submit plain.sh < /dev/null
         grid submit array.sh""",
     )
