@@ -11,7 +11,8 @@ newest_python=(-m "not full" tests/e2e/{test_tasks,scripts/test_python_315}.py t
     "tests/benchmarks/test_bounds.py::test_python_calls_for_one_task_stay_within_their_bounds[script]"
     tests/e2e/scripts/test_process.py tests/e2e/scripts/test_projects.py::test_editable_project_in_another_folder)
 # These tests need a Python before 3.14, or one with a shared library, which some builds of 3.14 lack.
-older_python=(tests/e2e/scripts/test_loader.py tests/e2e/pools/test_as_is.py::test_old_joblib_uses_the_grid_or_says_that_it_stays_local)
+older_python=(tests/e2e/scripts/test_loader.py tests/e2e/pools/test_as_is.py::test_old_joblib_uses_the_grid_or_says_that_it_stays_local
+    tests/e2e/scripts/oracle/test_types.py::test_each_change_shows_in_what_a_task_reads)
 supported=$(python3 -c 'import tomllib; print(tomllib.load(open("pyproject.toml", "rb"))["project"]["requires-python"])')
 
 # Run the tests from $2 on with the Python $1, with the newest packages that pyproject.toml allows.
