@@ -139,6 +139,10 @@ class Referee:
         """The jobs and names of those files that were then edited, so their fate may be unknown."""
         self._backups: set[tuple[str, str]] = set()
         """The names and texts of the shell's backups that a cut upload had no time to drop."""
+        self._settled_backups: set[tuple[str, str]] = set()
+        """Those of them whose upload a download has settled. It can't reach the ended shell, so a
+        retry has them until the next attach. They must never come home.
+        """
         self._twins: set[tuple[str, str]] = set()
         """The backups that can't be told from such a one, and so may stay or go."""
 
@@ -169,6 +173,7 @@ class Referee:
             case draws.Attach():
                 driver.attach(job)
                 self._is_attached = True
+                self._settled_backups.clear()
                 self._check_followed({*at_home, *self._sides[job].files, *self._sides[job].shared})
             case draws.Edit():
                 self._edit(step)
@@ -271,10 +276,11 @@ class Referee:
     def _read(self, who: str) -> Files:
         """Return a side's files, without those that a cut has left for the next transfer."""
         files = program.read_files(self._driver.home) if who == HOME else self._driver.files(who)
+        backups = self._backups | self._settled_backups
         return {
             name: text
             for name, text in files.items()
-            if TEMPORARY not in name and (who == HOME or (name, text) not in self._backups)
+            if TEMPORARY not in name and (who == HOME or (name, text) not in backups)
         }
 
     def _receive(self, who: str) -> tuple[Files, set[str]]:
@@ -481,6 +487,7 @@ class Referee:
 
     def _download(self, job: str) -> None:
         is_complete = self._driver.download(job)
+        self._settled_backups |= self._backups
         before, edited = self._receive(HOME)
         side, after = self._sides[job], self._home.files
         self._check_losses(job, job, before, edited)
