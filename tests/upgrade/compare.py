@@ -44,10 +44,7 @@ from tests.program import ROOT
 from tests.upgrade import manual, snapshot, tour
 from tests.upgrade.releases import COMMITS, PREVIOUS, probe, python_of
 
-ACCEPTED = {
-    "oracle, python: seed 528: was 'warned', is 'told'": "A call fails, where it got a warning",
-    "oracle, peers: seed 225: was 'warned', is 'told'": "A call fails, where it got a warning",
-}
+ACCEPTED: dict[str, str] = {}
 """Maps a pattern for an intended difference to the words of CHANGELOG.md that announce it."""
 CORRECTIONS = "is 'right'", "was 'wrong', is 'told'", "was 'wrong', is 'warned'"
 """The ends of the lines that report a better verdict of the oracle."""
