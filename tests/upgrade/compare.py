@@ -24,6 +24,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -53,6 +54,8 @@ ROUNDS_MAX = 4
 """A program runs at most this often on each side. The first round installs its packages, and the
 least cost counts, because noise only adds to it.
 """
+QUIET_S = 0.2
+QUIET_LOOKS_MAX = 15
 LEFT_OUT = "embeddings.py", "torch_checkpoints.py"
 """These examples would install gigabytes for each side. `tests/examples` runs them."""
 ORACLE_PACKAGES = "numpy", "pandas"
@@ -65,6 +68,17 @@ def processor_s() -> float:
     """Return the time for which this machine's processors have worked."""
     user, nice, system = map(int, Path("/proc/stat").read_text().split()[1:4])
     return (user + nice + system) / os.sysconf("SC_CLK_TCK")
+
+
+def await_quiet() -> None:
+    """Wait for the work that follows a job, such as starting spare workers. It belongs to that
+    job's cost, and would otherwise count for the other side.
+    """
+    for _ in range(QUIET_LOOKS_MAX):
+        began_s = processor_s()
+        time.sleep(QUIET_S)
+        if processor_s() - began_s < QUIET_S / 4:
+            return
 
 
 def grown(name: str, old_s: float, new_s: float) -> list[str]:
@@ -96,6 +110,7 @@ class Side:
     def run(self) -> None:
         began_s = processor_s()
         self.rounds.append(self.program(self.installation))
+        await_quiet()
         self.cost_s = min(self.cost_s, processor_s() - began_s)
 
 

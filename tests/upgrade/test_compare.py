@@ -13,6 +13,7 @@ def side(monkeypatch):
     """A function that returns a side whose rounds have the given costs and facts."""
     used_s = []
     monkeypatch.setattr(compare, "processor_s", lambda: sum(used_s))
+    monkeypatch.setattr(compare, "QUIET_S", 0)
 
     def side(costs_s, **facts):
         def program(_installation):
