@@ -185,8 +185,8 @@ class Presence:
         name_counts = Counter(entry.spec.name for _, entry in entries) if changed else Counter()
         for job, entry in changed[:CHANGES_REPORTED_MAX]:
             label = entry.spec.name
-            # The jobs of a sweep differ only in their arguments.
-            if name_counts[label] > 1 and entry.spec.arguments:
+            # The jobs of a sweep differ only in their arguments. A command's name may have them.
+            if name_counts[label] > 1 and not label.endswith(entry.spec.arguments):
                 label += f" {entry.spec.arguments}"
             old_leader = previous_leaders.get(job)
             new_leader = self._leaders[job]
