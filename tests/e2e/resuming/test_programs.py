@@ -32,7 +32,9 @@ def test_imitation_survives_each_kind_of_interruption(grid, tmp_path, style):
 def test_real_program_survives_ten_interruptions(grid, tmp_path, script):
     if not (python := os.environ.get("TRAINING_PYTHON")):
         pytest.skip("TRAINING_PYTHON names no Python with the programs' packages")
-    grid.options += ["--share", str(Path(python).parents[1]), "--share", f"{tmp_path}:rw"]
+    # The environment's Python is a link into the installation that it was made from.
+    for folder in Path(python).parents[1], Path(python).resolve().parents[1], f"{tmp_path}:rw":
+        grid.options += ["--share", str(folder)]
     command = [python, f"{script}.py"]
     result = Ordeal(grid, tmp_path, command, command[1]).run(seed=script, count=10)
     assert result == uninterrupted(tmp_path / "plain", command)
