@@ -37,6 +37,7 @@ class OwnFiles:
         changed = self._folder.newly_changed()
         logs = log_files.find(copy.root) if changed else ()
         paths = []
+        # In reverse order, `run.log.1` precedes `run.log`, which has the newer lines.
         for name, state in sorted(changed.items(), reverse=True):
             log = name if name in logs else ROTATED_SUFFIX.sub("", name)
             if log in logs:
